@@ -1,6 +1,8 @@
 # docker build -t needletail .
 # docker run -p 6660:6660 -v needletail:/data needletail
 #
+# docker build --target packages --output dist .      leaves the .deb, the tarball and their checksums in ./dist
+#
 # Each step is a script of this repository; deploy/test-image runs them without Docker.
 # Container runtimes refuse io_uring by default, and the node then uses epoll. To allow it:
 # --security-opt seccomp=deploy/seccomp.json
@@ -10,6 +12,12 @@ WORKDIR /source
 COPY . .
 RUN ./dev build needletail needletail-cli needletail-bench && ./dev engine
 RUN deploy/build-image-root /image
+
+FROM build AS package
+RUN ./dev package
+
+FROM scratch AS packages
+COPY --from=package /source/.build/packages/ /
 
 # The same Debian as the build stage, so that the shared libraries are the ones it was linked with.
 FROM debian:bookworm-slim

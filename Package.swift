@@ -29,19 +29,24 @@ let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
-/// A library in Sources, with its one README. `links` are the system's libraries, in the linker's order.
+/// A library with its one README. `links` are the system's libraries, in the linker's order.
 func module(
-    _ name: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = strict,
-    links: [String] = [], path: String? = nil
+    _ path: String, _ uses: [Target.Dependency] = [], _ settings: [SwiftSetting] = strict,
+    links: [String] = []
 ) -> Target {
     .target(
-        name: name, dependencies: uses, path: path, exclude: ["README.md"], swiftSettings: settings,
+        name: String(path.split(separator: "/").last!), dependencies: uses, path: path,
+        exclude: ["README.md"], swiftSettings: settings,
         linkerSettings: links.map { .linkedLibrary($0) })
+}
+
+func systemLibrary(_ name: String, package: String) -> Target {
+    .systemLibrary(name: name, path: "Sources/Platform/\(name)", providers: [.apt([package])])
 }
 
 func program(
     _ name: String, _ uses: [Target.Dependency], _ settings: [SwiftSetting] = strict,
-    path: String? = nil, exclude: [String] = []
+    path: String, exclude: [String] = []
 ) -> Target {
     .executableTarget(
         name: name, dependencies: uses, path: path, exclude: exclude, swiftSettings: settings)
@@ -68,61 +73,79 @@ let package = Package(
     ],
     targets: [
         // C: the system's libraries, and our own.
-        .systemLibrary(name: "CLiburing", providers: [.apt(["liburing-dev"])]),
-        .systemLibrary(name: "COpenSSL", providers: [.apt(["libssl-dev"])]),
-        .systemLibrary(name: "CNghttp2", providers: [.apt(["libnghttp2-dev"])]),
-        .systemLibrary(name: "CZlib", providers: [.apt(["zlib1g-dev"])]),
-        .systemLibrary(name: "CZstd", providers: [.apt(["libzstd-dev"])]),
-        .target(name: "CMachine"),
-        .target(name: "CBytes"),
-        .target(name: "CConsole", exclude: ["files"]),
-        .target(name: "CGlibc"),
-        .target(name: "CPostgres"),
-        .target(name: "CCurl"),
+        systemLibrary("CLiburing", package: "liburing-dev"),
+        systemLibrary("COpenSSL", package: "libssl-dev"),
+        systemLibrary("CNghttp2", package: "libnghttp2-dev"),
+        systemLibrary("CZlib", package: "zlib1g-dev"),
+        systemLibrary("CZstd", package: "libzstd-dev"),
+        .target(name: "CMachine", path: "Sources/Platform/CMachine"),
+        .target(name: "CBytes", path: "Sources/Platform/CBytes"),
+        .target(name: "CConsole", path: "Sources/Console", exclude: ["files"]),
+        .target(name: "CGlibc", path: "Sources/Platform/CGlibc"),
+        .target(name: "CPostgres", path: "Sources/Platform/CPostgres"),
+        .target(name: "CCurl", path: "Sources/Platform/CCurl"),
         .target(
-            name: "CScripts", cSettings: [.unsafeFlags(["-O2"])],
+            name: "CScripts", path: "Sources/Platform/CScripts", cSettings: [.unsafeFlags(["-O2"])],
             linkerSettings: [.linkedLibrary(":liblua5.1.a")]),
 
         // The server, from the lowest module up.
-        module("Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
-        module("Invariant"),
-        module("Wire", ["Invariant", "CBytes"], alwaysOptimised),
-        module("Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
-        module("Journal", ["Invariant", "Keyspace", "CBytes", "CZstd"], small, links: ["zstd"]),
-        module("Identity", ["Invariant", "COpenSSL", "Wire"], small, links: ["crypto"]),
-        module("TLS", ["Invariant", "COpenSSL"], small, links: openSSL),
-        module("HTTP2", ["Invariant", "CNghttp2"], links: ["nghttp2"]),
-        module("Compression", ["Invariant", "CZlib", "CZstd"], links: ["z", "zstd"]),
-        module("Cluster", ["Keyspace"]),
-        module("Engine", ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"], small),
-        module("Options", [], small),
-        module("Buffers", ["Machine", "Wire", "Keyspace", "Compression"]),
+        module("Sources/Platform/Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
+        module("Sources/Core/Invariant"),
+        module("Sources/Core/Wire", ["Invariant", "CBytes"], alwaysOptimised),
+        module("Sources/Core/Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
         module(
-            "Storage",
+            "Sources/Core/Journal", ["Invariant", "Keyspace", "CBytes", "CZstd"], small,
+            links: ["zstd"]),
+        module(
+            "Sources/Core/Identity", ["Invariant", "COpenSSL", "Wire"], small, links: ["crypto"]),
+        module("Sources/Core/TLS", ["Invariant", "COpenSSL"], small, links: openSSL),
+        module("Sources/Core/HTTP2", ["Invariant", "CNghttp2"], links: ["nghttp2"]),
+        module("Sources/Core/Compression", ["Invariant", "CZlib", "CZstd"], links: ["z", "zstd"]),
+        module("Sources/Core/Cluster", ["Invariant", "Keyspace"], small),
+        module(
+            "Sources/Server/Engine", ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
+            small),
+        module("Sources/Core/Options", [], small),
+        module("Sources/Server/Buffers", ["Machine", "Wire", "Keyspace", "Compression"]),
+        module(
+            "Sources/Server/Storage",
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
-        module("RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
-        module("HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
-        module("Hooks", ["HTTPAPI", "Wire", "Keyspace", "Identity"], small),
-        module("Files", ["Machine", "Wire", "COpenSSL"], links: ["crypto"]),
-        module("Accounts", ["Storage", "CPostgres"]),
-        module("Replication", ["Engine", "Journal", "Options"], small),
+        module("Sources/Server/RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
         module(
-            "Node",
+            "Sources/Server/HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
+        module("Sources/Server/Hooks", ["HTTPAPI", "Wire", "Keyspace", "Identity"], small),
+        module(
+            "Sources/Server/Pusher", ["Wire", "Identity", "Options", "Cluster", "COpenSSL"], small),
+        module("Sources/Server/Files", ["Machine", "Wire", "COpenSSL"], small, links: ["crypto"]),
+        module("Sources/Server/Accounts", ["Storage", "CPostgres"]),
+        module("Sources/Server/Replication", ["Engine", "Journal", "Options"], small),
+        module(
+            "Sources/Server/HookDelivery", ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
+            small),
+        module("Sources/Server/Outbox", ["Accounts", "HTTPAPI"], small),
+        module("Sources/Server/Monitoring", ["Storage", "Replication", "Files", "Hooks"], small),
+        module(
+            "Sources/Server/Node",
             [
                 "RedisCommands", "HTTPAPI", "Accounts", "Replication", "TLS", "HTTP2", "CConsole",
-                "Hooks", "CCurl", "Files",
+                "HookDelivery", "Files", "Monitoring", "Pusher", "Outbox",
             ]),
-        program("needletail", ["Node", "Options", "CGlibc"]),
+        module(
+            "Sources/Server/Subcommands",
+            ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
+        program(
+            "needletail", ["Node", "Subcommands", "Machine", "Options", "CGlibc"],
+            path: "Sources/Server/needletail"),
 
         // The other two programs.
-        module("CLI", ["Wire", "COpenSSL"], links: openSSL),
-        program("needletail-cli", ["CLI", "CGlibc"]),
-        module("Bench", ["Machine", "CMachine", "COpenSSL"], links: openSSL),
-        program("needletail-bench", ["Bench", "CGlibc"]),
+        module("Sources/Tools/CLI", ["Wire", "COpenSSL"], links: openSSL),
+        program("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
+        module("Sources/Tools/Bench", ["Machine", "CMachine", "COpenSSL"], links: openSSL),
+        program("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),
 
         // For tests, benchmarks and generated pages only.
-        module("Simulation", ["Journal", "Keyspace", "Cluster"]),
-        module("Reference"),
+        module("Tests/Support/Simulation", ["Journal", "Keyspace", "Cluster"]),
+        module("Tests/Support/Reference"),
         program("keyspace-bench", ["Keyspace"], path: "Benchmarks/Keyspace"),
         program(
             "journal-bench", ["Journal", "Keyspace", "Simulation"], testing,
@@ -139,10 +162,10 @@ let package = Package(
             path: "Tests/Support/write-pages"),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
         module(
-            "TestClient", ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
+            "Tests/Support/TestClient", ["Wire", "COpenSSL", "CNghttp2", "CZlib", "CZstd"],
             // Optimised in debug builds too: it hears every byte of the black-box tests.
             testing + [.unsafeFlags(["-O"], .when(configuration: .debug))],
-            links: openSSL + ["nghttp2", "z", "zstd"], path: "Tests/Support/TestClient"),
+            links: openSSL + ["nghttp2", "z", "zstd"]),
         .target(
             name: "TestBytes", dependencies: ["Wire"], path: "Tests/Support/TestBytes",
             swiftSettings: testing),
@@ -166,7 +189,9 @@ let package = Package(
         tests("HTTPAPITests", ["HTTPAPI", "Reference", "TestBytes"]),
         tests("HooksTests", ["Hooks", "Identity", "Keyspace"]),
         tests("AccountsTests", ["Accounts"]),
-        tests("NodeTests", ["Node"]),
+        tests("OutboxTests", ["Outbox"]),
+        tests("MonitoringTests", ["Monitoring", "Wire"]),
+        tests("NodeTests", ["Node", "Subcommands"]),
         tests("OptionsTests", ["Options"]),
         tests("CLITests", ["CLI", "Wire", "TestClient", "leash", "needletail", "needletail-cli"]),
         tests("TidyTests", ["write-pages"]),

@@ -7,6 +7,8 @@
 
 x-node: &node
   build: .
+  # Docker's own profile refuses io_uring.
+  security_opt: ["seccomp=./deploy/seccomp.json"]
   restart: unless-stopped
   stop_grace_period: 20s
   environment:

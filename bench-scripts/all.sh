@@ -16,7 +16,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-parts="verify vps million push idle http redis records synced three six waits logs hooks"
+parts="verify vps million pusher push busy idle http redis records synced three six waits logs hooks"
 RESULTS=${RESULTS:-Benchmarks/results}
 # A part that hangs ends after this long.
 seconds_max=300
@@ -36,8 +36,9 @@ part() {
         verify) run "$BENCH" verify --needletail "$NEEDLETAIL" --quiet ;;
         vps) run bench-scripts/vps.sh --quiet ;;
         million) run bench-scripts/million.py ;;
+        pusher) run bench-scripts/pusher.py ;;
         three) run bench-scripts/cluster.py heard eventual home strong join ;;
-        six) run Tests/System/spread --six every_key ;;
+        six) run Tests/System/spread/audits.py --six every_key ;;
         waits) ROUNDS=1 run bench-scripts/waits.py idle lposall keys mset flushall sunionstore ;;
         logs) PARTS=everysec SECONDS_EACH=1 run bench-scripts/logs.sh ;;
         hooks) run bench-scripts/hooks.py ;;

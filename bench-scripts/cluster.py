@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
-    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join]
+    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join] [start]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
@@ -34,11 +34,13 @@ from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 sys.path.insert(0, os.path.join(top, "Tests/System"))
-from cluster.nodes import ADMIN, Member, Redis, eventually  # noqa: E402
-from cluster.promises import log_in, same, settle  # noqa: E402
+from cluster.promises import log_in, settle  # noqa: E402
 from cluster.strong import Strong, await_majority, make_strong  # noqa: E402
 from harness.http1 import Connection, request  # noqa: E402
+from harness.limits import limited  # noqa: E402
+from harness.members import ADMIN, Member, Redis, eventually  # noqa: E402
 from harness.ports import free_port  # noqa: E402
+from harness.run import same  # noqa: E402
 
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
 ENGINE = os.path.join(top, ".build/engine/nats-server")
@@ -57,7 +59,7 @@ def report(what, figure, bar=""):
 def cluster(started=3, launchers=([], [], [])):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS)], folder, False)
+        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS)], folder)
                  for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
             stack.callback(node.kill)
@@ -286,26 +288,6 @@ def strong():
     report("  ratio", deep / etcd, ">= 3")
 
 
-@contextmanager
-def limited(name, cpus):
-    """A command that starts another within so many processors and 512 MB, and the folders of its control group."""
-    root, name, quota = Path("/sys/fs/cgroup"), f"cluster-bench-{os.getpid()}-{name}", int(cpus * 100_000)
-    if (root / "cgroup.controllers").exists():
-        limits = {root / name / "cpu.max": f"{quota} 100000", root / name / "memory.max": 512 << 20}
-    else:
-        limits = {root / "cpu" / name / "cpu.cfs_quota_us": quota,
-                  root / "memory" / name / "memory.limit_in_bytes": 512 << 20}
-    folders = {file.parent for file in limits}
-    with ExitStack() as stack:
-        for folder in folders:
-            folder.mkdir()
-            stack.callback(eventually, lambda folder=folder: folder.rmdir() or True, "a group stays in use")
-        for file, limit in limits.items():
-            file.write_text(str(limit))
-        enter = "".join(f"echo $$ >{folder}/cgroup.procs && " for folder in folders)
-        yield ["sh", "-c", enter + 'exec "$@"', "sh"], folders
-
-
 def memory_kills(folder):
     texts = [file.read_text() for file in [folder / "memory.events", folder / "memory.oom_control"] if file.exists()]
     return sum(map(int, re.findall(r"oom_kill (\d+)", "".join(texts))))
@@ -445,8 +427,48 @@ def join():
             same(node.redis("DBSIZE"), count)
 
 
+def start():
+    def seconds_until(condition, began):
+        while now() < began + 60:
+            with suppress(OSError):
+                if condition():
+                    return now() - began
+            time.sleep(0.005)
+        sys.exit("the node does not start")
+
+    def is_ready():
+        return third.ask("GET", "/ready").status == 200
+
+    def join_seconds():
+        # The engines' heartbeats come once a second, and a join that follows another at once would always meet the same phase.
+        time.sleep(1 + len(joins) / 3)
+        began = now()
+        third.start(nodes[0])
+        return seconds_until(is_ready, began)
+    joins, reads, ready, count = [], [], [], 100_000 // SHARE
+    for last in [False, False, True]:
+        with cluster(2) as nodes:
+            third = nodes[2]
+            joins.append(join_seconds())
+            if not last:
+                continue
+            admin = log_in(nodes[0], "admin", ADMIN)
+            for first in range(0, count, 1000):
+                nodes[0].expect(200, "POST", "/shop/store", dict.fromkeys(range(first, first + 1000), "x" * 100), admin)
+            for _ in range(3):
+                settle(nodes)
+                third.drain()
+                began = now()
+                third.start()
+                reads.append(seconds_until(lambda: third.ask("GET", f"/shop/key/{count - 1}", None, admin).status == 200, began))
+                ready.append(seconds_until(is_ready, began))
+    report("an empty third node joins and is ready, median of 3, s", median(joins), "<= 1")
+    report(f"a node restarts with {count} records and serves reads, s", median(reads), "<= 1")
+    report("  is ready, s", median(ready))
+
+
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join]}
+    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join, start]}
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)

@@ -290,6 +290,7 @@ start_nchan() {
     shift
     [[ ${1:-} == --group ]] && { limits=(--group "$2"); shift 2; }
     start_nginx "$name" "${limits[@]}" "${1:-}"'
+        location = /health { return 200; }
         location ~ ^/sub/(.+)$ {
             nchan_subscriber eventsource; nchan_channel_id $1; nchan_message_buffer_length 1;
             nchan_eventsource_ping_interval 0; nchan_subscriber_first_message newest;

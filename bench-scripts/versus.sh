@@ -9,6 +9,7 @@
 #
 #   WORK          of these                                                         (all)
 #                   push      events to listeners, beside nginx with Nchan and ntfy; neither writes to a disk
+#                   busy      one topic with 64 messages in flight, beside Nchan
 #                   idle      the memory of a listener, beside the same two; it needs a control group
 #                   http      GET, also over TLS and HTTP/2, beside nginx, which answers a constant
 #                   redis     Redis' commands, beside Valkey with its append-only file and without persistence
@@ -17,7 +18,7 @@
 #   ROUNDS        of each run                                                      (3)
 #   SECONDS_EACH  of one run; push and idle take twice that                       (2)
 #   RECORDS       of `records`                                                     (100000)
-#   LISTENERS     of `push` and `idle`                                             (5000)
+#   LISTENERS     of `push` and `idle`; `busy` has a fifth                         (5000)
 #   OUT           the result, which bench-scripts/graph draws                      (bench-results/versus.json)
 #
 # servers.sh has the settings that all scripts share.
@@ -25,7 +26,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . bench-scripts/servers.sh
 
-works="push idle http redis records synced"
+works="push busy idle http redis records synced"
 WORK=${WORK:-$works}
 ROUNDS=${ROUNDS:-3}
 SECONDS_EACH=${SECONDS_EACH:-2}
@@ -78,18 +79,23 @@ clear_away() {
 # measure WORK SERVER ARGUMENTS…: one run of needletail-bench.
 measure() {
     bench "${@:3}" --pid "${pid[$2]}" --quiet --json >"$temp/run" || fail "$1 of $2 could not be run"
-    python3 - "$temp/run" "$1" "$2" "$LISTENERS" >>"$temp/rows" <<'PYTHON'
+    python3 - "$temp/run" "$1" "$2" >>"$temp/rows" <<'PYTHON'
 import json, sys
-file, work, server, listeners = sys.argv[1:]
+file, work, server = sys.argv[1:]
 result = json.load(open(file))
 figures, latencies = result["figures"], result["latencies_ns"]
 def row(figure, value): print(work, server, figure, value, sep="\t")
-if figures.get("streams", int(listeners)) != int(listeners): sys.exit(f"{work}: {server} did not take all listeners")
+if any(text.endswith("streams were opened") for text in result["cautions"]): sys.exit(f"{work}: {server} did not take all listeners")
 if result["command"] == "hold":
-    row("charged", figures["server.group_a_stream"])
+    if figures["streams_at_end"] < figures["streams"]: sys.exit(f"{work}: {server} did not keep all listeners")
+    if "TLS" not in work: row("charged", figures["server.group_a_stream"])
     row("resident", figures["server.own_a_stream"])
     sys.exit()
-if result["command"] == "push":
+if result["command"] == "busy":
+    row("rate", figures["delivery_rate"])
+    row("quiet", latencies["quiet topic"]["p99"] / 1e3)
+    row("faults", sum(figures.get(name, 0) for name in ("missed", "conflated", "duplicates", "out_of_order")))
+elif result["command"] == "push":
     if not figures["events_heard_by_all"]: sys.exit(f"{work}: {server} delivered nothing in time")
     if figures["deliveries"] > 2 * figures["events"]:
         row("last", latencies["by the kernel, last"]["p50"] / 1e3)
@@ -145,6 +151,22 @@ work_push() {
     done
 }
 
+work_busy() {
+    need_nchan
+    version Nchan dpkg-query -W libnginx-mod-nchan
+    start_needletail needletail --shards 1
+    start_nchan nchan
+    sign_in needletail
+    for _ in $(rounds); do
+        for server in needletail nchan; do
+            paths $server
+            [[ $server != needletail ]] || words=("${auth[@]}" --messages)
+            measure "Deliveries of a busy topic to $((LISTENERS / 5)) listeners" $server busy "$(at $server)/health" \
+                "${words[@]}" --listeners $((LISTENERS / 5)) "${short[@]}"
+        done
+    done
+}
+
 # One round: memory hardly differs from run to run.
 work_idle() {
     need_pushers
@@ -158,19 +180,24 @@ work_idle() {
         clear_away
         end_group $server
     done
-    # over_tls SERVER PORT PATH
+    # over_tls WORK SERVER PORT ARGUMENTS…
     over_tls() {
-        local bytes
-        bytes=$(client bench-scripts/tls-idle.py "${pid[$1]}" "$2" "$3" $((LISTENERS / 5)))
-        row "An idle listener over TLS" "$1" resident "$bytes"
+        paths "$2"
+        measure "$1" "$2" hold "127.0.0.1:$3" "${words[@]:0:2}" --tls --listeners "$LISTENERS" --keys "$LISTENERS" \
+            --warmup 3s --duration 100ms "${@:4}"
         clear_away
     }
+    local secure="An idle listener over TLS" browser="A browser: TLS and HTTP/2"
     start_needletail needletail --shards 1 "${our_tls[@]}"
-    over_tls needletail "${port[needletail]}" '/bench/subscribe/{key}'
+    over_tls "$secure" needletail "${port[needletail]}"
     start_nchan nchan "$nginx_tls"
-    over_tls nchan "$second_port" '/sub/{key}'
+    over_tls "$secure" nchan "$second_port"
     start_ntfy ntfy --listen-https "127.0.0.1:$second_port" --cert-file "$temp/cert.pem" --key-file "$temp/key.pem"
-    over_tls ntfy "$second_port" '/{key}/sse'
+    over_tls "$secure" ntfy "$second_port"
+    start_needletail needletail --shards 1 "${our_tls[@]}"
+    over_tls "$browser" needletail "${port[needletail]}" --h2 1
+    start_nchan nchan "$nginx_tls"
+    over_tls "$browser" nchan "$second_port" --h2 1
 }
 
 work_http() {

@@ -4,7 +4,7 @@
 #
 # Sockets' buffers are counted with the node's memory. Which limits were really in force is read
 # back from the kernel and printed, and so is how often the node was throttled. Exits 1 when a
-# promise was not kept. About two minutes.
+# promise was not kept. About three minutes.
 #
 #   bench-scripts/vps.sh
 #   LIMITS="0.5:512 1:1024" bench-scripts/vps.sh --only get,push

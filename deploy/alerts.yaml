@@ -9,6 +9,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer. Start it, and read the end of its log."
+      # A single event is a problem for one minute, so it wakes nobody.
+      - alert: NeedletailProblem
+        expr: needletail_problem == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has the problem {{ $labels.name }}. Run needletail status, which says what to do."
       - alert: NeedletailRestarts
         expr: changes(needletail_start_time_seconds[30m]) > 2
         labels: {severity: warning}
@@ -19,25 +26,38 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot write to its disk, so it takes no writes. /ready says why."
+          summary: "{{ $labels.instance }} cannot write to its disk, so it refuses writes. /ready says why."
       - alert: NeedletailSnapshotsFail
         expr: increase(needletail_snapshots_failed_total[30m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "A snapshot of {{ $labels.instance }} failed, so its journal grows. Free disk space."
+      # One member of a cluster backs up for all. With the hour of `for`, a nightly backup may be two hours late.
+      - alert: NeedletailBackupOld
+        expr: time() - max by (job) (needletail_last_backup_time_seconds) > 25 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "No node of {{ $labels.job }} has served a backup for 26 hours. Read journalctl -u needletail-backup."
+      - alert: NeedletailCertificateExpires
+        expr: needletail_certificate_expiry_time_seconds - time() < 2 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has less than two days left. Renew it."
       - alert: NeedletailMemoryFull
         expr: sum without (shard) (increase(needletail_writes_refused_for_memory_total[5m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "The memory of {{ $labels.instance }} is full, so it refuses writes. Delete keys, or raise --max-memory."
+      # The node keeps a reserve, so it refuses writes from about 87 % on.
       - alert: NeedletailMemoryLow
         expr: |
-          sum without (shard) (needletail_keyspace_bytes) > 0.9 * needletail_memory_limit_bytes
+          sum without (shard) (needletail_keyspace_bytes) > 0.8 * needletail_memory_limit_bytes
           unless sum without (shard) (needletail_records_evicted_total) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used nine tenths of --max-memory. Delete keys, or raise it."
+          summary: "{{ $labels.instance }} has used four fifths of --max-memory. Delete keys, or raise it."
       - alert: NeedletailConnectionsLow
         expr: sum without (shard) (needletail_connections_open) > 0.9 * needletail_connections_limit
         for: 5m
@@ -78,13 +98,13 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no majority. It refuses writes that read first, strong tables, and changes of accounts."
+          summary: "{{ $labels.instance }} has no majority. It refuses read-modify-writes, strong tables, and account changes."
       - alert: NeedletailEngineAway
         expr: needletail_cluster_engine_connected == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not reach its engine. Read engine/engine.log in its --dir."
+          summary: "{{ $labels.instance }} cannot reach NATS. Read engine/engine.log in its --dir."
       - alert: NeedletailEngineSick
         expr: needletail_cluster_engine_healthy == 0
         for: 5m
@@ -108,7 +128,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is wrong, so it takes no writes. Check NTP."
+          summary: "The clock of {{ $labels.instance }} is wrong, so it refuses writes. Check NTP."
       - alert: NeedletailWritesLost
         expr: increase(needletail_cluster_lost_writes_total[15m]) > 0
         labels: {severity: warning}
@@ -119,7 +139,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} groups have no living holder, so requests for their keys fail."
+          summary: "{{ $value }} groups have no live replica, so requests for their keys fail."
       - alert: NeedletailCopiesMissing
         expr: needletail_cluster_groups_short_of_copies > 0
         for: 30m

@@ -2,7 +2,7 @@ import Journal
 import Keyspace
 import Simulation
 
-/// One shard's log: encoding, framing, and replay.
+/// One shard's journal: encoding, framing, and replay.
 func measureJournal(_ count: Int) {
     let disk = SimulatedDisk(seed: 1)
     let epoch = Epoch(node: node, number: 1, salt: 3, shards: 1)

@@ -3,7 +3,7 @@ import Journal
 import Keyspace
 import Simulation
 
-/// `journal-bench [log|snapshot] [RECORDS]`: what a record costs on its way to the log and back,
+/// `journal-bench [log|snapshot] [RECORDS]`: what a record costs on its way to the disk and back,
 /// and what a snapshot of word-like records takes. In memory: no disk is measured here. Times
 /// are the processor's, so that neighbours hardly count.
 func now() -> Double {

@@ -4,6 +4,7 @@
 // pay for a hundred times as many turns and syncs as in real use, and for still more on a busy machine.
 
 #define _GNU_SOURCE
+#include <signal.h>
 #include <stdint.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -24,5 +25,18 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 // would not repeat.
 int timer_settime(timer_t timer, int flags, const struct itimerspec *value, struct itimerspec *old) {
     (void)timer, (void)flags, (void)value, (void)old;
+    return 0;
+}
+
+// The main thread never wakes to look for problems. It would wake by the real clock.
+int sigtimedwait(const sigset_t *set, siginfo_t *info, const struct timespec *timeout) {
+    (void)set, (void)info, (void)timeout;
+    for (;;) pause();
+}
+
+// The cycle counter stands still, or every request would seem long enough to be charged to its client. The name makes
+// Valgrind call this in place of `machine_ticks`. It has as many instructions.
+unsigned long _vgr00000ZU_NONE_machine_ticks(void) {
+    __asm__ volatile("nop; nop");
     return 0;
 }

@@ -1,56 +1,66 @@
 #!/usr/bin/env python3
 """A backend with users of its own, who send each other notifications: backend.py [PORT] [NODE]
 
-It signs tokens with the node's JWT_SECRET, and appends to inboxes. The node does the rest.
+It signs tokens with the node's JWT_SECRET, appends to inboxes, and revokes at sign-out. The node does the rest.
+Needs `pip install httpx`.
 """
-import base64
-import hmac
 import json
 import os
 import pathlib
 import secrets
 import sys
-import time
+from collections import namedtuple
 from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx
 
 HERE = pathlib.Path(__file__).resolve().parent
 CLIENTS = HERE.parents[1] / "clients"
 sys.path.insert(0, str(CLIENTS / "python"))
-import needletail  # noqa: E402
+from needletail import Client, Refused, sign_token  # noqa: E402
 
 PORT = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
 SECRET = os.environ.get("JWT_SECRET") or sys.exit("Set JWT_SECRET to the secret that the node was started with.")
 
+User = namedtuple("User", "id name password")
+# Pages can read `sid` in their tokens, so it is not the cookie.
+Session = namedtuple("Session", "user sid")
+
 # These two stand for your database. A real one has hashes of the passwords.
-PASSWORDS = {"alice": "wonderland", "bob": "builder"}
+USERS = {user.id: user for user in [User("1", "alice", "wonderland"), User("2", "bob", "builder")]}
 sessions = {}
 
-
-def sign(user, **claims):
-    """A JWT of one hour. Any JWT library does the same."""
-    def encode(data):
-        return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-    claims = {"sub": user, "exp": int(time.time()) + 3600, **claims}
-    text = ".".join(encode(json.dumps(part).encode()) for part in [{"alg": "HS256", "typ": "JWT"}, claims])
-    return text + "." + encode(hmac.digest(SECRET.encode(), text.encode(), "sha256"))
+# The node does not count a backend as one user: it has no quota and no rate limit.
+backend = Client(NODE, lambda: sign_token(SECRET, "backend", role="backend", write=["inbox/*"]))
 
 
-def page_token(user):
-    return sign(user, read=[f"inbox/{user}", f"read/{user}", "online/*"], write=[f"read/{user}", f"online/{user}"])
+def page_token(session):
+    """Topics have the user's id. A name could change hands, or end in `*`."""
+    me = session.user.id
+    return sign_token(SECRET, me, sid=session.sid, read=[f"inbox/{me}", f"read/{me}", "online/*"], write=[f"read/{me}", f"online/{me}"])
 
 
 def send(sender, receiver, text):
     """One write reaches the open page, waits in the inbox, and is pushed if nobody sees it."""
-    needletail.append(f"{NODE}/inbox/append/{receiver}?keep=1000", {"title": f"From {sender}", "body": text},
-                      sign("backend", write=["inbox/*"]))
+    backend.append("inbox", receiver.id, {"title": f"From {sender.name}", "body": text}, keep=1000)
+
+
+def sign_out(cookie):
+    """Ends one browser's tokens, stream and pushes. The session goes first, or a page could get a new token meanwhile."""
+    if session := sessions.pop(cookie, None):
+        try:
+            backend.revoke(session.user.id, sid=session.sid)
+        except (Refused, httpx.TransportError):
+            sessions[cookie] = session  # so that the user can try again
+            raise
 
 
 class Handler(BaseHTTPRequestHandler):
-    def user(self):
+    def cookie(self):
         cookie = SimpleCookie(self.headers.get("Cookie", "")).get("session")
-        return cookie and sessions.get(cookie.value)
+        return cookie and cookie.value
 
     def do_GET(self):
         if self.path == "/":
@@ -58,19 +68,31 @@ class Handler(BaseHTTPRequestHandler):
         elif self.path == "/service-worker.js":
             self.answer(200, (CLIENTS / "javascript/service-worker.js").read_text(), "text/javascript")
         elif self.path == "/me":
-            user = self.user()
-            self.answer(200, json.dumps(user and {"name": user, "token": page_token(user), "users": list(PASSWORDS)}))
+            session, names = sessions.get(self.cookie()), {user.id: user.name for user in USERS.values()}
+            self.answer(200, json.dumps(session and {"id": session.user.id, "token": page_token(session), "names": names}))
         else:
             self.answer(404, "{}")
 
     def do_POST(self):
         body = json.loads(self.rfile.read(min(int(self.headers.get("Content-Length", 0)), 10_000)))
-        if self.path == "/login" and body["name"] in PASSWORDS and PASSWORDS[body["name"]] == body["password"]:
-            session = secrets.token_urlsafe()
-            sessions[session] = body["name"]
-            self.answer(200, "{}", cookie=f"session={session}; HttpOnly; SameSite=Strict")
-        elif self.path == "/send" and self.user() and body["to"] in PASSWORDS:
-            send(self.user(), body["to"], body["text"])
+        try:
+            self.post(body, sessions.get(self.cookie()))
+        except (Refused, httpx.TransportError) as error:
+            self.log_error("the node: %r", error)
+            self.answer(502, "{}")
+
+    def post(self, body, session):
+        user = next((user for user in USERS.values() if (user.name, user.password) == (body.get("name"), body.get("password"))), None)
+        if self.path == "/login" and user:
+            sign_out(self.cookie())
+            cookie = secrets.token_urlsafe()
+            sessions[cookie] = Session(user, secrets.token_urlsafe(12))
+            self.answer(200, "{}", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
+        elif self.path == "/logout":
+            sign_out(self.cookie())
+            self.answer(200, "{}", cookie="session=; Max-Age=0")
+        elif self.path == "/send" and session and body["to"] in USERS:
+            send(session.user, USERS[body["to"]], body["text"])
             self.answer(200, "{}")
         else:
             self.answer(403, "{}")
@@ -86,8 +108,9 @@ class Handler(BaseHTTPRequestHandler):
 
 
 # In these tables a token opens the topics that it names, and nothing else.
-for table in ["inbox", "read", "online"]:
-    needletail.put(f"{NODE}/{table}", {"read": "granted", "write": "granted"}, sign("backend", needletail="admin"))
+with Client(NODE, sign_token(SECRET, "setup", role="admin", seconds=60)) as admin:
+    for table in ["inbox", "read", "online"]:
+        admin.set_rules(table, read="granted", write="granted")
 server = ThreadingHTTPServer(("127.0.0.1", PORT), Handler)
 print(f"Open http://127.0.0.1:{PORT} as alice (wonderland), and in a private window as bob (builder).", flush=True)
 server.serve_forever()

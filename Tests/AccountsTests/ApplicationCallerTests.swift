@@ -152,4 +152,19 @@ private func signed(
         #expect(missed.revoke(login: 10, of: mallory, opensTopics: false))
         #expect(!missed.revoke(login: 3, of: ada, opensTopics: true))
     }
+
+    @Test func `revocations of many users are not listed for ever, and none is hidden`() {
+        let ends = LoginEnds()
+        var (far, near) = (0, 0)
+        for number in 1...UInt64(2 * LoginEnds.droppedMax) {
+            let user = Identifier(high: 9, low: number)
+            let revocation = Revocation(user: user, session: user, issuedUpToS: 1, untilS: 9)
+            _ = ends.apply(.application(revocation), nowS: 1)
+        }
+        near = ends.changes - 10_000
+        let (all, some) = (ends.takeNew(since: &far), ends.takeNew(since: &near))
+        #expect(all.revoke(login: 0, of: Identifier(high: 9, low: 1), opensTopics: true))
+        #expect(all.revoke(login: 0, of: .admin, opensTopics: false))
+        #expect(!some.revoke(login: 0, of: .admin, opensTopics: false))
+    }
 }

@@ -1,6 +1,9 @@
 import FaultyServer
 import Testing
 
+import class TestClient.Client
+import class TestClient.Feed
+import func TestClient.becomes
 import func TestClient.inOneOfSeveralTries
 import func TestClient.requireInTime
 
@@ -333,6 +336,22 @@ import func TestClient.requireInTime
         }
     }
 
+    @Test func `a good server skips no listener when another one leaves during an event`() throws {
+        var faults = Faults()
+        faults.heldEvery = 1
+        faults.heldMs = 200
+        let server = try FaultyServer(faults)
+        defer { server.stop() }
+        let leaving = try Feed(Client(port: server.port, tls: nil), "/t/subscribe/a")
+        let staying = try Feed(Client(port: server.port, tls: nil), "/t/subscribe/b")
+        let writer = try Client(port: server.port, tls: nil)
+        try writer.send("PUT /t/key/b HTTP/1.1\r\nContent-Length: 2\r\n\r\n{}")
+        try #require(becomes { server.injected.held == 1 })
+        leaving.close()
+        #expect(try staying.next()?.data == "{}")
+        writer.close()
+    }
+
     @Test func `what a server sends during an outage and never again has not arrived`() throws {
         try inOneOfSeveralTries {
             var faults = Faults()
@@ -343,6 +362,29 @@ import func TestClient.requireInTime
             #expect(deliveries < 400)
             #expect(report.figure("arrived") == deliveries / 400 * 100)
         }
+    }
+
+    @Test(arguments: ["", "--ws"])
+    func `skimming a busy topic overlooks no event, no copy and no notice`(_ words: String) throws {
+        var faults = Faults()
+        faults.laggedEvery = 61
+        faults.doubledEvery = 7
+        let (report, _) = try run(
+            "busy --flood --warmup 0 --duration 1s --listeners 3 --timeout 30s --drain 30s "
+                + words, faults)
+        let (deliveries, conflated) = (report.count("deliveries"), report.count("conflated"))
+        #expect(deliveries + conflated == report.count("events") * 3)
+        #expect(conflated > 0 && conflated == report.count("lagged"))
+        #expect(report.count("duplicates") > 0)
+        #expect(report.figure("foreign") == nil && report.figure("stream_violations") == nil)
+    }
+
+    @Test func `a write that is refused for good stops the run, with the reason`() throws {
+        var faults = Faults()
+        faults.refusedEvery = 1
+        faults.refusal = "403 Forbidden"
+        let error = #expect(throws: RunError.self) { try run("put --duration 1h", faults) }
+        #expect(error?.description.contains("refused with 403: busy") == true)
     }
 
     @Test func `idle streams are held and counted`() throws {
@@ -374,7 +416,7 @@ import func TestClient.requireInTime
         }
         report.judge(busiest: 0.97, figures: figures, isOpen: true)
         #expect(report.cautions.contains { $0.contains("97 % of a processor") })
-        #expect(report.cautions.contains { $0.contains("itself was late") })
+        #expect(report.cautions.contains { $0.contains("generator was late") })
         var calm = Report(command: "get", target: "t", label: "")
         calm.judge(busiest: 0.5, figures: ThreadFigures(), isOpen: false)
         #expect(calm.cautions.isEmpty)

@@ -54,6 +54,15 @@ import Testing
         #expect(try holds("get", 900, judgesFigures: false))
     }
 
+    @Test func `a smoke run names its true counts, and no promise as kept`() throws {
+        var push = try promise("push")
+        push.listeners = 50
+        let line = Verdicts.Line(promise: push, measured: 9.86, remark: "", isWhole: true)
+        let table = Verdicts(lines: [line], judgesFigures: false).table
+        #expect(table.contains("p99, 50 listeners") && table.hasSuffix("9.86 ms  ran\n"))
+        #expect(!table.contains("PASS") && !table.contains("5.00 ms"))
+    }
+
     @Test(arguments: [true, false])
     func `a run that lost something or measured nothing fails`(_ judgesFigures: Bool) throws {
         #expect(try !holds("broadcast", nil, judgesFigures: judgesFigures))
@@ -98,7 +107,7 @@ import Testing
             _ = try VerifyRun(settings: settings).verdicts()
             Issue.record("it ran")
         } catch {
-            #expect(error.description.contains("ended before it was ready"))
+            #expect(error.description.contains("exited before it was ready"))
         }
     }
 }

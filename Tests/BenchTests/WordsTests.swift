@@ -53,7 +53,8 @@ import Testing
             ("get h:1 --connections", "--connections: needs a value"),
             ("get h:1 --connections many", "\"many\" is not a whole number from 1 to 20000"),
             ("get h:1 --connections 0", "\"0\" is not a whole number"),
-            ("get h:1 --json=yes", "--json: takes no value"), ("get h:1 g:2", "one word too many"),
+            ("get h:1 --json=yes", "--json: takes no value"),
+            ("get h:1 g:2", "unexpected argument"),
             ("get h:99999", "is not a target"), ("get ftp://h", "is not a target"),
             ("get h:1 --duration 5x", "is not a time"), ("put h:1 --size 5GB", "is not a size"),
             ("get h:1 --rate 0", "is not a number of requests"),
@@ -66,8 +67,10 @@ import Testing
             ("push h:1 --h2 10 --ws", "--h2: is for listeners"),
             ("get h:1 --h2 10", "--h2: is for listeners"), ("storm --log", "--log: is for push"),
             ("drops h:1 --outage 0", "--outage: must be longer"),
-            ("storm h:1", "one word too many"),
-            ("verify --only speed", "is not of memory, disk"), ("verify h:1", "one word too many"),
+            ("push h:1 --flood", "--flood: is for busy"), ("busy h:1 --keys 2", "has one topic"),
+            ("storm h:1", "unexpected argument"),
+            ("verify --only speed", "is not of memory, disk"),
+            ("verify h:1", "unexpected argument"),
         ])
     func `a wrong word is answered with the word and what is right`(_ line: String, _ why: String) {
         let answer = refusal(line)
@@ -95,6 +98,24 @@ import Testing
         #expect(text.contains("<path class=curve d=\"M56.0 ") && text.contains("Caution: none"))
         #expect(text.contains("&lt;script&gt;"))
         for word in ["<script", " src=", "href=", "url("] { #expect(!text.contains(word)) }
+    }
+
+    @Test func `the answer comes first and names lost work, and details need verbose`() {
+        var report = report(rate: 1234, latency: 2_500_000)
+        report.add("requests", 3, "")
+        let answer = "1,234 replies a second, 99 % of them within 2.5 ms; but 3 requests failed.\n"
+        #expect(report.text(isVerbose: false) == answer + "caution: none\n")
+        #expect(report.text(isVerbose: true) == answer + "\n" + report.table)
+    }
+
+    @Test func `listeners that stopped reading do not count as reached`() {
+        var report = report(rate: 1234, latency: 2_500_000)
+        report.command = "push"
+        report.latencies[0].name = "delivery"
+        report.add("streams", 500, "")
+        report.add("stopped.listeners", 150, "")
+        #expect(report.answer.contains("350 listeners"))
+        #expect(report.answer.hasSuffix("beside 150 that stopped reading."))
     }
 
     @Test func `a page of refused requests claims no latency`() {

@@ -24,20 +24,20 @@ import Testing
         #expect(Diagnosis.findings(well).isEmpty)
         #expect(
             Diagnosis.text(well)
-                == "Nothing stands in the way: first bytes after 12 ms, and the stream was open for 70 s.\n"
+                == "No problems found: first bytes after 12 ms, and the stream was open for 70 s.\n"
         )
     }
 
     @Test func `bytes that come late are held back, and nginx is told to let go`() {
         let held = seen([(10, head + "Server: nginx/1.22\r\n\r\n"), (60_000, "retry: 1000\n\n")])
         let findings = Diagnosis.findings(held)
-        #expect(findings.map(\.what).first?.hasPrefix("Something holds bytes back") == true)
+        #expect(findings.map(\.what).first?.hasPrefix("Something buffers the stream") == true)
         #expect(findings.first?.cures == [.init(program: .nginx, line: "proxy_buffering off;")])
     }
 
     @Test func `signs of life that do not come are noticed`() {
         let silent = seen([(10, head + "\r\nretry: 1000\n\n"), (50_000, ":\n")])
-        #expect(Diagnosis.findings(silent).first?.what.contains("nothing came for 50 s") == true)
+        #expect(Diagnosis.findings(silent).first?.what.contains("nothing arrived for 50 s") == true)
         // Nobody shows itself: there is a line for each.
         #expect(Diagnosis.findings(silent).first?.cures.count == 3)
     }
@@ -59,7 +59,7 @@ import Testing
     {
         let start = [(ms: 10, text: head + "Server: awselb/2.0\r\n\r\nretry: 1000\n\n")]
         let cut = seen(start + beats.dropLast(), end: .ended(atMs: 60_010), atMs: 60_010)
-        #expect(Diagnosis.findings(cut).map(\.what) == ["Something cuts the stream after 60 s."])
+        #expect(Diagnosis.findings(cut).map(\.what) == ["Something closes the stream after 60 s."])
         #expect(Diagnosis.findings(cut).first?.cures.first?.line.contains("idle_timeout") == true)
         let stopped = seen(
             start + [(2000, "event: b"), (2001, "ye\ndata: {}\n\n")], end: .ended(atMs: 2002),
@@ -68,9 +68,10 @@ import Testing
     }
 
     @Test(arguments: [
-        ("502 Bad Gateway", "does not reach the node"), ("401 Unauthorized", "wants a token"),
+        ("502 Bad Gateway", "does not reach the node"), ("401 Unauthorized", "needs a token"),
         ("301 Moved\r\nLocation: https://b", "moved to https://b"),
-        ("200 OK\r\nContent-Type: text/html", "text/html, no stream"), ("418 Teapot", "status 418"),
+        ("200 OK\r\nContent-Type: text/html", "text/html, not a stream"),
+        ("418 Teapot", "status 418"),
     ])
     func `a reply that is no stream is explained`(_ reply: String, _ part: String) {
         let text = Diagnosis.text(seen([(5, "HTTP/1.1 \(reply)\r\n\r\n")]))

@@ -176,7 +176,7 @@ import Testing
                 """)
         let load = try run(["--stat", "-r", "2", "-i", "0.05"]).output.split(separator: "\n")
         #expect(load.count == 3 && load[1].hasPrefix("3 "))
-        #expect(try run(["--latency"]).output.hasPrefix("least "))
+        #expect(try run(["--latency"]).output.hasPrefix("min "))
     }
 
     @Test func `commands are piped in, and errors are counted`() throws {

@@ -143,9 +143,10 @@ import Wire
     }
 
     @Test(arguments: [
-        (["-p", "0"], "no port"), (["-p"], "needs a value"), (["-n", "x"], "no number"),
+        (["-p", "0"], "not a port"), (["-p"], "needs a value"),
+        (["-n", "x"], "not a database number"),
         (["-u", "http://a"], "is not redis://"), (["-u", "rediss://a"], "is not redis://"),
-        (["--wrong"], "no such option"), (["-i", "-1"], "no number of seconds"),
+        (["--wrong"], "no such option"), (["-i", "-1"], "not a number of seconds"),
     ])
     func `what can't be meant is refused by name`(_ words: [String], _ why: String) {
         guard

@@ -51,8 +51,8 @@ import Testing
         #expect(mends([(101, 0), (5, 1), nil]).isEmpty)
     }
 
-    @Test func `only the holders of a group have a say`() {
-        let group = Placement.Group(primary: 1, roles: [1: .holds, 2: .holds, 3: .gains])
+    @Test func `only the replicas of a group have a say`() {
+        let group = Placement.Group(primary: 1, roles: [1: .serves, 2: .serves, 3: .gains])
         let map = Placement(number: 1, replicas: 2, groups: Array(repeating: group, count: 128))
         #expect(mends([(5, 1), (5, 1), nil, nil, nil], map: map).isEmpty)
         #expect(mends([(5, 1), nil, nil, nil, nil], map: map) == ["2 takes from 1"])

@@ -14,7 +14,7 @@ private struct NoRecords: Records {
     func keepStored(_ mark: Mark, sequence: UInt64) {}
     func dropTombstones(upTo stamp: Stamp) {}
     func group(of entry: Entry, under map: Placement) -> Int? { nil }
-    func keep(_ holdings: Holdings) {}
+    func keep(_ inventory: Inventory) {}
 }
 
 @Suite("Eventual tables on several nodes") struct EventualTests {

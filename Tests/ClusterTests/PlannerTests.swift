@@ -40,6 +40,44 @@ private struct Obedient {
 }
 
 @Suite("The planner of the map") struct PlannerTests {
+    @Test func `gives an unfit member no primaries, and gives them back later`() {
+        var cluster = Obedient(members: 4, replicas: 2)
+        for isFit in [false, true] {
+            cluster.planner.members[2]?.isFit = isFit
+            cluster.settle()
+            #expect(cluster.map!.groups.contains { $0.primary == 2 } == isFit)
+            #expect(cluster.copies == 0)
+        }
+    }
+
+    @Test func `is one member whichever links among five are cut, if any hears a majority`() {
+        let all: [Origin] = [1, 2, 3, 4, 5]
+        let links = all.flatMap { one in all.filter { $0 > one }.map { Set([one, $0]) } }
+        for cuts in 0..<1 << links.count {
+            var ballots: [Origin: Ballot] = [:]
+            func heard(by me: Origin) -> [Origin: Ballot] {
+                ballots.filter { other, _ in
+                    links.firstIndex(of: [me, other]).map { cuts >> $0 & 1 == 0 } ?? false
+                }
+            }
+            for me in all + all + all {
+                ballots[me] = Ballot(of: me, isFit: heard(by: me).count >= 2, heard: heard(by: me))
+            }
+            let planners = all.filter { ballots[$0]!.elects($0, heard: heard(by: $0), members: 5) }
+            #expect(planners.count == (ballots.values.contains(where: \.isFit) ? 1 : 0))
+        }
+    }
+
+    @Test func `is nobody else while a member that does not vote has the lowest origin`() {
+        let old = Ballot(isFit: false)
+        let voter = Ballot(isFit: true, choice: 2, heardCount: 2)
+        #expect(!voter.elects(2, heard: [1: old, 3: voter], members: 3))
+        #expect(voter.elects(2, heard: [3: voter, 4: old], members: 3))
+        // The old member hears a lower one, so it does not plan.
+        let third = Ballot(isFit: true, choice: 3, heardCount: 2)
+        #expect(third.elects(3, heard: [1: third, 2: old], members: 3))
+    }
+
     @Test func `makes no map while every member is to hold everything`() {
         #expect(Obedient(members: 3, replicas: 3).map == nil)
     }
@@ -50,7 +88,7 @@ private struct Obedient {
         let cluster = Obedient(members: members, replicas: 3)
         let map = try #require(cluster.map)
         #expect(cluster.isEven && cluster.copies == 0)
-        #expect(map.groups.allSatisfy { $0.roles.count == 3 && $0.roles[$0.primary] == .holds })
+        #expect(map.groups.allSatisfy { $0.roles.count == 3 && $0.roles[$0.primary] == .serves })
         let primaries = cluster.living.map { origin in map.groups.count { $0.primary == origin } }
         #expect(primaries.max()! - primaries.min()! <= 2)
         for origin in cluster.living {
@@ -87,9 +125,9 @@ private struct Obedient {
         #expect(cluster.isEven && cluster.map!.kept(by: 2).isEmpty)
     }
 
-    @Test func `never gives away a group whose holders are all dead, until they are forgotten`() {
+    @Test func `never gives away a group whose replicas are all dead, until they are forgotten`() {
         var cluster = Obedient(members: 6, replicas: 2)
-        let dead = cluster.map!.holders(of: 0)
+        let dead = cluster.map!.replicas(of: 0)
         for origin in dead { cluster.planner.members[origin]?.state = .lost }
         cluster.settle()
         #expect(Set(cluster.map!.groups[0].roles.keys) == Set(dead))
@@ -98,10 +136,10 @@ private struct Obedient {
         #expect(cluster.map!.orphans(without: dead[1]).has(0))
         cluster.planner.members[dead[1]] = nil
         cluster.settle()
-        #expect(cluster.isEven && cluster.map!.holders(of: 0).count == 2)
+        #expect(cluster.isEven && cluster.map!.replicas(of: 0).count == 2)
     }
 
-    @Test func `keeps a holder until its successor reports the group`() throws {
+    @Test func `keeps a replica until its successor reports the group`() throws {
         var cluster = Obedient(members: 4, replicas: 3)
         cluster.add(5)
         let map = try #require(cluster.planner.step(cluster.map))

@@ -14,7 +14,7 @@ private struct MergedKeys: Records {
     }
     func commit(_ entry: Entry) {}
     func keep(_ cursor: Cluster.Cursor, of origin: Origin) {}
-    func keep(_ holdings: Holdings) {}
+    func keep(_ inventory: Inventory) {}
     func dropCursor(of origin: Origin) {}
     func keepRelay(_ isOwed: Bool) {}
     func keepJoined(complete: Stamp) {}
@@ -27,7 +27,7 @@ private struct MergedKeys: Records {
     private func map(_ number: UInt64, _ role: Placement.Role? = nil, spreads: Bool = true)
         -> Placement
     {
-        let group = Placement.Group(primary: 1, roles: [1: .holds, 2: .holds])
+        let group = Placement.Group(primary: 1, roles: [1: .serves, 2: .serves])
         var map = Placement(
             number: number, replicas: 2, groups: Array(repeating: group, count: 128))
         map.groups[0].roles[2] = role
@@ -71,7 +71,7 @@ private struct MergedKeys: Records {
         return try #require(request)
     }
 
-    @Test func `end on equal holders after any storm, and lose nothing`() throws {
+    @Test func `end on equal replicas after any storm, and lose nothing`() throws {
         var counts = SpreadTrial.Counts()
         for seed in 0..<EventualTests.seeds / 4 { counts.add(try SpreadTrial.run(seed: seed)) }
         #expect(counts.writes > 1000 && counts.crashes > 50 && counts.forgotten > 5)
@@ -79,7 +79,7 @@ private struct MergedKeys: Records {
     }
 
     @Test(arguments: [48896, 56765] as [UInt64])
-    func `a group that lost all holders by force ends equal on its new ones`(seed: UInt64) throws {
+    func `a group that lost all replicas by force ends equal on its new ones`(seed: UInt64) throws {
         #expect(try SpreadTrial.run(seed: seed).forgotten > 0)
     }
 
@@ -98,7 +98,7 @@ private struct MergedKeys: Records {
         #expect(live.entries.map(\.key) == [[1]] && live.last == 3 && stored.entries.count == 3)
         #expect(Batch(packed: live.packed) == live && Batch(packed: stored.packed) == stored)
         for (var reader, isGap) in [
-            (replica(2, map(1)), false), (replica(2), true), (replica(2, map(1, .holds)), true),
+            (replica(2, map(1)), false), (replica(2), true), (replica(2, map(1, .serves)), true),
             (replica(2, map(2, spreads: false)), true),
         ] {
             var records = MergedKeys()
@@ -119,24 +119,24 @@ private struct MergedKeys: Records {
         #expect(!replica(1, map(1, spreads: false), map(2)).isRelaying)
     }
 
-    @Test func `a holder gives a group only with the gainer's map and strong writes`() throws {
+    @Test func `a replica gives a group only with the gainer's map and strong writes`() throws {
         let request = try gainRequest(sequence: 9)
         #expect(replica(1, map(1)).copyHead(for: request, sequence: 9) == nil)
         #expect(replica(1, map(2, .gains)).copyHead(for: request, sequence: 8) == nil)
         #expect(replica(1, map(2, .gains)).copyHead(for: request, sequence: 9)?.part?.asked == [0])
     }
 
-    @Test func `a holder stops giving a group that it has lost`() throws {
-        var (holder, records) = (replica(1, map(2, .gains)), MergedKeys())
-        let head = try #require(holder.copyHead(for: try gainRequest(sequence: 0)))
+    @Test func `a replica stops giving a group that it has lost`() throws {
+        var (giver, records) = (replica(1, map(2, .gains)), MergedKeys())
+        let head = try #require(giver.copyHead(for: try gainRequest(sequence: 0)))
         var next = map(3, .gains)
         next.groups[1].roles[1] = nil
-        holder.adopt(next, &records)
-        #expect(holder.mayGive(head))
+        giver.adopt(next, &records)
+        #expect(giver.mayGive(head))
         next.number = 4
         next.groups[0].roles[1] = nil
-        holder.adopt(next, &records)
-        #expect(!holder.mayGive(head))
+        giver.adopt(next, &records)
+        #expect(!giver.mayGive(head))
     }
 
     @Test func `long values travel whole while a group is copied or the maps differ`() {
@@ -146,23 +146,23 @@ private struct MergedKeys: Records {
         #expect(!replica(2, map(2, .gains)).confirmsSplices(underMap: 2))
     }
 
-    @Test func `requests, headers, reports and holdings arrive as they were sent`() throws {
+    @Test func `requests, headers, reports and inventories arrive as sent`() throws {
         let request = try gainRequest(sequence: 9)
-        let holder = replica(1, map(2, .gains))
-        let part = try #require(holder.copyHead(for: request, sequence: 9)?.part)
+        let giver = replica(1, map(2, .gains))
+        let part = try #require(giver.copyHead(for: request, sequence: 9)?.part)
         var report = Report(number: 7, whole: [3, 127])
         (report.isFull, report.marks) = (true, [4: Mark(2, 5)])
         var packer = Packer()
         request.pack(into: &packer)
         part.pack(into: &packer)
         report.pack(into: &packer)
-        holder.holdings?.pack(into: &packer)
+        giver.inventory?.pack(into: &packer)
         var from = Unpacker(packer.bytes)
         let read = (
             CopyRequest(from: &from), CopyHead.Part(from: &from), Report(from: &from),
-            Holdings(from: &from)
+            Inventory(from: &from)
         )
-        #expect(read == (request, part, report, holder.holdings))
+        #expect(read == (request, part, report, giver.inventory))
         #expect(from.isWhole && from.left == 0)
     }
 }

@@ -3,6 +3,12 @@ import Simulation
 import Testing
 
 @Suite("Strong tables on several nodes") struct StrongTests {
+    @Test
+    func `a moved key is refused in the words on which a node of the first release tries again`() {
+        let sentence = "The key has moved to another node, so nothing was changed: try again"
+        #expect("\(WriteBlock.moved.sentence)" == sentence)
+    }
+
     private struct NoRecords: GroupRecords {
         let sequence: UInt64 = 0
         func apply(_ proposal: Proposal, sequence: UInt64) {}
@@ -29,12 +35,12 @@ import Testing
 
     @Test func `the node that has waited longest appends next, unless it falls silent`() {
         var turns = AppendOrder()
-        turns.claimed(by: 2, since: 5, at: 0)
+        turns.waits(2, since: 5, at: 0)
         #expect(!turns.isTurn(of: 1, since: 6, at: 0) && !turns.isTurn(of: 3, since: 5, at: 0))
         #expect(turns.isTurn(of: 1, since: 5, at: 0))
-        #expect(turns.isTurn(of: 1, since: 6, at: AppendOrder.claimMs))
+        #expect(turns.isTurn(of: 1, since: 6, at: AppendOrder.waitMsMax))
         turns.appended(by: 2, sequence: 7)
-        turns.claimed(by: 2, since: 5, at: 0)
+        turns.waits(2, since: 5, at: 0)
         #expect(turns.isTurn(of: 1, since: 6, at: 0))
     }
 

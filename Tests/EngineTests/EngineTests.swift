@@ -164,7 +164,7 @@ private let hasEngine = ConditionTrait.enabled(
         for _ in 0..<600 where link.trouble?.contains("another user") != true {
             #expect(link.wait(timeoutMs: 50, alsoReadable: -1).isEmpty)
         }
-        #expect(link.trouble == "another user (uid \(geteuid())) listens at the engine's port")
+        #expect(link.trouble == "another user (uid \(geteuid())) listens on the NATS port")
         #expect(link.greeting.isEmpty && !link.isConnected)
     }
 

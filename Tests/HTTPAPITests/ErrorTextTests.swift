@@ -50,4 +50,11 @@ import Testing
         let inner: ErrorText = "at byte \(-1)"
         #expect(body("Not JSON \(inner)") == #"{"error":"Not JSON at byte -1"}"#)
     }
+
+    @Test func `another node's error is written again as it came`() {
+        let sent: ErrorText = "Send a \"version\", not ä or \\"
+        #expect(ErrorText(foreignBody: sent.body)?.body == sent.body)
+        #expect(ErrorText(foreignBody: Array("{\"value\":1}".utf8))?.body == nil)
+        #expect(ErrorText(foreignBody: [])?.body == nil)
+    }
 }

@@ -34,11 +34,11 @@ import Wire
             }
         }
         let missing = routed.subtracting(described).map { "\($0.method) \($0.path)" }
-        #expect(missing == [], "describe them in Sources/Reference, and run ./dev docs")
+        #expect(missing == [], "describe them in Tests/Support/Reference, and run ./dev docs")
         let extra = described.subtracting(routed).filter { !$0.path.hasPrefix("/key/") }
         #expect(
             extra.map { "\($0.method) \($0.path)" } == [],
-            "Sources/Reference has paths that are not routed")
+            "Tests/Support/Reference has paths that are not routed")
     }
 
     @Test func `parameters, bodies and rights are those of the route table`() {
@@ -64,6 +64,7 @@ import Wire
         case .reader: .readers
         case .writer: .owner
         case .person, .signedIn: .signedIn
+        case .backend: .backend
         case .admin: .admin
         }
     }

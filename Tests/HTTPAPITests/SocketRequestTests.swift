@@ -94,17 +94,18 @@ import Wire
             parse(start + ",\"key\":\"k\",\"initial\":true,\"lastEventId\":\"5f-0.1\"}")
                 == "subscribe 1 t key k since 5f-0.1")
         #expect(
-            parse(start + ",\"keys\":[]}") == "! 1: keys is a list of strings of 1 to 1024 bytes")
-        #expect(parse(start + ",\"keys\":[\"\"]}").hasPrefix("! 1: keys is"))
-        #expect(parse(start + ",\"keys\":[1]}").hasPrefix("! 1: keys is"))
-        #expect(parse(start + ",\"keys\":\"a\"}").hasPrefix("! 1: keys is"))
+            parse(start + ",\"keys\":[]}")
+                == "! 1: keys must be a list of strings of 1 to 1024 bytes")
+        #expect(parse(start + ",\"keys\":[\"\"]}").hasPrefix("! 1: keys must be"))
+        #expect(parse(start + ",\"keys\":[1]}").hasPrefix("! 1: keys must be"))
+        #expect(parse(start + ",\"keys\":\"a\"}").hasPrefix("! 1: keys must be"))
         #expect(
             parse(start + ",\"key\":\"k\",\"prefix\":\"p\"}")
                 == "! 1: Only one of key, keys and prefix may be given")
-        #expect(parse(start + ",\"initial\":0}") == "! 1: initial is true or false")
+        #expect(parse(start + ",\"initial\":0}") == "! 1: initial must be true or false")
         let many = (0..<1024).map { "\"k\($0)\"" }.joined(separator: ",")
         #expect(parse(start + ",\"keys\":[\(many)]}").hasPrefix("subscribe"))
-        #expect(parse(start + ",\"keys\":[\(many),\"one\"]}").hasPrefix("! 1: keys is"))
+        #expect(parse(start + ",\"keys\":[\(many),\"one\"]}").hasPrefix("! 1: keys must be"))
     }
 
     @Test func `what is wrong is told with the id, where there is one`() {
@@ -116,38 +117,39 @@ import Wire
         #expect(parse("{\"id\":7,").hasPrefix("! 7: "))
         #expect(parse("{}").hasPrefix("! : The message has no id"))
         #expect(parse("{\"op\":\"ping\"}").hasPrefix("! : The message has no id"))
-        #expect(parse("{\"id\":null,\"op\":\"ping\"}").hasPrefix("! : id is a number or a string"))
+        #expect(
+            parse("{\"id\":null,\"op\":\"ping\"}").hasPrefix("! : id must be a number or a string"))
         let long = String(repeating: "1", count: 65)
-        #expect(parse("{\"id\":\(long),\"op\":\"ping\"}").hasPrefix("! : id is a number"))
-        #expect(parse("{\"id\":1}").hasPrefix("! 1: op is subscribe"))
-        #expect(parse("{\"id\":1,\"op\":\"PING\"}").hasPrefix("! 1: op is subscribe"))
+        #expect(parse("{\"id\":\(long),\"op\":\"ping\"}").hasPrefix("! : id must be a number"))
+        #expect(parse("{\"id\":1}").hasPrefix("! 1: op must be subscribe"))
+        #expect(parse("{\"id\":1,\"op\":\"PING\"}").hasPrefix("! 1: op must be subscribe"))
         #expect(
             parse("{\"id\":1,\"op\":\"ping\",\"key\":\"k\"}")
-                == "! 1: Unknown member 'key': the operation ping does not take it")
+                == "! 1: Unknown field 'key': the operation ping does not take it")
         #expect(
             parse("{\"id\":1,\"op\":\"get\",\"key\":\"k\",\"ifMatch\":1}").contains("'ifMatch'"))
         #expect(
             parse("{\"id\":1,\"op\":\"ping\",\"x\":1}")
-                == "! 1: Unknown member 'x'")
+                == "! 1: Unknown field 'x'")
         #expect(
             parse("{\"id\":1,\"op\":\"ping\",\"op\":\"ping\"}") == "! 1: The message has 'op' twice"
         )
         #expect(parse("{\"id\":1,\"op\":\"get\"}") == "! 1: The operation get needs a key")
         #expect(
             parse("{\"id\":1,\"op\":\"get\",\"key\":1}")
-                == "! 1: A key is a string of 1 to 1024 bytes")
+                == "! 1: A key must be a string of 1 to 1024 bytes")
         #expect(
             parse("{\"id\":1,\"op\":\"get\",\"key\":\"k\",\"table\":\"_t\"}").hasPrefix(
-                "! 1: A table's name is"))
+                "! 1: A table name must be"))
         #expect(
             parse("{\"id\":1,\"op\":\"put\",\"key\":\"k\"}")
                 == "! 1: The operation put needs a value")
         #expect(
             parse("{\"id\":1,\"op\":\"put\",\"key\":\"k\",\"value\":1,\"ttl\":-1}").hasPrefix(
-                "! 1: ttl is"))
+                "! 1: ttl must be"))
         #expect(
             parse("{\"id\":1,\"op\":\"put\",\"key\":\"k\",\"value\":1,\"ttl\":null}").hasPrefix(
-                "! 1: ttl is"))
+                "! 1: ttl must be"))
         #expect(
             parse("{\"id\":1,\"op\":\"put\",\"key\":\"k\",\"value\":1,\"ifMatch\":0}").hasPrefix(
                 "! 1: A condition"))
@@ -161,7 +163,7 @@ import Wire
         let table = String(repeating: "t", count: 128)
         let message = "{\"id\":1,\"op\":\"get\",\"table\":\"\(table)\",\"key\":\"\(key)"
         #expect(parse(message + "\"}").hasPrefix("get 1 ttt"))
-        #expect(parse(message + "x\"}") == "! 1: A key is a string of 1 to 1024 bytes")
+        #expect(parse(message + "x\"}") == "! 1: A key must be a string of 1 to 1024 bytes")
         let prefix = String(repeating: "p", count: 1024)
         let cursor = written { writer in
             bytes(prefix).withUnsafeBytes { Cursor.write($0, into: &writer) }
@@ -188,10 +190,13 @@ import Wire
     }
 
     @Test func `answers are JSON of exactly the length they announce`() {
-        func answer(_ id: String, _ status: HTTPStatus, _ body: String) -> String {
+        func answer(_ id: String, _ status: HTTPStatus, _ body: String, isRecord: Bool = false)
+            -> String
+        {
             withExact(bytes(id)) { id in
                 withExact(bytes(body)) { body in
-                    let answer = SocketAnswer(id: id, status: status, body: body)
+                    let answer = SocketAnswer(
+                        id: id, status: status, body: body, isRecord: isRecord)
                     let text = written { writer in
                         answer.writeHead(into: &writer)
                         writer.write(answer.rest)
@@ -204,7 +209,7 @@ import Wire
         }
         #expect(answer("1", .ok, "") == "{\"id\":1,\"status\":200}")
         #expect(
-            answer("\"a\"", .created, "{\"value\":1}")
+            answer("\"a\"", .created, "{\"value\":1}", isRecord: true)
                 == "{\"id\":\"a\",\"status\":201,\"record\":{\"value\":1}}")
         #expect(
             answer("", .notFound, "{\"error\":\"Key not found\"}")
@@ -213,7 +218,7 @@ import Wire
             answer("1", .ok, "{\"message\":\"Deleted locally\"}")
                 == "{\"id\":1,\"message\":\"Deleted locally\",\"status\":200}")
         #expect(
-            answer("1", .preconditionFailed, "{\"value\":1}")
+            answer("1", .preconditionFailed, "{\"value\":1}", isRecord: true)
                 == "{\"id\":1,\"error\":\"The precondition failed\",\"status\":412,\"record\":{\"value\":1}}"
         )
         #expect(

@@ -60,12 +60,12 @@ import Wire
 
     @Test func `a body without one value is refused with a sentence`() {
         #expect(
-            value("{}") == "The body has no member 'value': it should look like {\"value\":1}")
-        #expect(value("{\"Value\":1}").hasPrefix("Unknown member 'Value'"))
-        #expect(value("{\"value\":1,\"ttl\":30}").hasPrefix("Unknown member 'ttl'"))
+            value("{}") == "The body has no field 'value': it should look like {\"value\":1}")
+        #expect(value("{\"Value\":1}").hasPrefix("Unknown field 'Value'"))
+        #expect(value("{\"value\":1,\"ttl\":30}").hasPrefix("Unknown field 'ttl'"))
         #expect(value("{\"value\":1,\"ttl\":30}").contains("?ttl=30s"))
-        #expect(value("{\"value\":1,\"expires_at\":30}").hasPrefix("Unknown member 'expires_at'"))
-        #expect(value("{\"value\":1,\"value\":1}") == "The body has more than one member 'value'")
+        #expect(value("{\"value\":1,\"expires_at\":30}").hasPrefix("Unknown field 'expires_at'"))
+        #expect(value("{\"value\":1,\"value\":1}") == "The body has more than one field 'value'")
         #expect(value("{\"value\":1,\"v\\u0061lue\":1}").contains("more than one"))
         #expect(value("") == "The body is empty, not JSON")
         #expect(value("[1]") == "The body is not an object: it should look like {\"value\":1}")
@@ -76,7 +76,7 @@ import Wire
         )
         #expect(
             value("{\"value\":1} x")
-                == "The body is not JSON at byte 12: something follows the JSON value")
+                == "The body is not JSON at byte 12: there is extra data after the JSON value")
     }
 
     @Test func `every truncation of a body is refused`() {
@@ -131,7 +131,7 @@ import Wire
         #expect(walk(.keys, "[]") == [])
         #expect(walk(.keys, " [\"a\", \"b\\n\"] ") == ["a", "b\n"])
         #expect(walk(.keys, "{\"keys\":[\"a\",\"b\"]}") == ["a", "b"])
-        #expect(walk(.keys, "{\"x\":1,\"keys\":[]}").last?.contains("Unknown member 'x'") == true)
+        #expect(walk(.keys, "{\"x\":1,\"keys\":[]}").last?.contains("Unknown field 'x'") == true)
     }
 
     @Test func `a body about many keys that is wrong is refused where it is`() {
@@ -139,17 +139,17 @@ import Wire
             walk(.store, "[]") == [
                 "! The body is not an object: it should look like {\"KEY\":1,\"OTHER\":2}"
             ])
-        #expect(walk(.store, "{\"a\":1,\"\":2}") == ["a=1", "! A key has 1 to 1024 bytes"])
+        #expect(walk(.store, "{\"a\":1,\"\":2}") == ["a=1", "! A key must be 1 to 1024 bytes"])
         #expect(walk(.store, "{\"a\":1,}").first == "a=1")
         #expect(walk(.store, "{\"a\":1,}").last?.hasPrefix("!") == true)
         #expect(
             walk(.store, "{\"\\ud800\":1}") == [
                 "! The body is not JSON at byte 2: a \\u surrogate lacks its other half"
             ])
-        #expect(walk(.keys, "[\"\"]") == ["! A key has 1 to 1024 bytes"])
-        #expect(walk(.keys, "[\"a\",1]") == ["a", "! Keys are strings, as in [\"a\",\"b\"]"])
-        #expect(walk(.keys, "[[\"a\"]]") == ["! Keys are strings, as in [\"a\",\"b\"]"])
-        #expect(walk(.keys, "{}").last?.contains("no member 'keys'") == true)
+        #expect(walk(.keys, "[\"\"]") == ["! A key must be 1 to 1024 bytes"])
+        #expect(walk(.keys, "[\"a\",1]") == ["a", "! Keys must be strings, as in [\"a\",\"b\"]"])
+        #expect(walk(.keys, "[[\"a\"]]") == ["! Keys must be strings, as in [\"a\",\"b\"]"])
+        #expect(walk(.keys, "{}").last?.contains("no field 'keys'") == true)
         #expect(walk(.keys, "{\"keys\":[],\"keys\":[]}").last?.contains("more than one") == true)
         for body in ["{\"keys\":{}}", "\"a\""] {
             #expect(walk(.keys, body).first?.hasPrefix("! The body is not a list of keys") == true)
@@ -167,7 +167,7 @@ import Wire
         for form in Form.allCases {
             for long in [longest + "k", escaped + "k", longest + "\\n"] {
                 let body = form == .store ? "{\"\(long)\":1}" : "[\"\(long)\"]"
-                #expect(walk(form, body) == ["! A key has 1 to 1024 bytes"])
+                #expect(walk(form, body) == ["! A key must be 1 to 1024 bytes"])
             }
         }
     }

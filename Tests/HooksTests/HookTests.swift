@@ -54,16 +54,18 @@ import Testing
         #expect(third.removed == [8] && fourth.removed == [7] && index.count == 1)
     }
 
-    @Test func `the marks of one node say nothing of another's changes, or of expiries`() {
+    @Test func `the checkpoint of one node says nothing of another's changes, or of expiries`() {
         func stamp(_ ms: Int64, _ origin: UInt8) -> Stamp {
             Stamp(milliseconds: ms, counter: 0, origin: origin)
         }
-        var (seen, marks) = (Marks(), Marks())
+        var (seen, checkpoint) = (Checkpoint(), Checkpoint())
         seen.cover(stamp(100, 1))
-        marks.advance(to: seen, upTo: stamp(90, 1))
-        marks = Marks(encoded: marks.encoded)
-        #expect(marks.covers(stamp(90, 1)) && !marks.covers(stamp(91, 1)))
-        #expect(!marks.covers(stamp(10, 2)) && !marks.covers(stamp(10, 1), expiry: stamp(20, 0)))
+        checkpoint.advance(to: seen, upTo: stamp(90, 1))
+        checkpoint = Checkpoint(encoded: checkpoint.encoded)
+        #expect(checkpoint.covers(stamp(90, 1)) && !checkpoint.covers(stamp(91, 1)))
+        #expect(
+            !checkpoint.covers(stamp(10, 2))
+                && !checkpoint.covers(stamp(10, 1), expiry: stamp(20, 0)))
     }
 
     @Test func `a key keeps its place in the backlog, with its newest state`() {

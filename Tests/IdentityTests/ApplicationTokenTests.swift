@@ -299,7 +299,7 @@ private let inForce = #""exp":1800003600"#
 @Suite("Files of public keys") struct PublicKeysTests {
     @Test(arguments: [
         ("", "is neither PEM nor JSON"), ("{}", "has no public key for RS256, ES256 or EdDSA"),
-        (#"{"keys":7}"#, #"has a member "keys" that is no array"#),
+        (#"{"keys":7}"#, #"has a field "keys" that is not an array"#),
         ("-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n", "BEGIN PUBLIC KEY"),
         (Samples.shortKey, "neither RSA of 2048 bits or more"),
         (#"{"kty":"RSA","n":"AA","e":"AQAB"}"#, "has no public key"),

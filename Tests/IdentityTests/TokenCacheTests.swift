@@ -18,7 +18,7 @@ extension TokenCache {
     }
 
     fileprivate mutating func learns(_ token: [UInt8], _ principal: Principal) {
-        remember(token.span.bytes, as: principal, asOf: ticket, nowS: noonS)
+        remember(token.span.bytes, as: principal, asOf: baseline, nowS: noonS)
     }
 }
 
@@ -122,9 +122,9 @@ extension TokenCache {
     @Test func `a verification overtaken by a logout isn't remembered`() {
         var cache = cache()
         let token = signed(claims())
-        let ticket = cache.ticket
+        let baseline = cache.baseline
         cache.revoke { $0.login == principal(1).login }
-        cache.remember(token.span.bytes, as: principal(1), asOf: ticket, nowS: noonS)
+        cache.remember(token.span.bytes, as: principal(1), asOf: baseline, nowS: noonS)
         #expect(cache.asks(token) == nil)
         cache.learns(token, principal(1))
         #expect(cache.asks(token) != nil)

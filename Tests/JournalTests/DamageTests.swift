@@ -133,6 +133,17 @@ import Testing
         }
     }
 
+    @Test func `a format from before the first release is refused as such`() throws {
+        for path in try Self.small().paths where path != "storage.db" {
+            let disk = try Self.small()
+            var bytes = disk.contents(of: path)
+            bytes[8] = 1
+            disk.place(path, bytes)
+            let failure = #expect(throws: JournalFailure.self) { try recovered(disk) }
+            #expect(failure?.description.contains("before 1.0.0") == true, "\(path)")
+        }
+    }
+
     @Test func `a missing file is refused`() throws {
         for path in try Self.small().paths {
             let disk = try Self.small()
@@ -147,7 +158,7 @@ import Testing
     @Test func `finds nothing in a sound one, and counts what is there`() throws {
         let report = try Salvage(DamageTests.small()).report
         #expect(report.isSound && report.damage.isEmpty && report.cuts.isEmpty)
-        #expect(report.snapshotRecords == 1 && report.changes == 4 && report.logs == 1)
+        #expect(report.snapshotRecords == 1 && report.changes == 4 && report.journals == 1)
         #expect(report.node == node)
     }
 
@@ -183,6 +194,6 @@ import Testing
 
     @Test func `of an empty directory has nothing to say`() throws {
         let report = try Salvage(SimulatedDisk(seed: 1)).report
-        #expect(report.isSound && report.logs == 0)
+        #expect(report.isSound && report.journals == 0)
     }
 }

@@ -7,14 +7,11 @@ import Testing
 /// Directories as released versions left them, read by every later one. They are in
 /// `Tests/Support/Fixtures`, and are never written again: a new format gets a new directory.
 @Suite("Directories of earlier versions") struct FixtureTests {
-    /// Everything the first form of format 1 can say: all parts of records, tombstones, an eviction,
-    /// a transaction over two shards told by heads of parts, a snapshot, a second run with another
+    /// All parts of records, tombstones, an eviction, a snapshot, and a second run with another
     /// number of shards.
-    private static let first = "Tests/Support/Fixtures/journal-1"
-    /// What came later: changes of lists, records of transactions and their ends.
-    private static let second = "Tests/Support/Fixtures/journal-1-lists"
-    /// Version 2 of logs: files that say how long they were made, and changes of parts of bytes.
-    private static let third = "Tests/Support/Fixtures/journal-2"
+    private static let withSnapshot = "Tests/Support/Fixtures/journal-2-snapshot"
+    /// Changes of lists and of parts of bytes, records of transactions and their ends.
+    private static let withTransactions = "Tests/Support/Fixtures/journal-2"
 
     static let samples: [Sample] = numbered(
         LogTests.kinds.filter { $0.value.utf8.count < 4096 }
@@ -37,18 +34,12 @@ import Testing
     private static var laterSamples: [[Sample]] {
         let kinds = numbered(LogTests.laterKinds + LogTests.kinds.prefix(3))
         return ([0, 5, 6] as [UInt64]).map { transaction in
-            kinds.map { sample in
+            let samples: [Sample] = kinds.map { sample in
                 var sample = sample
                 sample.key += " of \(transaction)"
                 sample.transaction = transaction
                 return sample
             }
-        }
-    }
-
-    /// The same, with a change of a part of bytes.
-    private static var latestSamples: [[Sample]] {
-        laterSamples.map { samples in
             var spliced = samples[0]
             spliced.valueKind = .bytes
             spliced.key += " as bytes"
@@ -60,7 +51,7 @@ import Testing
         let disk = SimulatedDisk(seed: 1)
         let scribe = try Scribe(disk, shards: 2)
         var lasts: [CommitPosition] = [0, 0]
-        for samples in latestSamples {
+        for samples in laterSamples {
             for sample in samples {
                 let shard = home(sample)
                 try scribe.append(sample, shard: shard)
@@ -94,13 +85,13 @@ import Testing
         return disk
     }
 
-    @Test func `format 1 is read, whatever the number of shards`() throws {
+    @Test func `a snapshot and two runs are read, whatever the number of shards`() throws {
         let files = [
             "manifest", "storage.db", "journal/1-0-1.log", "journal/1-1-1.log",
             "journal/2-0-1.log",
         ]
-        let disk = Self.load(Self.first, files)
-        try #require(disk.paths.count == files.count, "a file is missing in \(Self.first)")
+        let disk = Self.load(Self.withSnapshot, files)
+        try #require(disk.paths.count == files.count, "a file is missing in \(Self.withSnapshot)")
         let expected = Set(Self.samples + [Sample(100), Sample(101)])
         for shards in [1, 2, 3] {
             #expect(try Set(recovered(disk, shards: shards).joined()) == expected)
@@ -108,16 +99,12 @@ import Testing
         #expect(try Salvage(disk).report.isSound)
     }
 
-    @Test func `a version that misreads a string's new expiry refuses the directory`() throws {
-        #expect(try Self.written().contents(of: "manifest")[8] > 1)
-    }
-
-    @Test(arguments: [second, third])
-    func `changes of parts and ends of transactions are read, whatever the number of shards`(
-        _ root: String
-    ) throws {
+    @Test func `changes of parts and ends of transactions are read, whatever the number of shards`()
+        throws
+    {
+        let root = Self.withTransactions
         let files = ["manifest", "journal/1-0-1.log", "journal/1-1-1.log"]
-        if root == Self.third, getenv("NEEDLETAIL_FIXTURES") != nil {
+        if getenv("NEEDLETAIL_FIXTURES") != nil {
             let disk = try Self.written()
             for path in files {
                 let file = try #require(fopen("\(root)/\(path)", "w"))
@@ -128,7 +115,7 @@ import Testing
         }
         let disk = Self.load(root, files)
         try #require(disk.paths.count == files.count, "a file is missing in \(root)")
-        let samples = root == Self.second ? Self.laterSamples : Self.latestSamples
+        let samples = Self.laterSamples
         let expected = Set(samples[0] + samples[1])
         for shards in [1, 2, 3] {
             #expect(try Set(recovered(disk, shards: shards).joined()) == expected)

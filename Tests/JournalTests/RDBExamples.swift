@@ -263,12 +263,12 @@ struct RDBExample: CustomTestStringConvertible {
             ]),
         bad(
             "a stream whose node has no id", [15] + k + [1] + v + v + [1, 5, 0, 0],
-            "a stream contradicts itself"),
+            "a stream is inconsistent"),
         bad(
             "a stream with a pending entry that no consumer has",
             [
                 [15], k, [0, 0, 5, 0, 1], v, [5, 0, 1], [UInt8](repeating: 7, count: 24), [1, 0],
-            ].flatMap { (part: [UInt8]) in part }, "a stream contradicts itself"),
+            ].flatMap { (part: [UInt8]) in part }, "a stream is inconsistent"),
         good(
             "a stream of the third form",
             [
@@ -292,58 +292,58 @@ struct RDBExample: CustomTestStringConvertible {
     ]
 
     private static let damaged: [RDBExample] = [
-        bad("a type of tomorrow", [99] + k + v, "99 is neither a type nor an instruction"),
-        bad("a module's value of a release candidate", [6] + k + v, "6 is neither"),
-        bad("a length of no form", [0, 0xBF], "a length of no known form"),
-        bad("a string of no form", [0, 0xC4], "a string of no known form (4)"),
+        bad("a type of tomorrow", [99] + k + v, "99 is not a known type or opcode"),
+        bad("a module's value of a release candidate", [6] + k + v, "6 is not a known type"),
+        bad("a length of no form", [0, 0xBF], "a length has an unknown encoding"),
+        bad("a string of no form", [0, 0xC4], "a string has an unknown encoding (4)"),
         bad("a string where a number should be", [0xFE, 0xC0, 1], "a string where a length"),
         bad(
             "a compressed string that is too short", [0] + k + [0xC3, 2, 9, 0, 0x61],
-            "does not unpack"),
+            "does not match its declared length"),
         bad(
             "a compressed string that looks before its start",
-            [0] + k + [0xC3, 4, 9, 0, 0x61, 0xC0, 9], "does not unpack"),
+            [0] + k + [0xC3, 4, 9, 0, 0x61, 0xC0, 9], "does not match its declared length"),
         bad(
             "a compressed string that claims a gigabyte",
-            [0] + k + [0xC3, 2, 0x80, 3, 0, 0, 0, 0, 0x61], "does not unpack"),
-        bad("a list held in no known form", [18] + k + [1, 3] + v, "in no known form (3)"),
+            [0] + k + [0xC3, 2, 0x80, 3, 0, 0, 0, 0, 0x61], "does not match its declared length"),
+        bad("a list held in no known form", [18] + k + [1, 3] + v, "an unknown encoding (3)"),
         bad(
             "a listpack of another length", [18] + k + [1, 2] + string([9, 0, 0, 0, 0, 0, 0xFF]),
-            "contradicts itself"),
+            "is inconsistent"),
         bad(
             "a listpack whose entry leaves it",
-            [18] + k + [1, 2] + string(listpack([[0x8A, 0x61]])), "contradicts itself"),
+            [18] + k + [1, 2] + string(listpack([[0x8A, 0x61]])), "is inconsistent"),
         bad(
             "a listpack that miscounts",
             [18] + k + [1, 2] + string([8, 0, 0, 0, 2, 0, 5, 1, 0xFF].dropLast() + [0xFF]),
-            "contradicts itself"),
+            "is inconsistent"),
         bad(
             "a ziplist whose entry leaves it",
-            [10] + k + string(ziplist([[9, 0x61]])), "contradicts itself"),
+            [10] + k + string(ziplist([[9, 0x61]])), "is inconsistent"),
         bad(
             "a ziplist that lies about what was before",
             [10] + k + string([15, 0, 0, 0, 12, 0, 0, 0, 2, 0, 0, 0xF1, 3, 0xF1, 0xFF]),
-            "contradicts itself"),
+            "is inconsistent"),
         bad(
             "a hash with a field alone", [16] + k + string(listpack([[5]])),
             "a field that has no value"),
         bad(
             "a score of letters", [17] + k + string(listpack([[5], [0x81, 0x61]])),
-            "a score is no number"),
-        bad("a score that is NaN", [3] + k + [1] + v + [253], "a score is no number"),
+            "a score is not a number"),
+        bad("a score that is NaN", [3] + k + [1] + v + [253], "a score is not a number"),
         bad(
             "a score of eight bytes that is NaN",
-            [5] + k + [1] + v + [0, 0, 0, 0, 0, 0, 0xF8, 0x7F], "a score is no number"),
+            [5] + k + [1] + v + [0, 0, 0, 0, 0, 0, 0xF8, 0x7F], "a score is not a number"),
         bad(
             "a set of numbers that is too short",
             [11] + k + string([2, 0, 0, 0, 2, 0, 0, 0, 1, 0]),
-            "contradicts itself"),
-        bad("a module's part of no kind", [7] + k + [1, 9], "a part of no known kind (9)"),
+            "is inconsistent"),
+        bad("a module's part of no kind", [7] + k + [1, 9], "an unknown opcode (9)"),
         bad(
             "a string of exabytes", [0] + k + [0x81] + [UInt8](repeating: 0xFF, count: 8),
-            "ends in the middle"),
+            "ends unexpectedly"),
         bad(
             "a set of exabytes", [2] + k + [0x81] + [UInt8](repeating: 0xFF, count: 8),
-            "a string of no known form (63)"),
+            "a string has an unknown encoding (63)"),
     ]
 }

@@ -53,9 +53,9 @@ import Testing
     }
 
     @Test(arguments: [
-        ("", "ends in the middle"), ("REDIS00", "ends in the middle"),
-        ("GIF89a...", "no RDB file"), ("REDIS00x1", "version is no number"),
-        ("VALKEY079", "version 79 is not one of 80 to"), ("VALKEY08x", "version is no number"),
+        ("", "ends unexpectedly"), ("REDIS00", "ends unexpectedly"),
+        ("GIF89a...", "not an RDB file"), ("REDIS00x1", "version is not a number"),
+        ("VALKEY079", "version 79 is not one of 80 to"), ("VALKEY08x", "version is not a number"),
         ("REDIS0013", "version 13 is not one of 1 to 12"), ("REDIS0000", "version 0 is not"),
     ])
     func `what is no file of ours to read is refused by name`(_ text: String, _ what: String) {
@@ -88,14 +88,14 @@ import Testing
 
     @Test func `what follows the end is not passed over in silence`() {
         let file = RDBExample.good("", []).file() + Array("*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n".utf8)
-        #expect(RDBReading(file).damage?.what.contains("something follows the end") == true)
+        #expect(RDBReading(file).damage?.what.contains("extra data after the end") == true)
     }
 
     @Test(arguments: RDBFiles.samples.filter { $0.count < 1000 })
     func `a file that is cut anywhere ends in the middle of something`(_ file: [UInt8]) {
         for count in 0..<file.count {
             let reading = RDBReading(Array(file[..<count]))
-            #expect(reading.damage?.what.contains("ends in the middle") == true)
+            #expect(reading.damage?.what.contains("ends unexpectedly") == true)
         }
     }
 

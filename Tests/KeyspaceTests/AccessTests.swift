@@ -95,6 +95,26 @@ import Testing
         #expect(rules.writing(.admin) == .all)
     }
 
+    @Test(arguments: [Principal.postgres, .pusher])
+    func `only the admin and backends read what the node owns until its table has a read rule`(
+        _ owner: Principal
+    ) {
+        func sees(_ asker: Asker, _ rules: TableRules = TableRules(), isNamed: Bool = true) -> Bool
+        {
+            rules.reading(asker).covers(recordOf: owner, for: asker, isNamed: isNamed)
+        }
+        let backend = Asker(Self.alice, .backend)
+        let narrowed = Asker(Self.alice, [.backend, .opensTopics], grants: 1)
+        #expect(sees(.admin) && sees(backend) && sees(narrowed))
+        #expect(!sees(.nobody) && !sees(.defaultUser) && !sees(Asker(Self.alice)))
+        #expect(!sees(narrowed, isNamed: false) && !sees(backend.adding(.readsNothing)))
+        #expect(sees(.nobody, TableRules(isReadSet: true)))
+        #expect(!sees(backend, TableRules(read: .admin, isReadSet: true)))
+        let (reading, writing) = (TableRules().reading(backend), TableRules().writing(backend))
+        #expect(!reading.covers(recordOf: .hiddenAdmin, for: backend, isNamed: true))
+        #expect(!writing.covers(recordOf: owner, for: backend, isNamed: true))
+    }
+
     @Test func `whoever may change no record of a table may not create one either`() {
         let device = Asker(Self.alice, .opensTopics, grants: 2)
         for rule in WriteRule.allCases {

@@ -31,7 +31,7 @@ import Testing
                     for expected in [Keyspace.Applied.taken, .stale] {
                         let applied =
                             isWhole
-                            ? other.space.apply(incoming, at: other.now, isLogged: false)
+                            ? other.space.apply(incoming, at: other.now, isJournaled: false)
                             : other.space.apply(
                                 incoming, splicing: spliced.splice, on: spliced.base, at: other.now)
                         #expect(applied == expected)

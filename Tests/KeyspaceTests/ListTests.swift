@@ -57,7 +57,7 @@ private struct Twin {
                 spliced.position == reply.position
                 ? other.shard.space.apply(
                     incoming, splicing: spliced.splice, on: spliced.base, at: shard.now)
-                : other.shard.space.apply(incoming, at: shard.now, isLogged: false)
+                : other.shard.space.apply(incoming, at: shard.now, isJournaled: false)
             #expect(applied == .taken)
         }
     }

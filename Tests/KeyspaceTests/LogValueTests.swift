@@ -67,7 +67,7 @@ private final class Logs {
             ? replica.space.apply(
                 Self.incoming(record, replica), splicing: spliced.splice, on: spliced.base,
                 at: shard.now)
-            : replica.space.apply(Self.incoming(record, replica), at: shard.now, isLogged: false)
+            : replica.space.apply(Self.incoming(record, replica), at: shard.now, isJournaled: false)
         #expect(applied == .taken)
     }
 

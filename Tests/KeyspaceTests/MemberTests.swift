@@ -251,7 +251,7 @@ extension Shard {
                         incoming, splicing: space.spliced.splice, on: base, at: now)
                     #expect(applied == .taken)
                 } else {
-                    #expect(other.space.apply(incoming, at: now, isLogged: true) == .taken)
+                    #expect(other.space.apply(incoming, at: now, isJournaled: true) == .taken)
                 }
             }
         }

@@ -238,7 +238,7 @@ struct ReplayTests {
                         version: happening.version, stamp: happening.stamp,
                         created: logged.created, owner: logged.owner,
                         expiresAt: logged.expiresAt, isTombstone: happening.kind == .deleted),
-                    at: shard.now, isLogged: false)
+                    at: shard.now, isJournaled: false)
             }
         }
     }

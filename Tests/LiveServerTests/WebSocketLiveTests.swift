@@ -209,7 +209,7 @@ private func words(_ message: JSON) -> String {
         let alice = try node.server.socket("/\(table)/subscribe/k?access_token=\(node.alice)")
         #expect(words(try alice.json()) == "(k=1")
         expect(200, try node.asAdmin().say("PUT", "/\(table)", "{\"read\":\"authenticated\"}"))
-        #expect(try stranger.hear() == .close(1008, "A valid token is needed to read on"))
+        #expect(try stranger.hear() == .close(1008, "A valid token is needed to continue reading"))
         try write(try node.asAlice(), table, "k", "2")
         #expect(words(try alice.json()) == "k=2")
     }

@@ -142,7 +142,7 @@ import Testing
             #expect(answer["error"]?.string != nil, "\(message)")
         }
         try socket.client.send(Socket.frame(2, [1]))
-        #expect(try socket.hear() == .close(1003, "Operations are text, not bytes"))
+        #expect(try socket.hear() == .close(1003, "Operations must be text frames, not binary"))
     }
 
     @Test(arguments: NodeShape.allCases)

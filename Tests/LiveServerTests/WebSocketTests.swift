@@ -87,10 +87,10 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
                 refused(1002, "A control frame has more than 125 bytes")),
             .init(
                 "a continuation of nothing", [more("a")],
-                refused(1002, "A continuation continues nothing")),
+                refused(1002, "A continuation frame has no message to continue")),
             .init(
                 "a text within a text", [text("a", isFinal: false), text("b")],
-                refused(1002, "A message begins before the one before it has ended")),
+                refused(1002, "A new message begins before the previous one has ended")),
             .init(
                 "text that is not UTF-8", [Socket.frame(1, [0xC0, 0xAF])],
                 refused(1007, "The text is not UTF-8")),
@@ -108,11 +108,11 @@ struct EchoExample: CustomTestStringConvertible, Sendable {
             .init(
                 "a message that is announced as too long",
                 [Array(Socket.frame(2, [], length: 9 << 20))],
-                refused(1009, "The message is larger than is taken here")),
+                refused(1009, "The message is too large")),
             .init(
                 "a length beyond any memory",
                 [[0x82, 0xFF, 0x7F] + Array(repeating: 255, count: 7)],
-                refused(1009, "The message is larger than is taken here")),
+                refused(1009, "The message is too large")),
             .init(
                 "a length with its highest bit", [[0x82, 0xFF, 0x80]],
                 refused(1002, "A length has its highest bit set")),

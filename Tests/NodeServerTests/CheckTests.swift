@@ -64,7 +64,7 @@ import Testing
         let new = home.path + "/new"
         let repaired = try check(home.data, "--repair", new)
         #expect(repaired.exit == .code(0))
-        #expect(repaired.output.hasSuffix("written: what could be read is in \(new)\n"))
+        #expect(repaired.output.hasSuffix("written: the readable data is in \(new)\n"))
         #expect(try check(new).exit == .code(0))
         // The other shard's log was sound, and about half of the keys are in it.
         let node = try NodeShape(io: .epoll, shards: 1).start(directory: new)
@@ -87,10 +87,10 @@ import Testing
         let node = try NodeShape(io: .epoll, shards: 1).start(directory: home.data)
         let token = try node.token("alice", "alice's secret")
         expect(201, try Caller(node.connect(), token).put("/t/key/k", "1"))
-        #expect(try check(home.data).output.hasPrefix("a node runs here"))
+        #expect(try check(home.data).output.hasPrefix("a node is running here"))
         let refused = try check(home.data, "--repair", home.path + "/new")
         #expect(refused.exit == .code(1))
-        #expect(refused.error.contains("a node runs in \(home.data)"))
+        #expect(refused.error.contains("a node is running in \(home.data)"))
         #expect(access(home.path + "/new", F_OK) != 0)
     }
 

@@ -48,7 +48,11 @@ import Testing
         let open = try Exposition(rich.text, openMetrics: true)
         #expect(open.types["needletail_requests"] == "counter")
         #expect(open.types["needletail_build"] == "info")
-        #expect(open.samples.count == metrics.samples.count)
+        // A problem such as `not_ready` may end between the two requests.
+        let counts = [open, metrics].map {
+            $0.samples.keys.count { !$0.hasPrefix("needletail_problem{") }
+        }
+        #expect(counts[0] == counts[1])
 
         let page = try #require(documentation("reference/operations.md"))
         // As promtool has it: units are whole words, and base units.

@@ -37,7 +37,7 @@ import Testing
         let alone = try Server.start()
         _ = try alone.token("ada", "a secret")
         alone.drain()
-        #expect(try complaint(url, directory: alone.directory).contains("of its own"))
+        #expect(try complaint(url, directory: alone.directory).contains("already has accounts"))
         withExtendedLifetime(alone) {}
         try postgres.ask("INSERT INTO needletail.migrations VALUES (1000)", in: url)
         #expect(try complaint(url).contains("newer"))

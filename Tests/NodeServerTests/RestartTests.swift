@@ -366,7 +366,7 @@ import Testing
         let first = try shape.start(["--fsync", "always"], directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
         for number in 0..<20 { expect(201, try alice.put("/t/key/k\(number)", "1")) }
-        first.drain()
+        stop(first, by: SIGTERM, keepingJournalIn: home)
         let path = "\(home.data)/journal/\(home.logs[0])"
         let fd = open(path, O_RDWR)
         var byte: UInt8 = 0xA5
@@ -390,13 +390,20 @@ import Testing
         let redis = try RESPCaller(first)
         #expect(
             try redis.ask(["MSET"] + (0..<500).flatMap { ["k\($0)", "value"] }) == "OK")
-        first.signal(signal)
-        _ = first.waitForExit()
+        stop(first, by: signal, keepingJournalIn: home)
         let path = "\(home.data)/journal/\(home.logs[0])"
         #expect(truncate(path, fileSize(path) / 10) == 0)
         let ended = try Server.run(["127.0.0.1:0", "--shards", "1"], directory: home.data)
         #expect(ended.exit == .code(1))
         #expect(ended.logLines.last?.contains("/journal/1-0-1.log at byte") == true)
+    }
+
+    /// A folder in its way makes the snapshot of a clean stop fail.
+    private func stop(_ node: Server, by signal: Int32, keepingJournalIn home: Home) {
+        #expect(mkdir(home.data + "/storage.db.new", 0o700) == 0)
+        node.signal(signal)
+        _ = node.waitForExit()
+        #expect(rmdir(home.data + "/storage.db.new") == 0)
     }
 
     private func fileSize(_ path: String) -> Int {

@@ -40,7 +40,7 @@ import Wire
         case .file: ("/file/carol/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
-            .snapshot, .backup, .restore, .tables, .connections:
+            .snapshot, .backup, .restore, .tables, .connections, .problems, .channels, .revocation:
             (path, [])
         case .signup, .session: (path, ["GET", "POST"])
         case .login, .renewal, .join, .filePiece: (path, ["POST"])
@@ -80,7 +80,7 @@ import Wire
                     switch operation.access {
                     case .anyone: []
                     case .person, .signedIn: [.nobody]
-                    case .reader, .writer, .admin: Who.allCases.filter { $0 != .admin }
+                    case .reader, .writer, .backend, .admin: Who.allCases.filter { $0 != .admin }
                     }
                 for who in refused {
                     let caller = Caller(try node.server.connect(), who.token(node))

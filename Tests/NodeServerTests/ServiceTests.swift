@@ -169,8 +169,7 @@ import Testing
         }
         func figures() throws -> [Int?] {
             let stats = try stranger.ask("GET", "/stats").json
-            let metrics = try stranger.ask("GET", "/metrics").json
-            return [stats?["total_keys"]?.int, stats?["tables"]?.int, metrics?["key_count"]?.int]
+            return [stats?["total_keys"]?.int, stats?["tables"]?.int]
         }
         let before = try figures()
         let newcomer = try node.program("newcomer")

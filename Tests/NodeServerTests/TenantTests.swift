@@ -169,7 +169,7 @@ import Wire
                     #expect(
                         !reply.text.contains("treasure") && !reply.text.contains("of ada"),
                         "\(target)")
-                    let counts = ["total_keys", "tables", "key_count"].map { reply.json?[$0]?.int }
+                    let counts = ["total_keys", "tables"].map { reply.json?[$0]?.int }
                     let size = reply.json?.elements?.count ?? reply.json?.names?.count
                     let shown: [String?] = [
                         reply.errorSentence, reply.header("quota-keys-remaining"),

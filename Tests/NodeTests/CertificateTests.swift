@@ -1,6 +1,7 @@
 import Machine
 import Foundation
 import Options
+import Subcommands
 import Testing
 
 @testable import Node
@@ -13,7 +14,7 @@ import Testing
         guard case .cert(let request) = try read(["cert", "--out", folder]),
             case .serve(let configuration) = try read(files)
         else { throw CancellationError() }
-        #expect(CertCommand.make(request, p12Password: "") == 0)
+        #expect(try CertCommand.run(request, p12Password: "") == 0)
         let certificates = try #require(
             try Certificates.open(configuration, log: Logger(level: .error, format: .text)))
         let first = certificates.context

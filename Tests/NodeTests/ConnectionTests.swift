@@ -8,7 +8,7 @@ import Testing
         let flags: [Connection.Flags] = [
             .closeAfterReply, .peerEnded, .sendInFlight, .runnable, .dirty, .receivePaused,
             .refused, .awaitsLoading, .unframed, .respListener, .defersReplies, .corked,
-            .servesManyKeys, .operations, .logsRefusals,
+            .awaitsReply, .operations, .logsRefusals,
         ]
         #expect(Set(flags.map(\.rawValue)).count == flags.count)
     }

@@ -33,8 +33,8 @@ import Testing
     }
 
     @Test(arguments: [
-        (["check"], "which directory?"),
-        (["check", "a", "b"], "one word too many"),
+        (["check"], "DIR is missing"),
+        (["check", "a", "b"], "unexpected argument"),
         (["check", "a", "--repair"], "--repair needs a value"),
         (["check", "a", "--repair", "--x"], "--repair needs a value"),
         (["check", "a", "--repair="], "--repair needs a value"),

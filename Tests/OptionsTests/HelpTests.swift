@@ -38,7 +38,7 @@ import Testing
     @Test func `the long help lists every option that works, and no help lists another`() throws {
         let all = try printed("--help-all")
         for option in Option.table {
-            if option.isCarriedOut, option.section != .test {
+            if option.section != .test {
                 #expect(all.contains("\n  \(option.spelling)"), "\(option.spelling)")
             } else {
                 #expect(!pages.joined().contains(option.spelling), "\(option.spelling)")

@@ -53,13 +53,6 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(node.takeOver([rule])?.contains(words) == true)
     }
 
-    @Test func `an upgrade keeps tables closed that a flag has closed`() throws {
-        var node = try configuration(["--table-read", "owner"])
-        let rules = node.rules(restartingWith: ["--table-read public", "--signup open"])
-        #expect(node.takeOver(rules) == nil)
-        #expect(node[.tableRead] == "owner" && node[.signup] == nil)
-    }
-
     @Test func `a cluster that was saved without a rule for eviction keeps its flags`() throws {
         var node = try configuration(["--eviction", "lru"])
         #expect(node.takeOver(node.rules(restartingWith: ["no --token-keys"])) == nil)
@@ -256,7 +249,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(
             complaint(["--shards", "x"])
                 == "needletail: --shards: \"x\" is not a whole number from 1 to 256; "
-                + "leave it out for the default: the cores the process may use, at least 1")
+                + "leave it out for the default: the number of available CPU cores")
         #expect(
             complaint([], ["NEEDLETAIL_MAX_VALUE": "8 MB"])
                 == "needletail: NEEDLETAIL_MAX_VALUE: \"8 MB\" is not a size from 1 to 512MiB, "
@@ -317,28 +310,11 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(complaint(["--jwt-secret=s"])?.contains("as JWT_SECRET") == true)
     }
 
-    @Test func `whatever this version does not implement is refused, never ignored`() {
-        for option in Option.table where !option.isCarriedOut {
-            let takesValue = option.meaning.takesValue
-            switch option.way {
-            case .flag:
-                let line = takesValue ? [option.spelling, "1"] : [option.spelling]
-                let expected =
-                    "needletail: \(option.spelling): not implemented in this version; leave it out"
-                #expect(complaint(line) == expected)
-            case .position:
-                #expect(complaint(["127.0.0.1:1", "127.0.0.1:2"])?.contains("not carried") == true)
-            case .environment: break
-            }
-            for name in option.environment {
-                #expect(complaint([], [name: "something"])?.contains("not implemented") == true)
-            }
-        }
-    }
-
     @Test(arguments: ["backup", "restore"])
     func `backup and restore need a source and a destination`(_ word: String) {
-        #expect(complaint([word, "x"])?.contains("use it so: needletail \(word) ") == true)
+        #expect(
+            complaint([word, "http://127.0.0.1:6660"])?.contains("usage: needletail \(word) ")
+                == true)
     }
 
     @Test func `migrate takes its database from the environment, and repeats no URL`() throws {
@@ -362,12 +338,12 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
             complaint(["import"])
                 == "needletail: import: needs a FILE, as in needletail import dump.rdb --dir ./data"
         )
-        #expect(complaint(["export", "a", "b"])?.contains("one word too many") == true)
+        #expect(complaint(["export", "a", "b"])?.contains("unexpected argument") == true)
         #expect(complaint(["--dbfilename", "a/b"])?.contains("without a slash") == true)
     }
 
     @Test func `a third word is one too many`() {
-        #expect(complaint(["a:1", "b:2", "c:3"])?.contains("one word too many") == true)
+        #expect(complaint(["a:1", "b:2", "c:3"])?.contains("unexpected argument") == true)
     }
 
     @Test func `keys from a URL need an audience, and plain http is refused`() throws {

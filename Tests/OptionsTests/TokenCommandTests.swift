@@ -35,9 +35,10 @@ import Testing
     }
 
     @Test(arguments: [
-        ([], "for whom?"), (["--sub"], "--sub needs a value"), (["--sub="], "--sub needs a value"),
-        (["device-7"], "no such flag"), (["--sub", "a", "--for", "soon"], "is not a time"),
-        (["--sub", "a", "--for", "0"], "is not a time"), (["--name", "a"], "no such flag"),
+        ([], "give --admin, --backend or --sub"), (["--sub"], "--sub needs a value"),
+        (["--sub="], "--sub needs a value"),
+        (["device-7"], "no such flag"), (["--sub", "a", "--for", "soon"], "is not a duration"),
+        (["--sub", "a", "--for", "0"], "is not a duration"), (["--name", "a"], "no such flag"),
     ])
     func `what it can't carry out is refused with the right way`(_ words: [String], _ part: String)
     {

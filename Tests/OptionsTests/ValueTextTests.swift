@@ -82,11 +82,7 @@ import Testing
         #expect(Address(text)?.description == text)
     }
 
-    @Test func `loopback and unspecified addresses are known`() {
-        #expect(Address("127.9.9.9:1")?.isLoopback == true)
-        #expect(Address("[::1]:1")?.isLoopback == true)
-        #expect(Address("localhost")?.isLoopback == true)
-        #expect(Address("127.example:1")?.isLoopback == false)
+    @Test func `unspecified addresses are known`() {
         #expect(Address(":1")?.isUnspecified == true)
         #expect(Address("[::]:1")?.isUnspecified == true)
         #expect(Address("10.0.0.1:1")?.isUnspecified == false)

@@ -56,7 +56,7 @@ import Testing
         let two = channels.addSubscriber(2)
         #expect(subscribe(&channels, one, "news") != nil)
         #expect(subscribe(&channels, one, "news") == nil)
-        #expect(subscribe(&channels, two, "news") == Channels.subscriptionBytes)
+        #expect(subscribe(&channels, two, "news") == Channels.subscriptionBytes + 4)
         let long = String(repeating: "x", count: 70)
         let patterns = channels.addSubscriber(3)
         for pattern in ["n*", "*", "news", "new?", "old*", "\\news", long + "*"] {
@@ -98,10 +98,12 @@ import Testing
             let expected = model.filter { $0[1] == name && $0[2] == 0 }.map { "\($0[0])" }
             #expect(heard(channels, "c\(name)").filter { !$0.contains(" ") } == expected.sorted())
         }
+        let left = model.map { $0[2] == 1 ? "p\($0[1] % 7)*\($0[1])" : "c\($0[1])" }
+        #expect(taken == left.count * Channels.subscriptionBytes + left.joined().count)
         for subscriber in subscribers { channels.leave(subscriber) }
         #expect(heard(channels, "c1").isEmpty)
-        while channels.hasLeaving { taken -= channels.takeApart(most: 10) }
-        #expect(taken == 0 && channels.isEmpty && channels.patternCount == 0)
+        while channels.hasLeaving { channels.takeApart(most: 10) }
+        #expect(channels.isEmpty && channels.patternCount == 0)
     }
 }
 

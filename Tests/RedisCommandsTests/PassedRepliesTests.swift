@@ -40,23 +40,23 @@ import Testing
         }
     }
 
-    private func cursor(_ number: UInt64, _ leaders: [UInt8]) throws -> SpreadCursor {
+    private func cursor(_ number: UInt64, _ primaries: [UInt8]) throws -> SpreadCursor {
         let read = unsafe Array("\(number)".utf8).withUnsafeBytes {
-            unsafe SpreadCursor($0, leaders: leaders)
+            unsafe SpreadCursor($0, primaries: primaries)
         }
         return try #require(read)
     }
 
     @Test func `a scan visits each node, and starts again when a group has moved`() throws {
-        let leaders: [UInt8] = [7, 2, 7, 255]
-        var scan = try cursor(0, leaders)
+        let primaries: [UInt8] = [7, 2, 7, 255]
+        var scan = try cursor(0, primaries)
         for node: UInt8 in [2, 7, 255] {
             #expect(scan.node == node && scan.inner == 0)
-            scan.advance(to: 1 << 34 - 1, leaders: leaders)
-            #expect(try cursor(scan.number, leaders) == scan)
+            scan.advance(to: 1 << 34 - 1, primaries: primaries)
+            #expect(try cursor(scan.number, primaries) == scan)
             let again = try cursor(scan.number, [7, 2, 2, 255])
             #expect(again.node == 2 && again.inner == 0)
-            scan.advance(to: 0, leaders: leaders)
+            scan.advance(to: 0, primaries: primaries)
         }
         #expect(scan.number == 0)
     }

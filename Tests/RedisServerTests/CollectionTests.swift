@@ -142,7 +142,7 @@ import Testing
         #expect(try redis.ask(["BLPOP"] + Self.names(1024) + ["0.01"]) == "nil")
         #expect(
             try redis.ask(["BLPOP"] + Self.names(1025) + ["0.01"])
-                == "-ERR a blocking command has at most 1024 keys")
+                == "-ERR a blocking command takes at most 1024 keys")
         // LMPOP does not wait, and looks at all of them.
         _ = try redis.ask("RPUSH", "queue1999", "a")
         #expect(

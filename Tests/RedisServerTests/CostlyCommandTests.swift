@@ -87,7 +87,7 @@ import Testing
             "SMEMBERS s", "SUNIONSTORE d s", "SPOP s 60", "LPOP l 60", "LMPOP 1 l RIGHT COUNT 60",
         ] {
             let reply = try redis.ask(command.split(separator: " ").map(String.init))
-            #expect(reply.hasPrefix("-OOM the node's memory for its clients"), "\(command)")
+            #expect(reply.hasPrefix("-OOM the node is out of client memory"), "\(command)")
         }
         #expect(server.figures.isSanitized || server.figures.residentPeakKiB < before + 30_000)
         for (command, key, count) in [("ZCARD", "z", 6060), ("SCARD", "s", 60), ("LLEN", "l", 60)] {
@@ -121,7 +121,7 @@ import Testing
     @Test func `a user cannot hold others up by restoring a large collection`() throws {
         let alice = try TableNode.shared(NodeShape.few[0]).asAliceOverRESP()
         let payload = "\u{2}" + String(repeating: "a", count: 70_000)
-        #expect(try alice.ask("RESTORE", "restored", "0", payload).contains("at most 64 KiB"))
+        #expect(try alice.ask("RESTORE", "restored", "0", payload).contains("over 64 KiB"))
     }
 
     @Test func `a short command is answered while another client holds all memory`() throws {
@@ -147,7 +147,7 @@ import Testing
             _ = try redis.ask(step)
         }
         for _ in 0..<60 { _ = try redis.ask(words) }
-        #expect(try redis.ask("EXEC").hasSuffix("has no room for the reply]"))
+        #expect(try redis.ask("EXEC").hasSuffix("does not fit in --client-memory]"))
         #expect(try redis.ask("LLEN", "list") == "1")
     }
 
@@ -160,11 +160,14 @@ import Testing
         #expect(server.answers)
     }
 
-    @Test(arguments: [
-        "while 1 do table.insert({}, -2^31, 1) end",
-        "local s = ('a'):rep(2^21) while 1 do (s .. s):find(s .. 'b', 1, true) end",
-        "local s = ('a'):rep(2^23) while 1 do redis.sha1hex(s) end",
-    ])
+    /// ThreadSanitizer delays signals, so the timer interrupts nothing under it.
+    @Test(
+        .disabled(if: Server.binary.contains("sanitize-thread")),
+        arguments: [
+            "while 1 do table.insert({}, -2^31, 1) end",
+            "local s = ('a'):rep(2^21) while 1 do (s .. s):find(s .. 'b', 1, true) end",
+            "local s = ('a'):rep(2^23) while 1 do redis.sha1hex(s) end",
+        ])
     func `a script that spends its time in a library can be killed`(_ script: String) throws {
         let server = try NodeShape(io: .epoll, shards: 1).start()
         let (runner, other) = (try RESPCaller(server), try RESPCaller(server))

@@ -52,7 +52,7 @@ import Testing
         #expect(imported.logLines.contains { $0.contains("imported") && $0.contains("lists=2") })
         let again = try Server.run(["import", directory + "/in.rdb"], directory: data)
         #expect(again.exit == .code(1))
-        #expect(again.logLines.last?.contains("holds records already") == true)
+        #expect(again.logLines.last?.contains("already contains records") == true)
 
         let exported = try Server.run(["export", directory + "/out.rdb"], directory: data)
         #expect(exported.exit == .code(0))
@@ -91,7 +91,7 @@ import Testing
         try write(file, to: directory + "/dump.rdb")
         let refused = try Server.run(["127.0.0.1:0"], directory: directory)
         #expect(refused.exit == .code(1))
-        #expect(refused.logLines.last?.contains("nothing of it was taken") == true)
+        #expect(refused.logLines.last?.contains("nothing was imported") == true)
         #expect(!entries(of: directory).contains("storage.db"))
         // Moved away, the node starts empty.
         #expect(rename(directory + "/dump.rdb", directory + "/broken.rdb") == 0)
@@ -130,7 +130,7 @@ import Testing
             case .code(0), .code(3): #expect(last.contains("imported"))
             case .code(1):
                 refused += 1
-                #expect(last.contains("in.rdb, ") && last.contains("nothing of it was taken"))
+                #expect(last.contains("in.rdb, ") && last.contains("nothing was imported"))
                 #expect(!entries(of: directory + "/data").contains("storage.db"))
             default: Issue.record("round \(round) ended with \(run.exit): \(last)")
             }

@@ -57,7 +57,7 @@ import Testing
         let shape = NodeShape(io: .uring, shards: shards)
         let first = try shape.start(["--fsync", "always"], directory: home.data)
         let redis = try RESPCaller(first)
-        let refusal = "-ERR a key is 1 to 1024 bytes"
+        let refusal = "-ERR a key must be 1 to 1024 bytes"
         for key in ["", String(repeating: "k", count: 1025)] {
             // In one packet, so that one turn of the shard carries them out.
             try redis.say("SET", "before", "1")

@@ -209,7 +209,7 @@ import Wire
     @Test func `channels and patterns are no longer than keys`() throws {
         let server = try NodeShape.few[0].start()
         let redis = try RESPCaller(server)
-        let refusal = "-ERR a channel or a pattern has at most 1024 bytes"
+        let refusal = "-ERR a channel or a pattern must be at most 1024 bytes"
         let long = String(repeating: "a", count: 1025)
         #expect(try redis.ask("PSUBSCRIBE", long) == refusal)
         #expect(try redis.ask("PUBLISH", long, "hello") == refusal)

@@ -35,7 +35,7 @@ import Testing
         let server = try shape.start()
         let (alice, admin) = (try login("alice", server), try RESPCaller(server))
         let places = (0..<11_000).flatMap { ["1", "1", "\($0)"] }
-        #expect(try alice.ask(["GEOADD", "g"] + places).contains("at most 32768 words"))
+        #expect(try alice.ask(["GEOADD", "g"] + places).contains("at most 32768 arguments"))
         #expect(try alice.ask(["GEOADD", "g"] + places.dropLast(300)) == "10900")
         #expect(try alice.ask(["RPUSH", "l"] + many(20_000, "1")) == "20000")
         for name in ["DUMP", "SORT"] { #expect(try !alice.ask(name, "l").hasPrefix("-")) }
@@ -182,6 +182,8 @@ import Testing
         let element = String(repeating: "v", count: 8 << 20)
         let replies = try (0..<32).map { _ in try redis.ask("RPUSH", "l", element) }
         #expect(
-            replies.suffix(2) == ["31", "-ERR a list has at most 256 MiB, and a string 512 MiB"])
+            replies.suffix(2) == [
+                "31", "-ERR a list must be at most 256 MiB, and a string 512 MiB",
+            ])
     }
 }

@@ -319,7 +319,7 @@ private func context(
         _ = try TLSContext(read, tickets: TicketKeys(random: keys(1)))
         #expect(read.endsS > Int64(time(nil)) + 364 * 86_400)
         #expect { try TLSIdentity.pkcs12(file, password: "wrong") } throws: {
-            "\($0)" == "the password does not open the PKCS#12 file: set TLS_P12_PASSWORD"
+            "\($0)" == "the password of the PKCS#12 file is wrong: set TLS_P12_PASSWORD"
         }
         #expect { try TLSIdentity.pkcs12([1, 2, 3], password: "") } throws: {
             "\($0)".hasPrefix("not a PKCS#12 file")

@@ -12,7 +12,7 @@ private let arrows: [String: Set<String>] = [
     "TLS": ["Invariant", "COpenSSL", "Glibc"],
     "HTTP2": ["Invariant", "CNghttp2", "Glibc"],
     "Compression": ["Invariant", "CZlib", "CZstd", "Glibc"],
-    "Cluster": ["Keyspace", "Glibc"],
+    "Cluster": ["Invariant", "Keyspace", "Glibc"],
     "Engine": ["Cluster", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
     "Options": [],
     "Reference": [],
@@ -27,6 +27,7 @@ private let arrows: [String: Set<String>] = [
     ],
     "HTTPAPI": ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
     "Hooks": ["HTTPAPI", "Wire", "Keyspace", "Identity"],
+    "Pusher": ["Wire", "Identity", "Options", "Cluster", "COpenSSL"],
     "Accounts": [
         "Storage", "Machine", "Wire", "Keyspace", "Identity", "Options", "CPostgres", "Glibc",
         "Synchronization",
@@ -36,17 +37,35 @@ private let arrows: [String: Set<String>] = [
         "Cluster", "Engine", "Journal", "Keyspace", "Machine", "Options", "Glibc",
         "Synchronization",
     ],
+    "HookDelivery": [
+        "Hooks", "Accounts", "Replication", "Storage", "HTTPAPI", "Buffers", "Cluster", "Identity",
+        "Keyspace", "Machine", "Options", "Wire", "Pusher", "CCurl", "Glibc", "Synchronization",
+    ],
+    "Outbox": [
+        "Accounts", "HTTPAPI", "Cluster", "Keyspace", "Machine", "Options", "Wire", "Glibc",
+        "Synchronization",
+    ],
+    "Monitoring": [
+        "Storage", "Replication", "Files", "Hooks", "Buffers", "Cluster", "Keyspace", "Machine",
+        "Wire", "Glibc", "Synchronization",
+    ],
     "Node": [
-        "Replication", "Files",
+        "Replication", "Files", "Monitoring", "Outbox",
         "RedisCommands",
         "Storage",
         "Buffers",
         "Machine", "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster",
-        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts", "Hooks", "CCurl",
+        "Options", "Compression", "HTTPAPI", "CConsole", "Accounts", "CScripts", "Hooks",
+        "HookDelivery", "Pusher",
         "Glibc", "Synchronization",
     ],
+    "Subcommands": [
+        "Replication", "Accounts", "Storage", "Files", "Hooks", "HTTPAPI", "Machine", "Keyspace",
+        "Journal", "Identity", "TLS", "Cluster", "Options", "Glibc",
+    ],
     "needletail": [
-        "Node", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL", "CScripts", "CZlib",
+        "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
+        "CScripts", "CZlib",
         "CZstd",
     ],
     "CLI": ["Wire", "COpenSSL", "Glibc"],
@@ -58,10 +77,7 @@ private let arrows: [String: Set<String>] = [
 
 /// Modules that are values in, verdict out. They import Glibc for memory and text, so what would
 /// be a clock, randomness, the environment or a socket is looked for by name.
-private let pure = [
-    "Wire", "Keyspace", "Journal", "Identity", "TLS", "HTTP2", "Cluster", "Options", "Simulation",
-    "Compression", "HTTPAPI", "Hooks",
-]
+private let pure = Tree.names(in: "Sources/Core") + ["HTTPAPI", "Hooks", "Pusher", "Simulation"]
 
 private let impure = [
     "clock_gettime(", "gettimeofday(", "getrandom(", "getentropy(", "arc4random", "getenv(",
@@ -86,23 +102,24 @@ func imported(_ line: Substring) -> String? {
 
 @Suite("Arrows between modules") struct ArrowTests {
     @Test func `every import follows the arrows`() {
-        let files = Tree.files(below: "Sources", endingIn: [".swift"])
-        #expect(!files.isEmpty)
-        for path in files {
-            let module = String(path.split(separator: "/")[1])
-            let allowed = arrows[module]
-            #expect(allowed != nil, "Sources/\(module) has no row in ArrowTests.swift")
-            // What is indented is a sample of other code.
-            for line in Tree.lines(path) where !line.hasPrefix(" ") {
-                guard let name = imported(line), let allowed else { continue }
-                #expect(allowed.contains(name), "\(path): \(module) may not import \(name)")
+        #expect(arrows.keys.filter { Tree.modules[$0] == nil } == [])
+        for (module, folder) in Tree.modules {
+            for path in Tree.files(below: folder, endingIn: [".swift"]) {
+                let allowed = arrows[module]
+                #expect(allowed != nil, "\(module) has no row in ArrowTests.swift")
+                // What is indented is a sample of other code.
+                for line in Tree.lines(path) where !line.hasPrefix(" ") {
+                    guard let name = imported(line), let allowed else { continue }
+                    #expect(allowed.contains(name), "\(path): \(module) may not import \(name)")
+                }
             }
         }
     }
 
-    @Test func `pure modules reach for no clock, randomness, environment or socket`() {
+    @Test func `pure modules reach for no clock, randomness, environment or socket`() throws {
         for module in pure {
-            for path in Tree.files(below: "Sources/\(module)", endingIn: [".swift"]) {
+            for path in Tree.files(below: try #require(Tree.modules[module]), endingIn: [".swift"])
+            {
                 for line in Tree.lines(path) where !line.drop(while: { $0 == " " }).hasPrefix("//")
                 {
                     #expect(impure.filter { Tree.has(line, $0) } == [], "\(path)")

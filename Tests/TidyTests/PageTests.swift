@@ -11,7 +11,7 @@ import Testing
     }
 
     @Test func `every page of docs is in the binary`() {
-        let embedded = Tree.text("Sources/CConsole/CConsole.c")
+        let embedded = Tree.text("Sources/Console/CConsole.c")
         for path in Tree.files(below: "docs", endingIn: [".md"])
         where !Tree.has(path, "/decisions/") {
             // The binary serves each page by its name alone, without its folder.
@@ -19,7 +19,7 @@ import Testing
             #expect(
                 embedded.contains("\"../../\(path)\"")
                     && embedded.contains("\"/assets/docs/\(name)\""),
-                "give \(path) an array and a row in Sources/CConsole/CConsole.c")
+                "give \(path) an array and a row in Sources/Console/CConsole.c")
         }
     }
 }

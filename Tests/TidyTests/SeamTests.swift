@@ -6,57 +6,58 @@ private let parts: [String: String] = [
     "turn": "Shard/Turn", "transport": "Transport/Transport", "peers": "Member/Peers",
     "transactions": "Transactions/OpenTransactions",
     "snapshots": "Commit/Snapshots", "mail": "Mail/Mail", "live": "Live/Live",
-    "accounts": "HTTP/Accounts/ShardAccounts", "http": "HTTP/HTTPState",
+    "accounts": "Accounts/ShardAccounts", "http": "HTTP/HTTPState",
     "metrics": "Operations/Metrics",
     "resp": "RESP/RESPState",
 ]
 
-/// For each member, the other folders that may use it. An empty list allows all folders. The `Shard`
-/// folder may use every member.
+/// For each member, the other folders that may use it. An empty list allows all folders. The folders
+/// `Shard` and `Checks` may use every member.
 private let allowedFolders: [String: [String]] = [
     "turn.nowMs": [], "turn.wallMs": [], "turn.number": [], "turn.startNs": [], "turn.date": [],
-    "turn.shareStartNs": ["Transactions"], "turn.isClockDue": ["RESP"],
-    "metrics.counters": [], "metrics.shown": ["Live", "RESP"], "metrics.notes": ["RESP"],
+    "turn.isRestricted": [], "turn.shareStartNs": ["RESP"], "turn.isClockDue": ["RESP"],
+    "metrics.counters": [], "metrics.shown": ["Live", "RESP"], "metrics.notes": ["HTTP", "RESP"],
 
     "transport.slotCount": ["HTTP", "Live"],
-    "transport.lineNumbers": ["Commit", "Live", "Operations"],
+    "transport.lineNumbers": ["Commit", "HTTP", "Live", "Operations"],
     "transport.openCount": ["Operations"], "transport.pool": ["Operations"],
-    // Records are fetched while the driver still has the batch; events are sent without a copy.
-    "transport.driver": ["Commit", "HTTP", "Live"],
+    "transport.certificates": ["Operations"],
+    // Events are sent without a copy.
+    "transport.driver": ["Commit", "Live"],
 
-    "peers.exchange": ["Operations", "Spread"], "peers.leaseWaiters": ["RESP"],
+    "peers.exchange": ["HTTP", "Operations", "Spread"], "peers.leaseWaiters": ["HTTP", "RESP"],
+    "peers.overtakenCount": ["Outbox"],
     "peers.isNew": ["Start"], "peers.groupWaiters": ["RESP"],
     // A sweep is a walk.
-    "peers.walks": ["Spread"], "peers.retryMs": ["Spread"],
-    "peers.flows": ["Spread"], "peers.hasQueued": ["Spread"], "peers.passing": ["HTTP", "Spread"],
-    "transactions.activeWriters": ["Commit"], "transactions.blocksAllWriters": ["Commit"],
-    "transactions.blocksLongWriters": ["Commit", "RESP"], "transactions.longWriters": ["Commit"],
-    "transactions.locks": ["Member", "RESP"], "transactions.unlockedKeys": ["RESP"],
+    "peers.walks": ["Spread"], "peers.retryMs": ["Spread"], "peers.flows": ["Spread"],
+    "peers.hasQueued": ["Spread"], "peers.passing": ["HTTP", "Spread"],
+    "transactions.passesLocks": ["RESP"], "transactions.activeWriters": ["Commit", "RESP"],
+    "transactions.blocksAllWriters": ["Commit", "RESP"],
+    "transactions.blocksLongWriters": ["Commit", "RESP"],
+    "transactions.longWriters": ["Commit", "RESP"], "transactions.locks": ["Member", "RESP"],
+    "transactions.unlockedKeys": ["RESP"],
+
+    "snapshots.backups": ["HTTP"],
 
     "mail.pending": [], "mail.backlogs": ["HTTP", "Live", "RESP"],
     "mail.revealingAnswers": ["Commit", "RESP"], "mail.postponed": ["HTTP"],
     "mail.prefixRequests": ["HTTP"], "mail.gatherings": ["Spread"],
-    "mail.deferringPlace": ["Operations"],
-    "mail.askedReads": ["HTTP"], "mail.deferBuffer": ["HTTP", "Transport"],
+    "mail.deferringPlace": ["Operations"], "mail.askedReads": ["HTTP"],
+    "mail.deferBuffer": ["HTTP", "Transport"],
 
     // A WebSocket is a subscriber in another format.
-    "live.subscribers": ["Mail", "Operations", "Transport", "WebSocket"],
+    "live.subscribers": ["HTTP", "Mail", "Operations", "Transport", "WebSocket"],
     "live.publisher": ["Mail"],
 
-    "accounts.authenticator": [], "accounts.rates": ["WebSocket"],
-    "accounts.grants": ["Spread"],
-    "accounts.service": ["Start"], "accounts.keyRing": ["Member"],
+    "accounts.signatures": ["HTTP"], "accounts.database": ["HTTP"], "accounts.authenticator": [],
+    "accounts.rates": ["HTTP", "WebSocket"], "accounts.grants": ["Spread"],
+    "accounts.service": ["Start"], "accounts.keyRing": ["HTTP", "Member"],
 
-    // Route handlers need the request's head and a buffer to decode its target.
-    "http.head": ["Member"], "http.scratch": ["Operations", "WebSocket"],
-    "http.aheadHashes": ["RESP"], "http.socketSerial": ["WebSocket"],
+    // A buffer for text that lives no longer than one request.
+    "http.scratch": ["Accounts", "Pusher", "WebSocket"], "http.aheadHashes": ["RESP"],
+    "http.socketSerial": ["WebSocket"],
 
-    // A transaction runs commands, and answers as they do.
-    "resp.channels": ["Transactions"], "resp.continues": ["Transactions"],
-    "resp.lookup": ["Operations", "Transactions"], "resp.mustSend": ["Transactions"],
-    "resp.mutes": ["Transactions"], "resp.out": ["Operations", "Transactions"],
-    "resp.waitingWriters": ["Transactions"], "resp.stalled": ["Mail", "Transactions"],
-    "resp.called": ["Member"],
+    "resp.continues": ["Transactions"], "resp.stalled": ["Mail"], "resp.called": ["Member"],
 ]
 
 /// `self.peers.isNew` and `shard.peers.isNew` count, `start.accounts.jwtKey` does not. Swift
@@ -78,7 +79,7 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
     /// Stored properties, which stand at one level of indentation.
     private static let members: [String: Set<String>] = parts.mapValues { file in
         Set(
-            Tree.lines("Sources/Node/\(file).swift").compactMap { line in
+            Tree.lines("Sources/Server/Node/\(file).swift").compactMap { line in
                 guard line.hasPrefix("    "), !line.hasPrefix("     ") else { return nil }
                 let words = line.split(separator: " ")
                 guard words.count > 1, words[0] == "let" || words[0] == "var" else { return nil }
@@ -87,7 +88,7 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
     }
 
     private static func breaches(in lines: [Substring], folder: String) -> [String] {
-        guard folder != "Shard" else { return [] }
+        guard folder != "Shard", folder != "Checks" else { return [] }
         return lines.flatMap { uses(in: $0, of: members) }.filter { name in
             let part = String(name.prefix { $0 != "." })
             if parts[part]?.hasPrefix(folder + "/") == true { return false }
@@ -97,8 +98,8 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
     }
 
     @Test func `a part's state is named only where the table says`() {
-        for path in Tree.files(below: "Sources/Node", endingIn: [".swift"]) {
-            let folder = path.split(separator: "/")[2]
+        for path in Tree.files(below: "Sources/Server/Node", endingIn: [".swift"]) {
+            let folder = path.split(separator: "/")[3]
             let found = Self.breaches(in: Tree.lines(path), folder: String(folder))
             #expect(found.isEmpty, "\(path) names \(Set(found)), which belongs to another folder")
         }
@@ -115,7 +116,7 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
     }
 
     @Test func `a shard is made of at most 15 parts and settings`() {
-        let lines = Tree.lines("Sources/Node/Shard/Shard.swift")
+        let lines = Tree.lines("Sources/Server/Node/Shard/Shard.swift")
         let stored = lines.filter { line in
             let words = line.split(separator: " ").drop { $0 == "private" }
             return line.hasPrefix("    ") && !line.hasPrefix("     ")
@@ -123,6 +124,16 @@ private func uses(in line: Substring, of members: [String: Set<String>]) -> [Str
                 && !line.contains("{ ")
         }
         #expect((9...15).contains(stored.count), "\(stored.joined(separator: "\n"))")
+    }
+
+    @Test func `one function pauses a connection for a reply, and one ends the pause`() {
+        let change = /(?:insert|formUnion|remove|subtract)\([^)]*\.awaitsReply/
+        let paths = Tree.files(below: "Sources/Server/Node", endingIn: [".swift"])
+        let changes = paths.flatMap { path in
+            Tree.lines(path).filter { Tree.has($0, ".awaitsReply") && $0.contains(change) }
+                .map { _ in path.split(separator: "/").last }
+        }
+        #expect(changes == ["Shard+PendingReplies.swift", "Shard+PendingReplies.swift"])
     }
 
     @Test func `every allowed member still exists`() {

@@ -9,6 +9,14 @@ struct Tree {
     /// What is built or kept by tools, and never checked in.
     private static let skipped: Set<String> = [".build", ".git", ".swiftpm", "data"]
 
+    /// The folder of each module that is shipped, and of the two large ones that only tests use.
+    static let modules: [String: String] = {
+        let groups = ["Server", "Core", "Platform", "Tools"].map { "Sources/\($0)" }
+        var folders = groups.flatMap { group in names(in: group).map { ($0, "\(group)/\($0)") } }
+        folders += ["Simulation", "Reference"].map { ($0, "Tests/Support/\($0)") }
+        return Dictionary(uniqueKeysWithValues: folders)
+    }()
+
     /// Every file below a folder, by its path from the top. A folder that is absent has none.
     static func files(below folder: String = "", endingIn ends: [String] = [""]) -> [String] {
         var found: [String] = []

@@ -5,8 +5,8 @@ import Testing
     /// A file is one idea; 600 lines are comfortable, and past this it is two ideas.
     private static let linesMax = 900
 
-    private static let sources = Tree.files(
-        below: "Sources", endingIn: [".swift", ".c", ".h"])
+    private static let sources = ["Sources", "Tests/Support/Simulation", "Tests/Support/Reference"]
+        .flatMap { Tree.files(below: $0, endingIn: [".swift", ".c", ".h"]) }
 
     @Test func `no source file is longer than one idea`() {
         #expect(!TreeTests.sources.isEmpty)
@@ -16,12 +16,38 @@ import Testing
         }
     }
 
+    /// A table is one flat `switch`, and may be as long as it has rows.
+    @Test func `no function is longer than 100 lines`() {
+        let tables = ["RouteTable.swift: public var row", "Dispatch.swift: public func run"]
+        var long: [String] = []
+        for path in Tree.files(below: "Sources", endingIn: [".swift"]) {
+            let name = path.split(separator: "/").last ?? ""
+            long += Self.longFunctions(in: Tree.lines(path)).map { "\(name): \($0)" }
+        }
+        #expect(long.sorted() == tables.sorted())
+    }
+
+    /// The formatter indents a body, so it ends at the next line that is not indented further.
+    private static func longFunctions(in lines: [Substring]) -> [Substring] {
+        let indents = lines.map { $0.utf8.prefix { $0 == 0x20 }.count }
+        return lines.indices.compactMap { first in
+            let end = lines[(first + 1)...].indices.first {
+                indents[$0] <= indents[first] && !lines[$0].isEmpty
+                    && !"){".utf8.contains(lines[$0].utf8.dropFirst(indents[$0]).first ?? 0)
+            }
+            guard let end, end - first + 1 > 100,
+                ["func ", "var ", "init(", "init?("].contains(where: { Tree.has(lines[first], $0) })
+            else { return nil }
+            return lines[first].dropFirst(indents[first]).prefix { !"(:<".contains($0) }
+        }
+    }
+
     /// Programs, whose names are in lower case, and modules of C need none.
     @Test func `a module has one README`() {
-        for name in Tree.names(in: "Sources") where name.first?.isUppercase == true {
-            let files = Tree.files(below: "Sources/\(name)")
+        for (name, folder) in Tree.modules where name.first?.isUppercase == true {
+            let files = Tree.files(below: folder)
             guard files.contains(where: { $0.hasSuffix(".swift") }) else { continue }
-            #expect(files.filter { $0.hasSuffix(".md") } == ["Sources/\(name)/README.md"])
+            #expect(files.filter { $0.hasSuffix(".md") } == ["\(folder)/README.md"])
         }
     }
 

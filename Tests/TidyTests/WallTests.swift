@@ -17,7 +17,7 @@ import Testing
 
     @Test func `the store and the commands name no connection and no shard`() {
         let files = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            $0.hasPrefix("Sources/Storage/") || $0.hasPrefix("Sources/RedisCommands/")
+            $0.hasPrefix("Sources/Server/Storage/") || $0.hasPrefix("Sources/Server/RedisCommands/")
         }
         #expect(!files.isEmpty)
         for path in files {
@@ -34,10 +34,10 @@ import Testing
     /// A write that bypasses `Store.change` would reach neither the journal nor the subscribers.
     @Test func `only the store runs a command on its keyspace`() {
         let running = Tree.files(below: "Sources", endingIn: [".swift"]).filter {
-            !$0.hasPrefix("Sources/Simulation/") && Tree.has(Tree.text($0), "keyspace.run(")
+            Tree.has(Tree.text($0), "keyspace.run(")
         }
         // An import builds streams in a keyspace of its own, before there is a store.
-        let importing = "Sources/Storage/Dump/StreamImport.swift"
-        #expect(running == [importing, "Sources/Storage/Store+Changes.swift"])
+        let importing = "Sources/Server/Storage/Dump/StreamImport.swift"
+        #expect(running == [importing, "Sources/Server/Storage/Store+Changes.swift"])
     }
 }

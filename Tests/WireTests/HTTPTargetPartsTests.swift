@@ -140,6 +140,5 @@ func encoded(_ bytes: [UInt8]) -> String {
         let tick = Array("@".utf8)
         let isTick = tick.span.bytes.equalsIgnoringCase("`")
         #expect(!isDash && !isTick)
-        #expect(ByteRange(start: 3, count: 4).moved(by: 5) == ByteRange(start: 8, count: 4))
     }
 }

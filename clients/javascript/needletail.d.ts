@@ -1,7 +1,12 @@
 /** How a request says who asks. */
 export interface Options {
-  /** A token of `POST /auth/NAME`, an API key, or a function that gets one whenever one is needed. */
-  token?: string | (() => string | undefined | Promise<string | undefined>)
+  /** The node's address, such as `https://live.example.com` or `/live`. By default, where this file came from. */
+  base?: string | URL
+  /**
+   * A token, an API key, or a function that gets one whenever one is needed.
+   * A function that returns nothing says "signed out": what needs a token then ends as `refused`.
+   */
+  token?: string | (() => string | null | undefined | Promise<string | null | undefined>)
   /** More header fields, such as `{ 'If-Match': '"3"' }`. */
   headers?: Record<string, string>
 }
@@ -35,6 +40,8 @@ export interface Refusal extends Error {
   status: number
   /** The present record, where a condition did not hold. */
   record?: NeedletailRecord
+  /** The request needed a token, and there was none. */
+  isSignedOut: boolean
 }
 
 export interface WatchOptions extends Options {
@@ -43,7 +50,7 @@ export interface WatchOptions extends Options {
    * `refused`: this may not be watched, and the watch is over.
    * Only for `follow`: `closed`, the log has ended; `reset`, entries were dropped, and the oldest that is kept comes next.
    */
-  onState?: (state: 'live' | 'away' | 'refused' | 'closed' | 'reset', error?: Error) => void
+  onState?: (state: 'live' | 'away' | 'refused' | 'closed' | 'reset', error?: Error & Partial<Refusal>) => void
   /** Seconds without a heartbeat after which the connection is made anew: 45, three heartbeats. */
   silence?: number
 }
@@ -85,11 +92,11 @@ export function hold(url: string | URL, options?: WatchOptions & { linger?: stri
 export interface NotifyOptions extends Options {
   /** The address of your copy of service-worker.js: `/service-worker.js`. */
   worker?: string
-  /** The node's address, if this file did not come from it. */
+  /** @deprecated Use `base`. */
   node?: string
   /** Pushes a change this much later, such as `'10s'`, unless it was seen or deleted meanwhile. */
   wait?: string
-  /** Pushes nothing while this key is held, such as `'online/alice'`. */
+  /** Pushes nothing while this key is held, such as `'online/17'`. */
   unless?: string
 }
 
@@ -115,3 +122,20 @@ export function post<Answer = unknown>(url: string | URL, body: unknown, options
 /** Deletes a record. `/TABLE/keys?prefix=P` deletes many, and answers with `{ deleted: number }`. */
 declare function remove<Answer = { message: string }>(url: string | URL, options?: Options): Promise<Answer>
 export { remove as delete }
+
+export interface Client {
+  get: typeof get
+  put: typeof put
+  patch: typeof patch
+  post: typeof post
+  delete: typeof remove
+  append: typeof append
+  publish: typeof publish
+  watch: typeof watch
+  follow: typeof follow
+  hold: typeof hold
+  notify: typeof notify
+}
+
+/** The functions of this module for the node at `base`, with `defaults` among the options of each call. */
+export function createClient(base: string | URL, defaults?: WatchOptions): Client

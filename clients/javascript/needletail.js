@@ -4,21 +4,28 @@
 //   const stop = watch('/flights/subscribe', ({ key, value }) => show(key, value?.value))
 //   await put('/flights/key/LH454', { gate: 'B44' }, { token })
 //
-// A path belongs to the node that this file came from. A whole URL reaches any other.
+// A path belongs to the node at the option `base`, or else to the node that this file came from. A whole URL reaches any other.
 
-const urlOf = (url) => new URL(url, import.meta.url)
+// `node` is the node's address with a proxy's path prefix, and `route` is what the node itself sees.
+function locate(url, { base } = {}) {
+  const home = (base ? new URL(base, globalThis.location?.href) : new URL('.', import.meta.url)).href.replace(/\/$/, '')
+  const { href, origin } = new URL(/^\/(?!\/)/.test(url) ? home + url : url, `${home}/`)
+  const node = href.startsWith(`${home}/`) ? home : origin
+  return { href, node, route: new URL(`http://node${href.slice(node.length)}`) }
+}
+
 const isRenewable = (token) => typeof token === 'function'
 const keyOf = (token) => isRenewable(token) ? token() : token
 
-async function send(url, { token, headers }, init) {
+async function send(url, { base, token, headers }, init) {
   const key = await keyOf(token)
   const who = key && (key.startsWith('ntl_') ? { 'X-API-Key': key } : { Authorization: `Bearer ${key}` })
-  const answer = await fetch(urlOf(url), { ...init, headers: { ...init.headers, ...who, ...headers } })
+  const answer = await fetch(locate(url, { base }).href, { ...init, headers: { ...init.headers, ...who, ...headers } })
   if (answer.ok) return answer
   const body = await answer.json().catch(() => ({}))
   const error = new Error(body.error || `${answer.status} ${answer.statusText}`)
   // A condition that did not hold is answered with the present record.
-  throw Object.assign(error, { status: answer.status, record: body.version && body })
+  throw Object.assign(error, { status: answer.status, record: body.version && body, isSignedOut: answer.status === 401 && !key })
 }
 
 const ask = async (method, url, options = {}, body) => (await send(url, options, {
@@ -33,7 +40,7 @@ export const get = (url, options) => ask('GET', url, options).catch((error) => {
 })
 // A record is put by its value. A table's rules are a body as they are.
 export const put = (url, value, options) =>
-  ask('PUT', url, options, urlOf(url).pathname.includes('/key/') ? { value } : value)
+  ask('PUT', url, options, locate(url, options).route.pathname.includes('/key/') ? { value } : value)
 export const patch = (url, changes, options) => ask('PATCH', url, options, changes)
 export const post = (url, body, options) => ask('POST', url, options, body)
 export const append = (url, value, options) => post(url, { value }, options)
@@ -41,15 +48,25 @@ export const publish = append
 const remove = (url, options) => ask('DELETE', url, options)
 export { remove as delete }
 
-export async function notify(topics, { worker = '/service-worker.js', node = '/', wait, unless, ...options } = {}) {
+export function createClient(base, defaults) {
+  const bind = (call, count) => (...words) =>
+    call(...Array.from({ length: count }, (_, n) => words[n]), { ...defaults, base, ...words[count] })
+  const bindAll = (calls, count) => Object.entries(calls).map(([name, call]) => [name, bind(call, count)])
+  return Object.fromEntries([
+    ...bindAll({ get, delete: remove, hold, notify }, 1),
+    ...bindAll({ put, patch, post, append, publish, watch, follow }, 2),
+  ])
+}
+
+export async function notify(topics, { worker = '/service-worker.js', node, wait, unless, ...options } = {}) {
+  options.base ??= node
   if (await Notification.requestPermission() !== 'granted') throw new Error('Notifications are not allowed')
-  const at = (path) => new URL(path, urlOf(node))
-  const { key } = await ask('GET', at('push-key'))
+  const { key } = await ask('GET', '/push-key', { base: options.base })
   await navigator.serviceWorker.register(worker)
   const { pushManager } = await navigator.serviceWorker.ready
   const push = await pushManager.subscribe({ userVisibleOnly: true, applicationServerKey: key })
   const hash = await crypto.subtle.digest('SHA-256', new TextEncoder().encode(push.endpoint + topics))
-  const hook = at(`hooks/push-${new BigUint64Array(hash)[0]}`)
+  const hook = `/hooks/push-${new BigUint64Array(hash)[0]}`
   await put(hook, { topics, push, wait, unless }, options)
   return {
     seen: ({ table, key, offset }) => post(hook, { seen: `${table}/${key}`, offset }, options),
@@ -58,19 +75,19 @@ export async function notify(topics, { worker = '/service-worker.js', node = '/'
 }
 
 export function watch(url, onEvent, options) {
-  const { pathname, search } = urlOf(url)
+  const { route } = locate(url, options), { pathname, search } = route
   // No topic names a private space.
   const own = pathname.startsWith('/v1/') && pathname + search
-  return add(url, { own, topics: own ? [['', false]] : topicsOf(urlOf(url)) }, onEvent, options)
+  return add(url, { own, topics: own ? [['', false]] : topicsOf(route) }, onEvent, options)
 }
 
 export function follow(url, onEntry, { from = 'end', ...options } = {}) {
-  const log = nameOf(url, 'subscribe')
+  const log = nameOf(url, 'subscribe', options)
   return add(url, { log, from: from === 'start' ? '' : `${from}`, topics: [[log, true]] }, onEntry, options)
 }
 
 export function hold(url, { linger, whileHidden, ...options } = {}) {
-  const page = globalThis.document, wish = { hold: nameOf(url, 'key'), linger, topics: [] }
+  const page = globalThis.document, wish = { hold: nameOf(url, 'key', options), linger, topics: [] }
   let release
   const look = () => {
     release?.()
@@ -84,9 +101,10 @@ export function hold(url, { linger, whileHidden, ...options } = {}) {
   }
 }
 
-function nameOf(url, wanted) {
-  const [, table, word, ...key] = urlOf(url).pathname.split('/').map(decodeURIComponent)
-  if (word !== wanted || !key[0] || urlOf(url).search) throw new TypeError(`${url} is no /TABLE/${wanted}/KEY`)
+function nameOf(url, wanted, options) {
+  const { pathname, search } = locate(url, options).route
+  const [, table, word, ...key] = pathname.split('/').map(decodeURIComponent)
+  if (word !== wanted || !key[0] || search) throw new TypeError(`${url} is no /TABLE/${wanted}/KEY`)
   return `${table}/${key.join('/')}`
 }
 
@@ -110,12 +128,12 @@ function topicsOf({ pathname, searchParams }) {
 const feeds = new Set()
 const newId = () => `needletail ${Math.random()}`
 
-function add(url, wish, onEvent, { token, headers, onState = () => {}, silence = 45 } = {}) {
-  const { origin } = urlOf(url)
+function add(url, wish, onEvent, { base, token, headers, onState = () => {}, silence = 45 } = {}) {
+  const { node } = locate(url, { base })
   const watcher = { wish: { ...wish, id: newId() }, onEvent, onState, known: new Map(), offsets: new Map() }
-  const same = JSON.stringify([origin, wish.own || '', headers, silence])
+  const same = JSON.stringify([node, wish.own || '', headers, silence])
   let feed = [...feeds].find((f) => f.same === same && f.token === token && fits([...wishesOf(f), wish]))
-  if (!feed) feeds.add(feed = { same, origin, token, headers, silence, watchers: new Set(), tries: 0, id: newId() })
+  if (!feed) feeds.add(feed = { same, base: node, token, headers, silence, watchers: new Set(), tries: 0, id: newId() })
   feed.watchers.add(watcher)
   update(feed)
   return () => void (feed.watchers.delete(watcher) && update(feed))
@@ -232,7 +250,7 @@ async function connect(feed) {
   const end = (problem) => {
     clearInterval(watchdog)
     if (feed.connection !== connection) return
-    tell(feed, 'away', problem?.message, problem?.status)
+    tell(feed, 'away', problem?.message, problem?.status, problem?.isSignedOut)
     // After a restart of the node not all come back in the same moment.
     connectIn(problem || !retry ? Math.random() * Math.min(30, 2 ** feed.tries++) * 1000 : retry, feed)
   }
@@ -245,11 +263,11 @@ async function connect(feed) {
     const differs = (wish) => wishes.some(({ log, from }) => log === wish.log && from !== wish.from)
     for (const wish of wishes.filter((wish) => isRelative(wish.from) && differs(wish))) {
       const path = encodeURIComponent(wish.log).replace('%2F', '/key/')
-      wish.from = (await get(`${feed.origin}/${path}?from=${wish.from}`, feed))?.offset ?? ''
+      wish.from = (await get(`/${path}?from=${wish.from}`, feed))?.offset ?? ''
     }
     // A new watcher needs the present state.
     if (wishes.some(({ hold, isOn }) => !hold && !isOn)) feed.last = ''
-    const answer = await send(feed.origin + addressOf(wishes), feed, {
+    const answer = await send(addressOf(wishes), feed, {
       signal: connection.signal, cache: 'no-store', headers: feed.last && { 'Last-Event-ID': feed.last },
     })
     if (!/event-stream/.test(answer.headers.get('Content-Type'))) throw new Error('This is no event stream')
@@ -292,8 +310,9 @@ async function connect(feed) {
 
 // --- What a watcher knows. After a lost connection it gets only what is new to it. ---
 
-const isRefusal = (status, { token }) =>
-  status >= 400 && status < 500 && status !== 408 && status !== 429 && !(status === 401 && isRenewable(token))
+// After a 401 a function may have a better token, unless it has just had none.
+const isRefusal = ({ status, isSignedOut }, { token }) =>
+  status >= 400 && status < 500 && status !== 408 && status !== 429 && (status !== 401 || isSignedOut || !isRenewable(token))
 const say = ({ onState }, ...words) => queueMicrotask(() => onState(...words))
 const show = (watcher, feed, event) => queueMicrotask(() => feed.watchers.has(watcher) && watcher.onEvent(event))
 
@@ -317,12 +336,12 @@ const news = {
   },
 
   // One topic that may not be read ends the stream of all. The others go on without it.
-  async away(watcher, feed, message, status) {
+  async away(watcher, feed, message, status, isSignedOut) {
     say(watcher, 'away', message && Object.assign(new Error(message), { status }))
     try {
-      if (isRefusal(status, feed)) await (await send(feed.origin + addressOf([watcher.wish]), feed, {})).body.cancel()
+      if (isRefusal({ status, isSignedOut }, feed)) await (await send(addressOf([watcher.wish]), feed, {})).body.cancel()
     } catch (error) {
-      if (!isRefusal(error.status, feed) || !feed.watchers.delete(watcher)) return
+      if (!isRefusal(error, feed) || !feed.watchers.delete(watcher)) return
       say(watcher, 'refused', error)
       update(feed)
     }

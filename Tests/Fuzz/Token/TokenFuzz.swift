@@ -108,7 +108,7 @@ private func fuzzCache(_ input: [UInt8]) {
     let principal = Principal(
         user: .admin, login: .admin, credential: .admin, expiresAtS: noonS + 60, owner: 1,
         scopes: .read)
-    cache.remember(input.span.bytes, as: principal, asOf: cache.ticket, nowS: noonS)
+    cache.remember(input.span.bytes, as: principal, asOf: cache.baseline, nowS: noonS)
     let fits = input.count >= TokenCache.tokenBytesMin && input.count <= cache.tokenBytesMax
     invariant(
         (cache.principal(for: input.span.bytes, nowS: noonS) == principal) == fits,

@@ -4,7 +4,7 @@ import Simulation
 
 /// `cluster-soak [SEEDS] [FIRST] [FLAW]`: simulated storms over a cluster. A seed that finds something
 /// is printed with the command that replays it, and the exit status is 1. With the name of a flaw, or
-/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `home` or
+/// `flaws` for all, a rule is left out, and the first seed that notices is printed. With `lease` or
 /// `spread`, only the storms over the home or over moving groups run.
 let arguments = Array(CommandLine.arguments.dropFirst())
 let seeds = arguments.first.flatMap { UInt64($0) } ?? 100_000
@@ -33,7 +33,7 @@ if let named, named != "home", named != "spread" {
 
 var counts = EventualTrial.Counts()
 var strong = StrongTrial.Counts()
-var home = HomeTrial.Counts()
+var lease = LeaseTrial.Counts()
 let tell: ((String) -> Void)? = seeds == 1 ? { print($0) } : nil
 var passed = PassTrial.Counts()
 var spread = SpreadTrial.Counts()
@@ -46,10 +46,10 @@ for seed in first..<first + seeds {
         }
         if named == "spread" { continue }
         if named != nil || seeds == 1 || seed % 20 == 0 {
-            home.add(try HomeTrial.run(seed: seed, tell: tell))
+            lease.add(try LeaseTrial.run(seed: seed, tell: tell))
         }
         if named != nil || seeds == 1 || seed % 20 == 10 {
-            home.add(try HomeTrial.run(seed: seed, isSpread: true, tell: tell))
+            lease.add(try LeaseTrial.run(seed: seed, isSpread: true, tell: tell))
         }
         guard named == nil else { continue }
         counts.add(try EventualTrial.run(seed: seed, tell: tell))
@@ -63,6 +63,6 @@ for seed in first..<first + seeds {
         if found == 20 { break }
     }
 }
-print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(home)")
+print("\(seeds) seeds, \(found) findings\neventual: \(counts)\nstrong: \(strong)\nhome: \(lease)")
 print("passed: \(passed)\nspread: \(spread)")
 exit(found == 0 ? 0 : 1)

@@ -10,6 +10,7 @@ public struct Faults: Sendable {
     public var unansweredEvery = 0
     public var closedEvery = 0
     public var refusedEvery = 0
+    public var refusal = "503 Busy"
     /// Once, so long after the first request, nothing is answered for so long.
     public var stallAtMs = 0
     public var stallMs = 0
@@ -106,8 +107,10 @@ public final class FaultyServer: Sendable {
             for fd in state.open { shutdown(fd, Int32(SHUT_RDWR)) }
         }
         shutdown(listenerFD, Int32(SHUT_RDWR))
-        close(listenerFD)
     }
+
+    /// Closed earlier, its number could be another server's when our thread calls accept(2).
+    deinit { close(listenerFD) }
 
     // MARK: Connections
 
@@ -129,9 +132,12 @@ public final class FaultyServer: Sendable {
     }
 
     private func end(_ fd: Int32) {
-        state.withLock { state in
-            _ = state.open.remove(fd)
-            state.streams.removeAll { $0.fd == fd }
+        // `publish` walks the streams by index. If one left meanwhile, it would skip the next.
+        fanOut.withLock { _ in
+            state.withLock { state in
+                _ = state.open.remove(fd)
+                state.streams.removeAll { $0.fd == fd }
+            }
         }
         close(fd)
     }
@@ -200,7 +206,7 @@ public final class FaultyServer: Sendable {
         }
         if Self.isDue(number, faults.refusedEvery) {
             state.withLock { $0.injected.refused += 1 }
-            return write(fd, "HTTP/1.1 503 Busy\r\nContent-Length: 4\r\n\r\nbusy")
+            return write(fd, "HTTP/1.1 \(faults.refusal)\r\nContent-Length: 4\r\n\r\nbusy")
         }
         let reply = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
         if words[0] == "GET" { return write(fd, reply) }
@@ -334,7 +340,6 @@ public final class FaultyServer: Sendable {
 
     private func deliver(_ event: Int, _ body: [UInt8], to place: Int) {
         let (fd, frames) = state.withLock { state -> (Int32, [[UInt8]]) in
-            guard place < state.streams.count else { return (-1, []) }
             state.streams[place].count += 1
             let number = state.streams[place].count
             let isWebSocket = state.streams[place].isWebSocket

@@ -75,17 +75,7 @@ public struct ProcessFigures: Sendable {
 
 /// A small file as text; nil when it can't be read.
 public func contents(_ path: String) -> String? {
-    let fd = open(path, O_RDONLY | O_CLOEXEC)
-    guard fd >= 0 else { return nil }
-    defer { close(fd) }
-    var bytes: [UInt8] = []
-    var piece = [UInt8](repeating: 0, count: 16384)
-    while true {
-        let count = read(fd, &piece, piece.count)
-        if count <= 0 { break }
-        bytes += piece[..<count]
-    }
-    return String(decoding: bytes, as: UTF8.self)
+    fileBytes(path).map { String(decoding: $0, as: UTF8.self) }
 }
 
 /// The names in a directory, without the two dots.

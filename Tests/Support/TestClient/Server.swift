@@ -1,4 +1,5 @@
 import Glibc
+import Testing
 
 /// The two ways to the kernel. Every test of the server's runs on both.
 public enum IODriver: String, CaseIterable, Sendable { case uring, epoll }
@@ -152,6 +153,10 @@ public final class Server {
         var status: Int32 = 0
         if waitpid(pid, &status, WNOHANG) == pid {
             exit = status & 0x7F == 0 ? .code((status >> 8) & 0xFF) : .signal(status & 0x7F)
+            // The node checks at each clean stop that its clients have left nothing behind.
+            for line in logLines where exit == .code(0) && line.contains("not at rest") {
+                Issue.record("\(line)")
+            }
         }
         return exit
     }

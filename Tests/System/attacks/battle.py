@@ -298,7 +298,10 @@ class Battle:
         """After a kill what was acknowledged is there, and what was closed is closed."""
         self.is_verifying = True
         self.close()
-        self.node.kill()
+        if not self.has_sanitizer:
+            self.node.check_books()
+        # Only a clean stop shows whether the node comes to rest.
+        self.node.drain() if self.number % 2 else self.node.kill()
         sound = subprocess.run([self.binary, "check", self.directory], capture_output=True, text=True)
         if sound.returncode != 0:
             raise Failure(f"after a kill `needletail check` exits {sound.returncode}: {sound.stdout}{sound.stderr}")

@@ -74,7 +74,9 @@ class RedisPeer:
             for _ in range(count):
                 values.append((yield from self.reply()))
             return None if count < 0 else values
-        if kind not in (b"+", b":", b",", b"_", b"#", b"("):
+        if kind == b"_":
+            return None
+        if kind not in (b"+", b":", b",", b"#", b"("):
             raise Failure(f"{self.peer.name}: no reply begins like this: {line[:200]!r}")
         return rest
 
@@ -98,6 +100,7 @@ class RedisPeer:
                 answer = yield from self.answer()
             except Closed as closed:
                 raise Failure(f"{closed}; no reply to: {shown(words)}") from None
+            self.answered(words, answer)
             if isinstance(answer, Error) and not (queued is None and refuses_channel(name, answer)):
                 if answer.startswith(b"ERR Protocol error"):
                     return (yield from self.peer.end())
@@ -130,6 +133,9 @@ class RedisPeer:
         if answer not in (mark, [b"pong", mark]):
             raise Failure(
                 f"{self.peer.name}: PING {mark!r} was answered {str(answer)[:200]}: a reply too many, or too few")
+
+    def answered(self, words, answer):
+        """Subclasses see each command of a pipeline with its reply."""
 
     def unheard(self, commands):
         """Between CLIENT REPLY OFF and ON nothing is answered, and ON is."""

@@ -7,9 +7,13 @@ import json
 import pathlib
 import shutil
 import subprocess
+import sys
 import tempfile
 
 import websockets
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from harness.run import complete
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 #: Screenshots are left here, to be looked at.
@@ -96,6 +100,17 @@ class Browser:
         self.process.kill()
         self.process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def chromium(_):
+    """A browser for the cases of a program."""
+    browser = complete(Browser().start())
+    try:
+        yield browser
+    finally:
+        browser.stop()
+        complete(asyncio.sleep(0))
 
 
 class Page:

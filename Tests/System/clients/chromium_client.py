@@ -1,18 +1,21 @@
+#!/usr/bin/env python3
 """Headless Chromium against a node: what pages do with EventSource and WebSocket, unchanged."""
 import asyncio
 import signal
 import statistics
 import subprocess
-import sys
 import time
 
-from browser import ROOT, SHOTS, Browser
-from node import Node, name_of, report
+from browser import ROOT, SHOTS, chromium
+from node import Node
+
+from harness.run import case, main
 
 node = Node("--shards", "2")
 alice = node.token("alice")
 
 
+@case
 async def chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
     node.put("/es/key/k", "one", alice)
     page = await browser.open(f"http://{node.address}/client")
@@ -40,6 +43,7 @@ async def chromium_EventSource_comes_back_by_itself_after_a_restart(browser):
     await page.run("source.close()")
 
 
+@case
 async def chromium_WebSocket_carries_out_operations(browser):
     page = await browser.open(f"http://{node.address}/client")
     answer = await page.run(f"""(async () => {{
@@ -75,6 +79,7 @@ async def chromium_WebSocket_carries_out_operations(browser):
     assert answer["code"] == 1000 and answer["wasClean"] and answer["extensions"] == "", answer
 
 
+@case
 async def chromium_hears_a_WebSocket_end_with_the_node(browser):
     page = await browser.open(f"http://{node.address}/client")
     await page.run("""
@@ -91,6 +96,7 @@ async def chromium_hears_a_WebSocket_end_with_the_node(browser):
     assert (await page.run("said"))[-1] == "bye"
 
 
+@case
 async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
     await asyncio.to_thread(node.put, "/default/key/greeting", {"hello": "<b>world</b>"}, alice)
     page = await browser.open(f"http://{node.address}/client?topic=default/greeting")
@@ -113,9 +119,10 @@ async def chromium_watches_a_key_on_the_page_in_the_binary(browser):
     await page.until("document.getElementById('value')?.textContent.includes('greetingagain')")
 
 
+@case
 async def chromium_plays_the_demo_of_the_landing_page(browser):
     resting = await browser.open(f"http://{node.address}/")
-    await resting.until("document.querySelector('#about').textContent.includes('rests until you sign in')")
+    await resting.until("document.querySelector('#about').textContent.includes('is paused until you sign in')")
     local = await asyncio.to_thread(Node, ADMIN_PASSWORD=None)
     try:
         page = await browser.open(f"http://{local.address}/")
@@ -135,6 +142,7 @@ async def chromium_plays_the_demo_of_the_landing_page(browser):
         local.remove()
 
 
+@case
 async def chromium_shows_the_status_board_in_two_windows(browser):
     board = (ROOT / "Examples" / "status-board" / "index.html").as_uri()
     ann, ben = [await browser.open(f"{board}#http://{node.address}") for _ in range(2)]
@@ -170,6 +178,7 @@ async def chromium_shows_the_status_board_in_two_windows(browser):
     await ann.until("document.querySelectorAll('#board li').length === 1")
 
 
+@case
 async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
     text = (ROOT / "docs/guides/leaderboard.md").read_text().split("```html\n")[1].split("```")[0]
     SHOTS.mkdir(parents=True, exist_ok=True)
@@ -197,30 +206,5 @@ async def chromium_shows_each_change_of_the_leaderboard_in_the_docs(browser):
     print(f"leaderboard: from redis-cli into the page in {statistics.median(took[1:]):.1f} ms, at most {max(took[1:]):.1f}")
 
 
-async def main():
-    browser = await Browser().start()
-    try:
-        for test in [
-                chromium_EventSource_comes_back_by_itself_after_a_restart,
-                chromium_WebSocket_carries_out_operations,
-                chromium_hears_a_WebSocket_end_with_the_node,
-                chromium_watches_a_key_on_the_page_in_the_binary,
-                chromium_plays_the_demo_of_the_landing_page,
-                chromium_shows_each_change_of_the_leaderboard_in_the_docs,
-                chromium_shows_the_status_board_in_two_windows]:
-            # Words on the command line choose tests by their names.
-            if not all(word in test.__name__ for word in sys.argv[1:]):
-                continue
-            try:
-                await asyncio.wait_for(test(browser), 120)
-                report(name_of(test))
-            except Exception as error:
-                report(name_of(test), error)
-    finally:
-        browser.stop()
-
-
-try:
-    asyncio.run(main())
-finally:
-    node.remove()
+with node:
+    main(shared=chromium, timeout_s=120)

@@ -1,32 +1,35 @@
 #!/usr/bin/env python3
-"""console.py [--long-tasks] [WORD…]: uses the console in Chromium. Words choose tests by their names.
+"""Uses the console in Chromium. Screenshots of the views are left in .build/clients.
 
-NEEDLETAIL_BINARY names the server. --long-tasks runs the two measurements instead, which need a quiet machine.
-Screenshots of the views are left in .build/clients.
+--long-tasks runs the two measurements instead, which need a quiet machine.
 """
 import asyncio
 import contextlib
+import hmac
 import json
 import os
 import pathlib
+import re
 import shutil
+import signal
 import subprocess
-import sys
 import tempfile
 import time
 import types
 import urllib.parse
 
-import node as nodes
-from browser import ROOT, Browser
-from node import ADMIN, Node, name_of, report
+from browser import ROOT, chromium
+from node import ADMIN, Node
 
-import cluster.nodes
 import harness.node
+from attacks.socket_talk import frame
 from harness import ftp, spread, until
 from harness.http1 import Link
+from harness.listeners import Socket
+from harness.members import Member
 from harness.ports import free_port
 from harness.resp import Redis
+from harness.run import binary, case, engine, main
 
 TASK_MS_MAX = 100
 PASSWORD = "correct horse"
@@ -89,7 +92,7 @@ class Console:
     async def sign_up(self, name, email):
         for field, text in {"email": email, "username": name, "password": PASSWORD}.items():
             await self.fill(f"[name={field}]", text)
-        await self.click("Make the account")
+        await self.click("Create account")
 
     async def look(self, width, scheme="light"):
         await self.call("Emulation.setDeviceMetricsOverride", width=width, height=800, deviceScaleFactor=1, mobile=False)
@@ -174,6 +177,7 @@ def fill_table(node, table, count):
         assert node.ask("POST", f"/{table}/store", batch, token)[0] == 200
 
 
+@case
 async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(browser, node):
     async with visit(browser, node, "/signup") as console:
         await console.shoot("signup")
@@ -182,7 +186,7 @@ async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(brows
         await console.misses("Admin", ".side nav")
         await console.click("API keys")
         await console.fill("[name=name]", "gate-displays")
-        await console.click("Make a key")
+        await console.click("Create key")
         await console.sees("gate-displays", "table")
         key = await console.run("document.querySelector('.note code').textContent")
         await console.shoot("api-keys")
@@ -224,19 +228,21 @@ async def a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it(brows
         assert node.ask("GET", "/apikeys", None, old["token"])[0] == 401
 
 
+@case
 async def a_stranger_is_sent_to_the_login_and_told_what_is_wrong(browser, node):
     node.token("ada")
     async with visit(browser, node, "/dashboard#usage", refusals=[400, 401, 403, 409]) as console:
         await console.fill("[name=who]", "ada")
         await console.fill("[name=password]", "not her password")
         await console.click("Sign in")
-        await console.sees("don’t belong together")
+        await console.sees("or the password is wrong")
         await console.shoot("login")
-        await console.click("Make one")
+        await console.click("Create one")
         await console.sign_up("ada", "ada@example.org")
         await console.until("document.activeElement.name === 'username' && document.activeElement.ariaInvalid")
 
 
+@case
 async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
     token = admin_token(node)
     async with as_admin(browser, node, "overview", refusals=[412]) as console:
@@ -265,7 +271,7 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
         await console.fill("[name=key]", "orders/7")
         await console.fill("textarea", '{"id": 12345678901234567891,}')
         await console.click("Save")
-        await console.sees("This is not JSON yet.")
+        await console.sees("This is not valid JSON.")
         await console.fill("textarea", '{"id": 12345678901234567891}')
         await console.pick("[name=ttl]", "1h")
         await console.click("Save")
@@ -284,7 +290,7 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
         await console.sees("Somebody changed this key")
         assert redis_cli(node, "get", "orders/7") == "theirs"
         await console.shoot("conflict")
-        await console.click("Write yours over it")
+        await console.click("Overwrite")
         await console.sees('"mine"', ".grid")
         await console.click("Delete")
         await console.click("Delete", ".end")
@@ -293,12 +299,13 @@ async def the_admin_sees_what_redis_cli_changes_and_edits_keys(browser, node):
 
         await console.click("Pause")
         redis_cli(node, "set", "gate", "C16")
-        await console.sees("Go on (1 new)")
+        await console.sees("Resume (1 new)")
         await console.misses("C16", ".grid")
-        await console.click("Go on (1 new)")
+        await console.click("Resume (1 new)")
         await console.sees("C16", ".grid")
 
 
+@case
 async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
     token = admin_token(node)
     hook = {"topics": ["inbox/*"], "url": f"http://127.0.0.1:{free_port()}/inbox"}
@@ -317,6 +324,44 @@ async def the_admin_follows_a_log_and_sees_why_a_hook_fails(browser, node):
         await console.click("Delete backend")
         await console.click("Delete", ".end")
         await console.sees("No hooks yet")
+
+
+@case
+async def the_admin_sees_channels_their_members_and_events(browser, plain):
+    def join(channel, user):
+        socket, member = Socket(node, path="/app/my-key?protocol=7"), js({"user_id": user, "user_info": {"name": ATTACKS[1]}})
+        code = hmac.digest(b"my-secret", f"{json.loads(socket.receive()['data'])['socket_id']}:{channel}:{member}".encode(), "sha256")
+        data = {"channel": channel, "auth": f"my-key:{code.hex()}", "channel_data": member}
+        socket.send(frame(js({"event": "pusher:subscribe", "data": data}).encode()))
+        assert socket.receive()["event"] == "pusher_internal:subscription_succeeded"
+        return socket
+
+    async def publish(name, data):
+        """The page may not listen yet, and a message is not kept."""
+        while data not in await console.run("document.querySelector('[aria-label=Events]').innerText"):
+            assert node.ask("POST", "/pusher/publish/presence-room.1", {"value": {"event": name, "data": data}}, token)[0] == 202
+            await asyncio.sleep(0.3)
+
+    async with as_admin(browser, plain, "channels") as console:
+        await console.sees("protocol is off", "h1")
+        await console.shoot("channels-off")
+    with Node(PUSHER_APP_ID="1", PUSHER_APP_KEY="my-key", PUSHER_APP_SECRET="my-secret") as node:
+        token = admin_token(node)
+        sockets = [join("presence-room.1", user) for user in ["ann", "ann", "bob"]] + [join("news", "")]
+        async with as_admin(browser, node, "channels") as console:
+            await console.sees("2 channels in use.", "h1")
+            await publish("App\\Events\\Said", js({"text": ATTACKS[0]}))
+            await console.shoot("channels")
+            await console.click("presence-room.1")
+            await console.sees("3 connections.")
+            await console.sees(ATTACKS[1], "[aria-label=Members]")
+            await publish("client-typing", "true")
+            await console.shoot("channel")
+            sockets[2].close()
+            await console.misses("bob", "[aria-label=Members]")
+
+
+@case
 async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(browser, node):
     token, video, attack = admin_token(node), os.urandom(6 << 20), ATTACKS[1] + " #?%"
     home = pathlib.Path(node.directory, "dropped")
@@ -349,7 +394,7 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
 
         (home / attack).write_bytes(b"second")
         await drop(attack)
-        await console.sees(f"{attack} is there already.")
+        await console.sees(f"{attack} already exists.")
         assert stored(attack) == b"first"
         await console.shoot("files")
         await console.click("Replace it")
@@ -367,7 +412,7 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
         await console.click("holiday/")
         await console.sees("day 1/", "table")
         await console.fill("[name=folder]", "day 2")
-        await console.click("Make")
+        await console.click("Create")
         await console.sees("2 folders.")
         await console.click("admin")
         await console.click("Delete video.mp4")
@@ -377,6 +422,7 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
         await console.sees("admin/", "table")
 
 
+@case
 async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
     def picture(width):
         return f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="9"><circle cx="8" cy="4" r="4"/></svg>'.encode()
@@ -410,6 +456,7 @@ async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(br
         await page.close()
 
 
+@case
 async def the_keyboard_finds_a_key_among_thousands(browser, node):
     fill_table(node, "flights", 12_000)
     async with as_admin(browser, node, "keys") as console:
@@ -437,6 +484,7 @@ async def the_keyboard_finds_a_key_among_thousands(browser, node):
         await console.sees("No keys yet")
 
 
+@case
 async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser, node):
     ben = node.token("ben")
     node.put("/flights/key/LH454", {"gate": "B42"}, ben)
@@ -447,12 +495,12 @@ async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser
         await console.click("End %s:%d" % link.socket.getsockname())
         await console.click("End", ".end")
         await asyncio.to_thread(wait_for_end, link)
-        await console.sees("Nobody listens.")
+        await console.sees("No listeners.")
         await console.click("Admin")
         await console.pick("[aria-label='flights: May read']", "admin")
         assert node.ask("GET", "/flights/key/LH454")[0] == 200
         await console.click("Save the rules of flights")
-        await console.sees("The new rules of flights hold now")
+        await console.sees("The new rules of flights apply now")
         assert node.ask("GET", "/flights/key/LH454")[0] == 401
         await console.click("Disable ben")
         await console.sees("Enable")
@@ -463,6 +511,26 @@ async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser
         await console.sees("Nobody has an account yet.")
 
 
+@case
+async def the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
+    token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", "alice"], text=True).strip()
+    node.put("/notes/key/hers", 1, token)
+    async with as_admin(browser, node, "admin") as console:
+        # The form moves while the tables above it load.
+        await console.sees("notes", "table")
+        await console.sees("Nobody has an account yet.")
+        await console.fill("[name=sub]", "app:alice")
+        await console.click("Revoke tokens")
+        await console.sees("never seen this user")
+        assert node.ask("GET", "/hooks", None, token)[0] == 200
+        await console.fill("[name=sub]", "alice")
+        await console.click("Revoke tokens")
+        await console.sees("The tokens of alice are revoked.")
+        assert node.ask("GET", "/hooks", None, token)[0] == 401
+        await console.shoot("revoke-tokens")
+
+
+@case
 async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
     async def is_text(console, texts, where):
         for text in texts:
@@ -510,6 +578,7 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
             await console.click("Sign out")
 
 
+@case
 async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart(browser, _):
     node = Node(ADMIN_PASSWORD=None)
     try:
@@ -536,10 +605,11 @@ async def the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart
         node.remove()
 
 
+@case
 async def with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one(browser, _):
     operations = types.SimpleNamespace(address=f"127.0.0.1:{free_port()}")
     folder = tempfile.mkdtemp(prefix="needletail-console-")
-    node = harness.node.Node(os.environ["NEEDLETAIL_BINARY"], folder, "--operations", operations.address,
+    node = harness.node.Node(binary(), folder, "--operations", operations.address,
                              env={"ADMIN_PASSWORD": ADMIN}, log=folder + "/log", port=free_port())
     node.address = f"{node.host}:{node.port}"
     try:
@@ -558,16 +628,37 @@ async def with_an_operations_listener_the_console_works_there_and_says_so_on_the
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@case
+async def the_overview_lists_the_problems_until_they_end(browser, _):
+    node = Node()
+    try:
+        node.process.terminate()
+        node.process.wait()
+        with open(node.directory + "/last-backup", "w") as mark:
+            os.utime(mark.fileno(), (0, 0))
+        node.start()
+        token = node.wait_ready().ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        async with as_admin(browser, node, "overview") as console:
+            await console.sees("There is one problem.", "h1")
+            await console.sees("backup_overdue", "[aria-label=Problems]")
+            await console.shoot("problems")
+            assert harness.node.Node.ask(node, "GET", "/admin/backup", token=token).status == 200
+            await console.sees("All is well.", "h1")
+    finally:
+        node.remove()
+
+
+@case
 async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(browser, _):
     folder = tempfile.mkdtemp(prefix="needletail-console-")
-    command = [os.environ["NEEDLETAIL_BINARY"], "--engine", str(ENGINE)]
-    first, _, last = members = [cluster.nodes.Member(number, command, folder, False) for number in (1, 2, 3)]
+    command = [binary(), "--engine", engine()]
+    first, _, last = members = [Member(number, command, folder) for number in (1, 2, 3)]
     try:
         for member in members:
             await asyncio.to_thread(member.start(None if member is first else first).wait_ready)
         link = listen(last, "/flights/subscribe/LH454")
         # While the nodes elect a leader, /ready is 503.
-        async with as_admin(browser, first, "cluster", cluster.nodes.ADMIN, refusals=[503]) as console:
+        async with as_admin(browser, first, "cluster", spread.ADMIN, refusals=[503]) as console:
             await console.sees("All 3 nodes answer.")
             await console.click("Live")
             await console.click("End %s:%d" % link.socket.getsockname())
@@ -584,9 +675,10 @@ async def the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed(
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@case
 async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
     with tempfile.TemporaryDirectory() as folder, await asyncio.to_thread(
-            spread.Spread, os.environ["NEEDLETAIL_BINARY"], folder, 4, "--engine", str(ENGINE)) as members:
+            spread.Spread, binary(), folder, 4) as members:
         async with as_admin(browser, members.nodes[0], "cluster", spread.ADMIN, refusals=[503]) as console:
             await console.sees("2 of them hold each record of a spread table.")
             await console.sees("No group is moving.")
@@ -594,11 +686,15 @@ async def the_admin_sees_each_nodes_groups_and_those_that_move(browser, _):
             await console.shoot("map")
             members.nodes[3].kill()
             await console.sees("node4 has been silent for", "h1")
-            await asyncio.to_thread(members.nodes[0].command, "CLUSTER", "RESHARD")
-            await console.sees("Orange is on the move")
+            await asyncio.to_thread(members.nodes[0].redis, "CLUSTER", "RESHARD")
+            # Empty groups move within a second, between two polls of the page. Without a majority the move stands still.
+            await asyncio.to_thread(until, lambda: members.nodes[0].map()["moving"], "no group moves")
+            members.nodes[2].signal(signal.SIGSTOP)
+            await console.sees("Orange marks moving groups")
             await console.page.shoot("console-map-moving")
 
 
+@case
 async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command(browser, node):
     async with visit(browser, node, "/docs") as console:
         await console.sees("Build an app")
@@ -616,6 +712,29 @@ async def the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_comman
         await console.shoot("docs")
 
 
+@case
+async def the_search_answers_an_operator_within_three_hits(browser, node):
+    answers = {
+        "sign out": "/docs/your-own-tokens#sign-a-user-out", "backup": "/docs/(durability#backup|production#back-up)",
+        "node dies": "/docs/cluster", "restore": "/docs/(production|durability|cluster)#.*restore", "upgrade": "/docs/production#upgrade",
+        "https": "/docs/(production#https|tls)", "disk full": "/docs/(troubleshooting|alerts|durability)#.*disk",
+        "add a node": "/docs/cluster#.*add", "prometheus": "/docs/(alerts|operations|production#monitor)",
+        "out of memory": "/docs/(troubleshooting|alerts|capacity|vps|operations#out-of-memory)",
+    }
+    async with visit(browser, node, "/docs") as console:
+        await console.sees("Build an app")
+        missed = {}
+        for question, answer in answers.items():
+            await console.run(f"""document.querySelector('#found').firstElementChild.textContent = ''
+                document.querySelector('#search').value = '{question}'
+                document.querySelector('#search').dispatchEvent(new Event('input'))""")
+            await console.until("document.querySelector('#found').firstElementChild.textContent")
+            hits = await console.run("[...document.querySelectorAll('#found li a')].slice(0, 3).map((a) => a.pathname + a.hash)")
+            if not any(re.match(answer, hit) for hit in hits):
+                missed[question] = hits
+        assert not missed, missed
+
+
 async def longest_task(console, work):
     """The browser reports tasks from 50 ms. A task of our own proves that it does."""
     await console.run("""window.tasks = []
@@ -628,6 +747,7 @@ async def longest_task(console, work):
     assert max(tasks, default=0) <= TASK_MS_MAX
 
 
+@case(mode="long_tasks")
 async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, node):
     fill_table(node, "flights", 100_000)
     async with as_admin(browser, node, "keys/flights") as console:
@@ -643,6 +763,7 @@ async def scrolling_through_100000_keys_blocks_the_page_for_no_100_ms(browser, n
         await longest_task(console, scroll)
 
 
+@case(mode="long_tasks")
 async def watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, node):
     fill_table(node, "default", 100_000)
     rate, seconds, batch = 5000, 10, 100
@@ -669,51 +790,10 @@ async def watching_5000_changes_a_second_blocks_the_page_for_no_100_ms(browser, 
         await longest_task(console, watch)
 
 
-ENGINE = ROOT / ".build" / "engine" / "nats-server"
-TESTS = [
-    a_user_signs_up_makes_a_key_sees_its_write_arrive_and_revokes_it,
-    a_stranger_is_sent_to_the_login_and_told_what_is_wrong,
-    the_admin_sees_what_redis_cli_changes_and_edits_keys,
-    the_admin_follows_a_log_and_sees_why_a_hook_fails,
-    the_keyboard_finds_a_key_among_thousands,
-    files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted,
-    the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp,
-    the_admin_closes_a_table_ends_a_connection_and_disables_a_user,
-    markup_in_keys_values_names_and_addresses_stays_text,
-    the_console_opens_without_a_login_in_local_mode_and_outlives_a_restart,
-    with_an_operations_listener_the_console_works_there_and_says_so_on_the_main_one,
-    the_admin_ends_a_connection_of_another_node_and_sees_that_node_killed,
-    the_admin_sees_each_nodes_groups_and_those_that_move,
-    the_search_of_the_docs_leads_to_a_section_and_a_phone_breaks_no_command,
-]
-MEASUREMENTS = [
-    scrolling_through_100000_keys_blocks_the_page_for_no_100_ms,
-    watching_5000_changes_a_second_blocks_the_page_for_no_100_ms,
-]
+@contextlib.contextmanager
+def with_node(browser):
+    with Node() as node:
+        yield browser, node
 
 
-async def main(arguments):
-    words = [word for word in arguments if word != "--long-tasks"]
-    browser = await Browser().start()
-    try:
-        for test in TESTS if words == arguments else MEASUREMENTS:
-            if words and not any(word in test.__name__ for word in words):
-                continue
-            if ("another_node" in test.__name__ or "groups" in test.__name__) and not ENGINE.exists():
-                print(f"skipped {name_of(test)}: ./dev engine fetches the engine")
-                continue
-            node = Node()
-            try:
-                await asyncio.wait_for(test(browser, node), 240)
-                report(name_of(test))
-            except Exception as error:
-                report(name_of(test), error)
-            finally:
-                node.remove()
-    finally:
-        browser.stop()
-
-
-if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1:]))
-    sys.exit(nodes.failures > 0)
+main(with_node, shared=chromium)

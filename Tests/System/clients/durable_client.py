@@ -1,11 +1,13 @@
+#!/usr/bin/env python3
 """The Durable Streams protocol's own Python client, `durable-streams` from PyPI."""
 import asyncio
 import itertools
 
 import durable_streams as ds
 
-import node
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 there = Node()
 headers = {"Authorization": "Bearer " + there.token("alice")}
@@ -27,6 +29,7 @@ def raises(error, call):
     return False
 
 
+@case
 def it_creates_appends_resumes_and_deletes():
     log = create("a", ttl_seconds=60)
     offset = log.append({"n": 1}).next_offset
@@ -42,6 +45,7 @@ def it_creates_appends_resumes_and_deletes():
     assert raises(ds.StreamNotFoundError, log.head)
 
 
+@case
 def it_reads_bytes_in_several_replies():
     log = create("bytes", "application/octet-stream")
     parts = [bytes([number]) * 200_000 for number in range(5)]
@@ -54,6 +58,7 @@ def it_reads_bytes_in_several_replies():
         assert b"".join(reply) == b"".join(parts)
 
 
+@case
 def it_follows_by_long_poll_and_by_events():
     for live in "auto", "long-poll", "sse":
         log = create(live, body=[0])
@@ -64,6 +69,7 @@ def it_follows_by_long_poll_and_by_events():
         assert wanted == 3
 
 
+@case
 def it_follows_text_with_its_spaces_and_lines():
     log = create("text", "text/plain", body="one")
     with ds.stream(url("text"), offset="-1", live="sse") as reply:
@@ -73,6 +79,7 @@ def it_follows_text_with_its_spaces_and_lines():
         assert next(texts) == " two\nthree"
 
 
+@case
 def it_batches_appends_with_asyncio():
     async def play():
         log = await ds.AsyncDurableStream.create(url("batch"), content_type="application/json", headers=headers)
@@ -82,6 +89,7 @@ def it_batches_appends_with_asyncio():
     asyncio.run(play())
 
 
+@case
 def it_is_told_of_an_offset_that_retention_has_dropped():
     log = create("short", params={"keep": "1"})
     offset = log.append(1).next_offset
@@ -90,15 +98,5 @@ def it_is_told_of_an_offset_that_retention_has_dropped():
     assert raises(ds.RetentionGoneError, lambda: ds.stream(url("short"), offset=offset, live=False))
 
 
-for test in [
-    it_creates_appends_resumes_and_deletes, it_reads_bytes_in_several_replies, it_follows_by_long_poll_and_by_events,
-    it_follows_text_with_its_spaces_and_lines, it_batches_appends_with_asyncio,
-    it_is_told_of_an_offset_that_retention_has_dropped,
-]:
-    try:
-        test()
-        report(name_of(test))
-    except Exception as error:
-        report(name_of(test), error)
-there.remove()
-raise SystemExit(1 if node.failures else 0)
+with there:
+    main()

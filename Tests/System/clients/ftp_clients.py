@@ -1,13 +1,16 @@
+#!/usr/bin/env python3
 """lftp and rclone, unchanged, against a node's FTP, plain and with TLS."""
 import os
 import pathlib
 import shutil
 import subprocess
 import tempfile
+from functools import partial
 
-from node import Node, name_of, report
+from node import Node
 
 from harness.ftp import OPTIONS, make_certificate, port_of
+from harness.run import binary, case, main, need
 
 LIMIT = 120
 SECRET = "alice's secret"
@@ -78,23 +81,19 @@ def rclone_uploads_lists_reads_from_an_offset_renames_and_deletes(work, is_secur
     assert rclone(work, is_secure, "lsf", ":ftp:") == ""
 
 
+def play(test, is_secure, work):
+    global node
+    program = test.__name__.split("_")[0]
+    need(shutil.which(program), program)
+    with Node("--shards", "2", *OPTIONS, *certificate) as node:
+        node.token("alice")
+        test(pathlib.Path(work), is_secure)
+
+
+for test in [lftp_uploads_lists_resumes_renames_and_deletes, lftp_mirror_there_and_back_gives_an_equal_tree,
+             rclone_uploads_lists_reads_from_an_offset_renames_and_deletes]:
+    for is_secure in False, True:
+        case(partial(play, test, is_secure), name=test.__name__.replace("_", " ") + ", with TLS" * is_secure)
 with tempfile.TemporaryDirectory() as keys:
-    certificate = make_certificate(os.environ["NEEDLETAIL_BINARY"], keys)
-    for test in [lftp_uploads_lists_resumes_renames_and_deletes, lftp_mirror_there_and_back_gives_an_equal_tree,
-                 rclone_uploads_lists_reads_from_an_offset_renames_and_deletes]:
-        program = test.__name__.split("_")[0]
-        if not shutil.which(program):
-            print(f"skipped {name_of(test)}: apt-get install {program}")
-            continue
-        for is_secure in False, True:
-            name = name_of(test) + (", with TLS" if is_secure else "")
-            node = Node("--shards", "2", *OPTIONS, *certificate)
-            try:
-                node.token("alice")
-                with tempfile.TemporaryDirectory() as work:
-                    test(pathlib.Path(work), is_secure)
-                report(name)
-            except Exception as error:
-                report(name, error)
-            finally:
-                node.remove()
+    certificate = make_certificate(binary(), keys)
+    main()

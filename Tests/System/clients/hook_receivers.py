@@ -1,10 +1,10 @@
+#!/usr/bin/env python3
 """Hooks as the usual libraries receive them: `standardwebhooks` verifies webhooks, `http-ece` decrypts pushes,
 and `py-vapid` verifies their token. The receiver speaks TLS."""
 import base64
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import time
 
@@ -14,10 +14,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from py_vapid import Vapid02
 from standardwebhooks import Webhook, WebhookVerificationError
 
-import node
+from node import ADMIN, Node
+
 from harness import until
 from harness.receiver import Receiver
-from node import Node, name_of, report
+from harness.run import case, main
 
 CONTACT = "mailto:ops@example.org"
 
@@ -42,6 +43,7 @@ class Browser:
         return http_ece.decrypt(self.post.body, private_key=self.key, auth_secret=self.auth, version="aes128gcm").decode()
 
 
+@case
 def standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
     body = {"topics": ["orders/*"], "url": receiver.url + "/orders"}
     webhook = Webhook(there.ask("PUT", "/hooks/orders", body, admin)[1]["secret"])
@@ -56,6 +58,7 @@ def standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one():
     raise AssertionError("a changed body was accepted")
 
 
+@case
 def http_ece_decrypts_a_push_to_the_raw_value():
     browser = Browser("raw", ["inbox/*"])
     declarative = {"web_push": 8030, "notification": {"title": "Hello", "navigate": "https://example.org/"}}
@@ -76,6 +79,7 @@ def http_ece_decrypts_a_push_to_the_raw_value():
     assert len({post.body[:86] for post in receiver.at("/raw")}) == 7, "a salt or a key was used twice"
 
 
+@case
 def py_vapid_verifies_the_token_which_is_reused():
     browser = Browser("token", ["alerts/*"])
     fields = set()
@@ -90,6 +94,7 @@ def py_vapid_verifies_the_token_which_is_reused():
     assert (claims["aud"], claims["sub"]) == (receiver.url, CONTACT) and 3600 < claims["exp"] - time.time() <= 86400
 
 
+@case
 def a_certificate_for_another_name_is_refused():
     there.ask("PUT", "/hooks/name", {"topics": ["t/*"], "url": f"https://localhost:{receiver.port}/name"}, admin)
     there.put("/t/key/k", 1, admin)
@@ -101,16 +106,6 @@ with tempfile.TemporaryDirectory() as home:
     subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=receiver",
                     "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", home + "/key", "-out", home + "/cert"], check=True, capture_output=True)
     with Receiver(home + "/cert", home + "/key") as receiver:
-        there = Node("--push-contact", CONTACT, "--push-allow", "127.0.0.1", SSL_CERT_FILE=home + "/cert")
-        try:
-            admin = there.ask("POST", "/auth/admin", {"secret": node.ADMIN})[1]["token"]
-            for test in [standardwebhooks_verifies_a_webhook_and_refuses_a_changed_one, http_ece_decrypts_a_push_to_the_raw_value,
-                         py_vapid_verifies_the_token_which_is_reused, a_certificate_for_another_name_is_refused]:
-                try:
-                    test()
-                    report(name_of(test))
-                except Exception as error:
-                    report(name_of(test), error)
-        finally:
-            there.remove()
-sys.exit(bool(node.failures))
+        with Node("--push-contact", CONTACT, "--push-allow", "127.0.0.1", SSL_CERT_FILE=home + "/cert") as there:
+            admin = there.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+            main()

@@ -1,5 +1,5 @@
+#!/usr/bin/env python3
 """The pages of the guides for htmx and presence, in Chromium, served from another origin than the node's."""
-import asyncio
 import http.server
 import importlib.util
 import json
@@ -9,8 +9,10 @@ import re
 import subprocess
 import threading
 
-from browser import ROOT, Browser
-from node import ADMIN, Node, name_of, report
+from browser import ROOT, chromium
+from node import ADMIN, Node
+
+from harness.run import Skipped, binary, case, main
 
 #: What the other origin serves, by path.
 served = {}
@@ -34,15 +36,11 @@ node = Node("--shards", "2", "--cors-origin", f"https://app.example,{origin}")
 admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
 
 
-class Lacking(Exception):
-    pass
-
-
 def serve_page(guide, word, **scripts):
     """Serves the guide's page that has this word, with its scripts."""
     for name, path in scripts.items():
         if not path or not os.path.exists(path):
-            raise Lacking(f"{name}.js is not here: see README.md")
+            raise Skipped(f"{name}.js is not here: see README.md")
         served[f"/{name}.js"] = pathlib.Path(path).read_text()
     pages = re.findall(r"```html\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)
     served["/"] = "<!doctype html><body>" + next(page for page in pages if word in page).replace("127.0.0.1:6660", node.address)
@@ -58,6 +56,7 @@ async def shows_each_value(browser, key, value):
     return page
 
 
+@case
 async def htmx_swaps_a_raw_event_from_another_origin(browser):
     package = importlib.util.find_spec("django_htmx")
     files = package and os.path.dirname(package.origin) + "/static/django_htmx"
@@ -70,25 +69,28 @@ async def htmx_swaps_a_raw_event_from_another_origin(browser):
     await page.until("document.querySelector('p').innerHTML === ''")
 
 
+@case
 async def Turbo_applies_a_raw_event(browser):
     serve_page("htmx.md", "turbo-stream-source", turbo=os.environ.get("TURBO_JS"))
     await shows_each_value(browser, "turbo", '<turbo-stream action="update" target="gate"><template>{}</template></turbo-stream>')
 
 
+@case
 async def Datastar_applies_a_raw_event(browser):
     serve_page("htmx.md", "@get", datastar=os.environ.get("DATASTAR_JS"))
     await shows_each_value(browser, "datastar", 'elements <p id="gate">{}</p>')
 
 
+@case
 async def EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser):
     serve_page("presence.md", "people")
     node.ask("PUT", "/online", {"read": "granted", "write": "granted"}, admin)
     pages = {}
     for name in "alice", "bob":
         token = subprocess.check_output(
-            [os.environ["NEEDLETAIL_BINARY"], "token", "--dir", node.directory, "--sub", name, "--read", "online/*",
+            [binary(), "token", "--dir", node.directory, "--sub", name, "--read", "online/*",
              "--write", f"online/{name}"], text=True).strip()
-        served["/me"] = json.dumps({"name": name, "token": token})
+        served["/me"] = json.dumps({"id": name, "token": token})
         pages[name] = await browser.open(origin)
         await pages[name].until(f"people.textContent === '{''.join(pages)}'")
     await pages["bob"].run("window.isOld = true; location.reload()")
@@ -99,23 +101,5 @@ async def EventSource_shows_who_is_online_and_a_reload_makes_no_event(browser):
     await pages["alice"].until("people.textContent === 'alice'")
 
 
-async def main():
-    browser = await Browser().start()
-    try:
-        for test in [htmx_swaps_a_raw_event_from_another_origin, Turbo_applies_a_raw_event, Datastar_applies_a_raw_event,
-                     EventSource_shows_who_is_online_and_a_reload_makes_no_event]:
-            try:
-                await asyncio.wait_for(test(browser), 120)
-                report(name_of(test))
-            except Lacking as reason:
-                print(f"skipped {name_of(test)}: {reason}")
-            except Exception as error:
-                report(name_of(test), error)
-    finally:
-        browser.stop()
-
-
-try:
-    asyncio.run(main())
-finally:
-    node.remove()
+with node:
+    main(shared=chromium, timeout_s=120)

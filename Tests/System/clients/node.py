@@ -1,14 +1,14 @@
-"""What the client tests share: a node that keeps its port over restarts, and their report."""
+"""A node that keeps its port over restarts."""
 import os
 import shutil
 import signal
 import sys
 import tempfile
-import traceback
 
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."))
-import harness.node  # noqa: E402
-from harness.ports import free_port  # noqa: E402
+sys.path.append(os.path.dirname(os.path.abspath(__file__)) + "/..")
+import harness.node
+from harness.ports import free_port
+from harness.run import binary
 
 ADMIN = "the operator's"
 
@@ -19,7 +19,7 @@ class Node(harness.node.Node):
         environment = {**os.environ, "ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_SIGNUP": "open", **environment}
         io, directory = os.environ.get("NEEDLETAIL_IO"), tempfile.mkdtemp(prefix="needletail-clients-")
         super().__init__(
-            os.environ["NEEDLETAIL_BINARY"], directory, *(["--io", io] if io else []), *options, log=directory + "/log",
+            binary(), directory, *(["--io", io] if io else []), *options, log=directory + "/log",
             env={name: value for name, value in environment.items() if value is not None},
             port=free_port())
         self.address = f"{self.host}:{self.port}"
@@ -35,6 +35,9 @@ class Node(harness.node.Node):
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
+    def __exit__(self, *_):
+        self.remove()
+
     def ask(self, *request):
         """Status and JSON."""
         answer = super().ask(*request)
@@ -49,21 +52,3 @@ class Node(harness.node.Node):
         status, answer = self.ask("PUT", path, {"value": value}, token)
         assert status == 201, answer
         return answer
-
-
-failures = 0
-
-
-def report(name, error=None):
-    """One line a test, as `run` counts them."""
-    global failures
-    if error is None:
-        print("ok", name, flush=True)
-        return
-    failures += 1
-    print("FAIL", name, flush=True)
-    traceback.print_exception(error, file=sys.stdout)
-
-
-def name_of(test):
-    return test.__name__.replace("_", " ")

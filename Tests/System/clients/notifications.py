@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
-"""notifications.py [WORD…]: the guides for notifications and AI answers, and Examples/notifications, in Chromium."""
+"""The guides for notifications and AI answers, and Examples/notifications, in Chromium."""
 import asyncio
-import base64
 import contextlib
 import json
 import os
-import queue
 import random
 import re
 import shutil
@@ -16,35 +14,30 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import node as nodes
-from browser import ROOT, Browser
-from node import ADMIN, Node, name_of, report
+from browser import ROOT, chromium
+from node import ADMIN, Node
 from relay import Relay
 
-import cluster.nodes
-from harness.http1 import Link
+from harness import spread
+from harness.http1 import Connection, Link, request
+from harness.members import Member, eventually
 from harness.ports import free_port
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.run import binary, case, engine, main, same
 
-ENGINE = ROOT / ".build" / "engine" / "nats-server"
 SECRET = "0123456789abcdef" * 2
 js = json.dumps
 
 
 @contextlib.contextmanager
-def serving(page="", posts=None):
-    """Another origin than the node's. It answers each GET with `page`, and puts each POST into `posts`."""
+def serving(page):
+    """Another origin than the node's. It answers each GET with `page`."""
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(200)
             self.send_header("Content-Type", "text/html")
             self.end_headers()
             self.wfile.write(page.encode())
-
-        def do_POST(self):
-            posts.put(self.rfile.read(int(self.headers["Content-Length"])))
-            self.send_response(201)
-            self.send_header("Content-Length", "0")
-            self.end_headers()
 
         def log_message(self, *_):
             pass
@@ -56,24 +49,16 @@ def serving(page="", posts=None):
             server.shutdown()
 
 
-@contextlib.contextmanager
-def running(*options, **environment):
-    node = Node(*options, **environment)
-    try:
-        yield node
-    finally:
-        node.remove()
-
-
 async def reload(page):
     await page.run("window.isOld = true; location.reload()")
     await page.until("!window.isOld && document.readyState === 'complete'")
 
 
+@case
 async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node(browser):
     folder = tempfile.mkdtemp(prefix="needletail-notifications-")
-    command = [os.environ["NEEDLETAIL_BINARY"], "--engine", str(ENGINE)]
-    members = [cluster.nodes.Member(number, command, folder, False) for number in (1, 2, 3)]
+    command = [binary(), "--engine", engine()]
+    members = [Member(number, command, folder) for number in (1, 2, 3)]
     relay, sent, repeated, is_over = Relay(members[0].port), 0, 0, False
 
     def produce():
@@ -105,8 +90,8 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
     try:
         for member in members:
             await asyncio.to_thread(member.start(None if member is members[0] else members[0]).wait_ready)
-        token = members[0].expect(200, "POST", "/auth/admin", {"secret": cluster.nodes.ADMIN}).json["token"]
-        cluster.nodes.eventually(lambda: members[0].ask("PUT", "/inbox", {"consistency": "strong"}, token).status == 200, "no strong table")
+        token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
+        eventually(lambda: members[0].ask("PUT", "/inbox", {"consistency": "strong"}, token).status == 200, "no strong table")
         members[0].expect(201, "PUT", "/inbox/log/alice", [], token)
         allowed = 2000
         threading.Thread(target=produce, daemon=True).start()
@@ -136,17 +121,18 @@ async def each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_an
         shutil.rmtree(folder, ignore_errors=True)
 
 
+@case
 async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb(browser):
     dice = random.Random(1)
     tokens = [dice.choice([" the", " swift", "ly", ".\n\n", " flies", "\n", " ünder", " ", ' "it"', "1234567"]) for _ in range(1500)]
     guide = re.search(r"```html\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
-    with running() as node:
+    with Node() as node:
         relay, token = Relay(node.port), node.token("assistant")
         with serving(guide.replace("127.0.0.1:6660", f"127.0.0.1:{relay.port}")) as address:
             page = await browser.open(address)
             assert node.ask("PUT", "/answers/log/42", [], token)[0] == 201
             for count, text in enumerate(tokens, start=1):
-                assert node.ask("POST", "/answers/append/42", {"value": text}, token)[0] == 201
+                assert node.ask("POST", "/answers/append/42", {"value": {"text": text}}, token)[0] == 201
                 if count % 100 == 0:
                     await page.until(f"answer.textContent === {js(''.join(tokens[:count]))}")
                 if count in (500, 1000):
@@ -155,41 +141,65 @@ async def an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300
                     relay.cut()
             print(f"  {sum(len(text.encode()) for text in tokens)} bytes of text cost {relay.received} bytes")
             assert relay.received < 300_000, relay.received
+            assert node.ask("POST", "/answers/append/42", {"value": {"error": "It broke off."}}, token)[0] == 201
+            await page.until("problem.textContent === 'It broke off.'")
             # The stop button.
             assert node.ask("POST", "/answers/log/42", None, token, ["Stream-Closed: true"])[0] == 204
             assert node.ask("POST", "/answers/append/42", {"value": "more"}, token)[0] == 409
             await page.close()
 
 
+@case
+def the_guide_closes_an_answer_whose_model_fails(_):
+    guide = re.search(r"```python\n(.*?)```", (ROOT / "docs/guides/ai-answer.md").read_text(), re.S)[1]
+    with Node(JWT_SECRET=SECRET) as node:
+        program = guide.replace("127.0.0.1:6660", node.address).replace('yield word + " "', "yield word; 1 / 0")
+        ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True,
+                               env={"JWT_SECRET": SECRET, "PYTHONPATH": ROOT / "clients/python"})
+        assert "ZeroDivisionError" in ended.stderr, ended.stderr
+        same(node.ask("GET", "/answers/log/42")[1], [{"text": "A"}, {"error": "The answer broke off."}])
+        same(node.ask("GET", "/answers/key/42")[1]["value"]["closed"], True)
+
+
+PUSH_OPTIONS = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
+PASSWORDS = {"alice": "wonderland", "bob": "builder"}
+
+
+async def sign_in(page, name):
+    await page.until("!login.hidden || !document.querySelector('main').hidden")
+    if not await page.run("login.hidden"):
+        await page.run(f"login.user.value = {js(name)}; login.password.value = {js(PASSWORDS[name])}; login.requestSubmit()")
+    await page.until(f"who.textContent === 'Inbox of {name}' && online.textContent.includes({js(name)})")
+
+
 @contextlib.asynccontextmanager
-async def example(browser):
-    """The node, a function that opens a tab as alice, and the pushes that her browser gets."""
-    pushes, port = queue.Queue(), free_port()
+async def example(browser, node=None, expected="404.*/inbox/key/"):
+    """The node, a function that opens a tab, and the push service.
+
+    Tabs of the device "shared" are in one browser, and any other device is a browser of its own. Its pushes go to /DEVICE.
+    A second tab asks where an inbox begins, also if it is empty: that error is `expected`.
+    """
+    port = free_port()
     address = f"http://127.0.0.1:{port}"
-    options = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
-    with running(*options, JWT_SECRET=SECRET) as node, serving(posts=pushes) as receiver, subprocess.Popen(
+    with contextlib.nullcontext(node) if node else Node(*PUSH_OPTIONS, JWT_SECRET=SECRET) as node, Receiver() as pushes, subprocess.Popen(
             [sys.executable, ROOT / "Examples/notifications/backend.py", str(port), f"http://{node.address}"],
             env={**os.environ, "JWT_SECRET": SECRET}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as backend:
-        # Any point of the curve will do for the browser's key: the test only counts pushes.
-        keys = {"p256dh": node.ask("GET", "/push-key")[1]["key"], "auth": base64.urlsafe_b64encode(bytes(16)).decode().rstrip("=")}
-        first = [("Page.enable", {}), ("Page.addScriptToEvaluateOnNewDocument", {"source":
-                 f"PushManager.prototype.subscribe = async () => ({js({'endpoint': receiver, 'keys': keys})})"})]
         pages = []
 
-        async def tab(name="alice", password="wonderland"):
-            page = await browser.open(address, is_private=name != "alice", first=first)
+        async def tab(name="alice", device="shared"):
+            subscription = js({"endpoint": f"{pushes.url}/{device}", "keys": PUSH_KEYS})
+            page = await browser.open(address, is_private=device != "shared", first=[
+                ("Page.enable", {}), ("Page.addScriptToEvaluateOnNewDocument", {"source": f"""
+                    PushManager.prototype.subscribe = async () => ({subscription})
+                    Notification.requestPermission = async () => 'granted'"""})])
             pages.append(page)
-            await page.until("!login.hidden || !document.querySelector('main').hidden")
-            if not await page.run("login.hidden"):
-                await page.run(f"login.user.value = {js(name)}; login.password.value = {js(password)}; login.requestSubmit()")
-            await page.until(f"online.textContent.includes({js(name)})")
+            await sign_in(page, name)
             return page
         try:
             assert backend.stdout.readline().startswith(b"Open ")
             await browser.call("Browser.grantPermissions", origin=address, permissions=["notifications"])
             yield node, tab, pushes
-            # A second tab asks where an inbox begins, also if it is empty.
-            errors = [error for page in pages for error in browser.errors(page) if not re.search(r"404.*/inbox/key/", error)]
+            errors = [error for page in pages for error in browser.errors(page) if not re.search(expected, error)]
             assert not errors, errors
         finally:
             backend.kill()
@@ -203,29 +213,31 @@ async def say(page, text):
     await page.until("text.value === ''")
 
 
+@case
 async def the_example_pushes_only_what_no_tab_has_shown(browser):
     async with example(browser) as (_, tab, pushes):
-        bob, alice = await tab("bob", "builder"), await tab()
+        bob, alice = await tab("bob", "desk"), await tab()
         await alice.until("push.hidden")
         await say(bob, "Lunch at noon?")
         await alice.until("inbox.innerText.includes('From bob: Lunch at noon?') && document.title === '(1) Inbox'")
         await alice.shoot("example-notifications")
         await asyncio.sleep(8)
-        assert pushes.empty()
+        assert not pushes.posts
         await alice.close()
         await say(bob, "Where are you?")
-        await asyncio.to_thread(pushes.get, timeout=30)
+        await asyncio.to_thread(pushes.wait, "/shared", 1)
         await asyncio.sleep(3)
-        assert pushes.empty()
+        same(len(pushes.posts), 1)
         await bob.until("online.textContent === 'bob'")
         alice = await tab()
         await alice.until("inbox.children.length === 2 && document.title === '(2) Inbox'")
 
 
+@case
 async def ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_event(browser):
     async with example(browser) as (node, tab, _):
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-        bob, tabs = await tab("bob", "builder"), [await tab()]
+        bob, tabs = await tab("bob", "desk"), [await tab()]
         presence = Link(node)
         presence.socket.sendall(f"GET /online/subscribe?initial=false HTTP/1.1\r\nHost: t\r\nAuthorization: Bearer {admin}\r\n\r\n".encode())
         for _ in range(9):
@@ -234,7 +246,7 @@ async def ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_eve
         for page in tabs:
             await page.until("inbox.children.length === 1")
         # Alice's, Bob's and this test's.
-        await asyncio.to_thread(cluster.nodes.eventually, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
+        await asyncio.to_thread(eventually, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
                                 "the tabs do not share a connection")
         await reload(tabs[-1])
         # The first tab has the connection. Another takes it over.
@@ -251,31 +263,125 @@ async def ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_eve
         presence.socket.close()
 
 
-TESTS = [
-    each_of_5000_notifications_arrives_once_and_in_order_through_a_kill_and_a_change_of_node,
-    an_answer_of_1500_tokens_with_two_reloads_is_exact_and_costs_under_300_kb,
-    the_example_pushes_only_what_no_tab_has_shown,
-    ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_event,
-]
+@case
+async def the_badge_shows_35_for_35(browser):
+    async with example(browser) as (_, tab, _):
+        bob = await tab("bob", "desk")
+        for number in range(35):
+            await say(bob, f"Message {number + 1}")
+        alice = await tab()
+        await alice.until("badge.textContent === '35' && !badge.hidden && inbox.children.length === 20")
+        await alice.shoot("example-unread")
+        await alice.run("read.click()")
+        await alice.until("badge.hidden")
+        await say(bob, "One more")
+        await alice.until("badge.textContent === '1' && document.title === '(1) Inbox'")
 
 
-async def main(words):
-    for test in TESTS:
-        if words and not any(word in test.__name__ for word in words):
-            continue
-        if "change_of_node" in test.__name__ and not ENGINE.exists():
-            print(f"skipped {name_of(test)}: ./dev engine fetches the engine")
-            continue
-        browser = await Browser().start()
+@contextlib.contextmanager
+def three_nodes():
+    with tempfile.TemporaryDirectory(prefix="needletail-notifications-") as folder:
+        members = [Member(number, [binary(), "--engine", engine(), *PUSH_OPTIONS], folder) for number in (1, 2, 3)]
         try:
-            await asyncio.wait_for(test(browser), 240)
-            report(name_of(test))
-        except Exception as error:
-            report(name_of(test), error)
+            for member in members:
+                member.environment["JWT_SECRET"] = SECRET
+                member.start(None if member is members[0] else members[0]).wait_ready()
+            token = members[0].expect(200, "POST", "/auth/admin", {"secret": spread.ADMIN}).json["token"]
+            eventually(lambda: members[0].ask("PUT", "/inbox", {"read": "granted"}, token).status == 200, "no rule can be set")
+            yield members
         finally:
-            browser.stop()
+            for member in members:
+                member.kill()
 
 
-if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1:]))
-    sys.exit(nodes.failures > 0)
+def time_of_end(member, token):
+    """Opens a stream. The future has the time at which the node ends it."""
+    link = Connection(member, 120)
+    link.send(request("GET", "/inbox/subscribe/1", token=token))
+    same((head := link.head()).status, 200)
+
+    def wait():
+        with contextlib.closing(link):
+            assert b"event: expired" in list(link.lines(head))
+        return time.time()
+    return asyncio.get_running_loop().run_in_executor(None, wait)
+
+
+@case
+async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
+    """It prints the times. A busy machine can't promise them."""
+    def statuses(token):
+        return [member.ask("GET", "/inbox/key/1", None, token).status for member in members]
+
+    def token_of(page):
+        return page.run("fetch('/me').then((reply) => reply.json()).then(({ token }) => token)")
+
+    with three_nodes() as members:
+        async with example(browser, members[0], expected="40[14].*/(subscribe|inbox/key/|hooks/)|ERR_") as (_, tab, pushes):
+            bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
+            await phone.run("push.click()")
+            await phone.until("push.hidden")
+            await phone.run("Object.defineProperty(document, 'hidden', { value: true }) && 0")
+            # The first tab has the connection, and the second signs out.
+            other_tab, shared = await tab(), await tab()
+            await shared.until("push.hidden")
+            # No page reports an entry as seen, so each is pushed.
+            for page in other_tab, shared:
+                await page.run("Object.defineProperty(document, 'hidden', { value: true }) && 0")
+            await say(bob, "before")
+            for device in "/shared", "/phone":
+                await asyncio.to_thread(pushes.wait, device, 1)
+            old = await token_of(shared)
+            eventually(lambda: statuses(old) == [200] * 3, "her token does not work")
+
+            ends = [time_of_end(member, old) for member in members]
+            await other_tab.run("""new PerformanceObserver((list) => list.getEntries().forEach(({ name }) => {
+                if (name.includes('/subscribe')) sessionStorage.ended ??= Date.now() / 1000 })).observe({ type: 'resource' })""")
+            began = time.time()
+            await shared.run("logout.requestSubmit()")
+            await shared.until("!login.hidden")
+            await other_tab.until("!login.hidden")
+            ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
+            print("  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends))
+            same(statuses(old), [401] * 3)
+
+            # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
+            await say(bob, "after")
+            await asyncio.to_thread(pushes.wait, "/phone", 2)
+            await sign_in(shared, "bob")
+            await shared.until("push.hidden")
+            await say(bob, "later")
+            await asyncio.to_thread(pushes.wait, "/phone", 3)
+            await phone.until("inbox.children.length === 3")
+            await asyncio.sleep(2)
+            same((len(pushes.at("/shared")), await shared.run("inbox.children.length")), (1, 0))
+            same(await bob.run("online.textContent"), "alice, bob")
+
+            await phone.close()
+            began = time.time()
+            await bob.until("online.textContent === 'bob'")
+            print(f"  her presence ended {time.time() - began:.1f} s after her last device left; the linger is 10 s")
+            assert time.time() - began > 9
+
+            for member in members:
+                await asyncio.to_thread(member.drain)
+            for member in members:
+                member.start()
+            for member in members:
+                await asyncio.to_thread(member.wait_ready)
+            same(statuses(old), [401] * 3)
+            await say(bob, "after the restart")
+            await asyncio.to_thread(eventually, lambda: len(pushes.at("/phone")) >= 4, "her phone gets no push")
+            await asyncio.sleep(2)
+            same(len(pushes.at("/shared")), 1)
+
+            # She signs in, out, and in again at once.
+            for _ in range(2):
+                await shared.run("logout.requestSubmit()")
+                await shared.until("!login.hidden")
+                await sign_in(shared, "alice")
+                await shared.until("inbox.children.length === 4")
+                same(statuses(await token_of(shared)), [200] * 3)
+
+
+main(chromium)

@@ -168,6 +168,19 @@ export async function run({ client, node, direct, control }) {
       closed.stop()
     },
 
+    async 'stops asking when the function has no token, and goes on with what is public'() {
+      await ask(`close/${table}z`)
+      let isSignedIn = true
+      const options = { token: () => isSignedIn ? token() : null }
+      const closed = listener(`/${table}z/subscribe/k`, options), open = listener(`/${table}/subscribe/public`, options)
+      await until(() => closed.states.includes('live'), 'the connection')
+      isSignedIn = false
+      await until(() => closed.states.includes('refused 401'), 'the refusal')
+      await put(key('public'), 1, { token })
+      await until(() => open.events.length, 'the change')
+      open.stop()
+    },
+
     async 'one topic that may not be read does not end the others'() {
       await ask(`close/${table}y`)
       await put(key('o'), 1, { token })

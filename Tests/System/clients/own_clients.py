@@ -1,5 +1,6 @@
+#!/usr/bin/env python3
 """Needletail's own clients, in node, Chromium, Firefox, Python and Swift, against a node that restarts,
-drops its connections and goes silent: own_clients.py [node|chromium|firefox|python|swift…]
+drops its connections and goes silent.
 
 The page and node's script run the same tests, `own_client.mjs`, and ask this program for the trouble.
 """
@@ -12,15 +13,17 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import threading
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import own_client
-from node import Node, report
+from node import Node
 from relay import Relay
+
+from harness import Failure
+from harness.run import case, main, need
 
 HERE = pathlib.Path(__file__).resolve().parent
 LIMIT = 240
@@ -99,6 +102,7 @@ await run({{ client, node: "{through}", direct: "http://{node.address}", control
 
 @contextlib.contextmanager
 def started(command, **more):
+    need(shutil.which(command[0]), command[0])
     directory = tempfile.mkdtemp(prefix="needletail-own-")
     process = subprocess.Popen(
         [word.replace("DIRECTORY", directory) for word in command],
@@ -112,6 +116,7 @@ def started(command, **more):
         shutil.rmtree(directory, ignore_errors=True)
 
 
+@case
 def in_node():
     with tempfile.TemporaryDirectory() as directory:
         place = pathlib.Path(directory)
@@ -121,18 +126,20 @@ def in_node():
         text = script("./needletail.mjs", "./own_client.mjs")
         (place / "main.mjs").write_text(text.split('<script type="module">')[1].split("</script>")[0])
         with started(["node", str(place / "main.mjs")]):
-            collect("node")
+            yield from collect("node")
 
 
+@case
 def in_chromium():
     with started(["chromium", "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run",
                   "--disable-dev-shm-usage", "--user-data-dir=DIRECTORY", control]):
-        collect("Chromium")
+        yield from collect("Chromium")
 
 
+@case
 def in_firefox():
     with started(["firefox-esr", "--headless", "--no-remote", "--profile", "DIRECTORY", control]):
-        collect("Firefox")
+        yield from collect("Firefox")
 
 
 def collect(where):
@@ -140,18 +147,20 @@ def collect(where):
         try:
             said = reports.get(timeout=LIMIT)
         except queue.Empty:
-            return report(f"{where} finishes", TimeoutError("it says nothing"))
+            raise Failure(f"{where} says nothing") from None
         if said is None:
             return
-        report(f"needletail.js in {where} {said['name']}",
-               AssertionError(said["error"]) if said["error"] else None)
+        yield f"needletail.js in {where} {said['name']}", Failure(said["error"]) if said["error"] else None
 
 
-def in_python():
-    own_client.run(through, trouble)
+for name, kind in own_client.KINDS.items():
+    for test in own_client.tests(kind, through, trouble):
+        case(test, name=f"Python's {name} {test.__name__.replace('_', ' ')}")
 
 
+@case
 def in_swift():
+    need(shutil.which("swift"), "swift")
     top = HERE.parents[2]
     done = subprocess.run(
         ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
@@ -159,18 +168,10 @@ def in_swift():
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     passed = re.findall(r'Test "(.*)" passed', done.stdout)
     for name in passed:
-        report(f"the Swift client {name}")
+        yield f"the Swift client {name}", None
     if done.returncode or not passed:
-        report("the Swift client passes its tests", AssertionError(done.stdout[-5000:]))
+        raise Failure(done.stdout[-5000:])
 
 
-places = {"node": in_node, "chromium": in_chromium, "firefox": in_firefox, "python": in_python, "swift": in_swift}
-programs = {"firefox": "firefox-esr", "python": "python3"}
-try:
-    for place in sys.argv[1:] or places:
-        if shutil.which(programs.get(place, place)):
-            places[place]()
-        else:
-            print(f"skipped own clients in {place}: it is not there", flush=True)
-finally:
-    node.remove()
+with node:
+    main()

@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Python's `websockets` and `httpx-sse` against a node."""
 import asyncio
 import json
@@ -7,7 +8,9 @@ import httpx
 import httpx_sse
 import websockets
 
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 node = Node("--test-routes", "--shards", "2", "--heartbeat", "2s")
 alice = node.token("alice")
@@ -22,6 +25,7 @@ async def hear(socket):
 
 # --- websockets -------------------------------------------------------------------------------
 
+@case
 async def websockets_echoes_text_and_bytes_of_every_length():
     async with WS("/_test/ws") as socket:
         for size in [0, 1, 125, 126, 127, 65535, 65536, 1_000_000, 5_000_000]:
@@ -32,6 +36,7 @@ async def websockets_echoes_text_and_bytes_of_every_length():
     assert socket.close_code == 1000
 
 
+@case
 async def websockets_sends_fragments_and_pings_between():
     async with WS("/_test/ws") as socket:
         async def pieces():
@@ -42,6 +47,7 @@ async def websockets_sends_fragments_and_pings_between():
         assert await socket.recv() == "κόσμε 😀" * 100
 
 
+@case
 async def websockets_is_pinged_and_stays():
     async with WS("/_test/ws") as socket:
         # Past the ping with which a silent client would be let go.
@@ -50,6 +56,7 @@ async def websockets_is_pinged_and_stays():
         assert await socket.recv() == "still here"
 
 
+@case
 async def websockets_hears_the_right_close_code():
     # Under a mask of zeros; the library itself would send none of them.
     for frame, code in [
@@ -67,6 +74,7 @@ async def websockets_hears_the_right_close_code():
             assert closed.rcvd and closed.rcvd.code == code, (closed, code)
 
 
+@case
 async def websockets_offers_deflate_and_is_declined():
     async with WS("/_test/ws") as socket:
         assert socket.protocol.extensions == []
@@ -74,6 +82,7 @@ async def websockets_offers_deflate_and_is_declined():
         assert await socket.recv() == "plain"
 
 
+@case
 async def websockets_carries_out_operations():
     async with WS(f"/ws?access_token={alice}") as socket:
         async def ask(op, **members):
@@ -94,6 +103,7 @@ async def websockets_carries_out_operations():
         assert (await hear(socket))["status"] == 401
 
 
+@case
 async def websockets_subscribes_by_url_and_resumes():
     async with WS("/live/subscribe?prefix=a") as socket:
         node.put("/live/key/a1", 1, alice)
@@ -107,6 +117,7 @@ async def websockets_subscribes_by_url_and_resumes():
         assert (await hear(socket))["key"] == "a3"
 
 
+@case
 async def websockets_subscribes_to_many_on_one_connection():
     async with WS(f"/ws?access_token={alice}") as socket:
         for count in range(100):
@@ -126,6 +137,7 @@ async def websockets_subscribes_to_many_on_one_connection():
                 answers.add(message["id"])
 
 
+@case
 async def websockets_sees_many_listeners_hear_the_same():
     sockets = [await WS("/crowd/subscribe/k") for _ in range(200)]
     for value in range(20):
@@ -139,6 +151,7 @@ async def websockets_sees_many_listeners_hear_the_same():
 
 # --- httpx-sse --------------------------------------------------------------------------------
 
+@case
 async def httpx_sse_reads_a_stream_and_resumes():
     async with httpx.AsyncClient(timeout=LIMIT) as client:
         async def listen(path, count, headers={}):
@@ -173,6 +186,7 @@ async def httpx_sse_reads_a_stream_and_resumes():
         assert reset.event == "reset" and state.json()["value"]["value"] == "c"
 
 
+@case
 async def a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
     node.put("/kept/key/k", "before", alice)
     socket = await WS("/kept/subscribe/k")
@@ -188,27 +202,5 @@ async def a_restart_tells_listeners_goodbye_and_keeps_what_was_written():
         assert (await hear(socket))["value"]["value"] == "before"
 
 
-async def main():
-    for test in [
-            websockets_echoes_text_and_bytes_of_every_length,
-            websockets_sends_fragments_and_pings_between,
-            websockets_is_pinged_and_stays,
-            websockets_hears_the_right_close_code,
-            websockets_offers_deflate_and_is_declined,
-            websockets_carries_out_operations,
-            websockets_subscribes_by_url_and_resumes,
-            websockets_subscribes_to_many_on_one_connection,
-            websockets_sees_many_listeners_hear_the_same,
-            httpx_sse_reads_a_stream_and_resumes,
-            a_restart_tells_listeners_goodbye_and_keeps_what_was_written]:
-        try:
-            await asyncio.wait_for(test(), 60)
-            report(name_of(test))
-        except Exception as error:
-            report(name_of(test), error)
-
-
-try:
-    asyncio.run(main())
-finally:
-    node.remove()
+with node:
+    main(timeout_s=60)

@@ -1,11 +1,15 @@
+#!/usr/bin/env python3
 """redis-py with the hiredis parser against a node, unchanged."""
 import threading
 import time
+from functools import partial
 
 import hiredis
 import redis
 
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 node = Node("--shards", "2")
 LIMIT = 10
@@ -15,6 +19,7 @@ def client(**options):
     return redis.Redis("127.0.0.1", node.port, socket_timeout=LIMIT, **options)
 
 
+@case
 def replies_are_parsed_by_hiredis():
     found = redis.Redis("127.0.0.1", node.port, protocol=2)
     found.ping()
@@ -173,19 +178,8 @@ TESTS = [
     scans_see_every_key, channels_and_keyspace_events, what_the_server_tells_of_itself,
     a_dump_by_the_admin]
 
-try:
-    try:
-        replies_are_parsed_by_hiredis()
-        report("replies are parsed by hiredis")
-    except Exception as error:
-        report("replies are parsed by hiredis", error)
-    for protocol in [2, 3]:
-        for test in TESTS:
-            name = f"redis-py with RESP{protocol}: {name_of(test)}"
-            try:
-                test(client(protocol=protocol))
-                report(name)
-            except Exception as error:
-                report(name, error)
-finally:
-    node.remove()
+for protocol in 2, 3:
+    for test in TESTS:
+        case(partial(test, client(protocol=protocol)), name=f"redis-py with RESP{protocol}: {test.__name__.replace('_', ' ')}")
+with node:
+    main()

@@ -1,14 +1,17 @@
+#!/usr/bin/env python3
 """Job queues, locks, limiters and schedulers that people use with Redis: each does a real job."""
 import asyncio
 import importlib.metadata
 import operator
-import sys
 import threading
 import time
+from functools import partial
 
 import redis
 
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import Skipped, case, main
 
 node = Node("--shards", "2", "--scripts", "everyone")
 URL = f"redis://{node.address}"
@@ -282,19 +285,17 @@ JOBS = {
     faststream_reads_a_stream_alone_and_in_a_group: "faststream", bullmq_runs_jobs: "bullmq",
 }
 
+
+def play(job, package):
+    try:
+        print(package, importlib.metadata.version(package))
+    except importlib.metadata.PackageNotFoundError:
+        raise Skipped(f"it needs {package}") from None
+    job()
+
+
 if __name__ == "__main__":
-    chosen = sys.argv[1:]
     for job, package in JOBS.items():
-        if chosen and job.__name__ not in chosen:
-            continue
-        try:
-            version = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            print(f"skipped {name_of(job)}: no {package}")
-            continue
-        try:
-            job()
-            report(f"{name_of(job)} ({package} {version})")
-        except Exception as error:  # noqa: BLE001: whatever goes wrong is the finding
-            report(f"{name_of(job)} ({package} {version})", error)
-    node.remove()
+        case(partial(play, job, package), name=job.__name__.replace("_", " "))
+    with node:
+        main()

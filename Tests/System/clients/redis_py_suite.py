@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """redis-py's own tests of commands against a node: `redis_py_suite.py SOURCES`.
 
 SOURCES is redis-py's unpacked source package (`pip download --no-deps --no-binary redis redis`); it needs pytest,
@@ -10,11 +11,8 @@ from node import Node
 
 FILES = ["commands", "pipeline", "scripting", "function", "lock", "encoding", "monitor"]
 
-node = Node("--shards", "2", ADMIN_PASSWORD="")
-try:
+with Node("--shards", "2", ADMIN_PASSWORD="") as node:
     sys.exit(subprocess.call(
         [sys.executable, "-m", "pytest", "-q", "--tb=line", "--timeout=10", f"--redis-url=redis://{node.address}/0",
          "-m", "not onlycluster and not redismod and not replica", "-k", "not test_x and not test_acl",
          *(f"tests/test_{name}.py" for name in FILES)], cwd=sys.argv[1]))
-finally:
-    node.remove()

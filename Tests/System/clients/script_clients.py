@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Libraries that work with Lua scripts, unchanged: locks and rate limiters."""
 import threading
 import time
@@ -11,7 +12,9 @@ import limits.strategies
 import redis
 import redis_lock
 
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 node = Node("--shards", "2", "--scripts", "everyone")
 URL = f"redis://127.0.0.1:{node.port}"
@@ -21,6 +24,7 @@ def client():
     return redis.Redis("127.0.0.1", node.port, socket_timeout=10)
 
 
+@case
 def redis_py_lock():
     r = client()
     first, second = r.lock("lock", timeout=20), r.lock("lock", timeout=20)
@@ -37,6 +41,7 @@ def redis_py_lock():
     second.release()
 
 
+@case
 def redis_py_lock_among_threads():
     counted = [0]
 
@@ -56,6 +61,7 @@ def redis_py_lock_among_threads():
     assert counted[0] == 100, counted
 
 
+@case
 def redis_py_register_script():
     script = client().register_script("return {KEYS[1], ARGV[1], redis.call('INCR', KEYS[1])}")
     assert script(keys=["runs"], args=["x"]) == [b"runs", b"x", 1]
@@ -66,6 +72,7 @@ def redis_py_register_script():
         assert pipe.execute() == [[b"runs", b"y", 2], b"2"]
 
 
+@case
 def python_redis_lock():
     r = client()
     first, second = redis_lock.Lock(r, "job", expire=20), redis_lock.Lock(r, "job", expire=20)
@@ -80,6 +87,7 @@ def python_redis_lock():
     redis_lock.reset_all(r)
 
 
+@case
 def limits_strategies():
     storage = limits.storage.storage_from_string(URL)
     three = limits.parse("3/minute")
@@ -91,6 +99,7 @@ def limits_strategies():
         assert limiter.hit(three, strategy), strategy
 
 
+@case
 def flask_limiter_refuses_the_fourth():
     app = flask.Flask("app")
     limiter = flask_limiter.Limiter(flask_limiter.util.get_remote_address, app=app, storage_uri=URL)
@@ -104,17 +113,5 @@ def flask_limiter_refuses_the_fourth():
     assert [browser.get("/").status_code for _ in range(4)] == [200, 200, 200, 429]
 
 
-TESTS = (
-    redis_py_lock, redis_py_lock_among_threads, redis_py_register_script, python_redis_lock, limits_strategies,
-    flask_limiter_refuses_the_fourth,
-)
-
-try:
-    for test in TESTS:
-        try:
-            test()
-            report(name_of(test))
-        except Exception as error:
-            report(name_of(test), error)
-finally:
-    node.remove()
+with node:
+    main()

@@ -1,22 +1,25 @@
+#!/usr/bin/env python3
 """Clients that speak TLS and HTTP/2, unchanged, against a node with a certificate of `needletail cert`."""
 import asyncio
 import json
-import os
 import shutil
 import signal
 import ssl
 import subprocess
 import tempfile
 import time
+from importlib.util import find_spec
 
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import binary, case, main, need
 
 LIMIT = 20
 folder = tempfile.mkdtemp(prefix="needletail-tls-")
 
 
 def make_certificate():
-    subprocess.run([os.environ["NEEDLETAIL_BINARY"], "cert", "--out", folder], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([binary(), "cert", "--out", folder], check=True, stdout=subprocess.DEVNULL)
 
 
 make_certificate()
@@ -31,7 +34,9 @@ def curl(*arguments):
                           capture_output=True, text=True).stdout
 
 
+@case
 def curl_over_tls_and_http2():
+    need(shutil.which("curl"), "curl")
     for flags, version in (["--http1.1"], "1.1"), (["--http2"], "2"), (["--tls-max", "1.2"], "2"):
         text = curl(*flags, "-w", "\n%{http_version}", f"https://localhost:{node.port}/t/key/a")
         body, spoken = text.rsplit("\n", 1)
@@ -40,7 +45,9 @@ def curl_over_tls_and_http2():
     assert text.endswith("}2"), text
 
 
+@case
 def curl_sends_a_long_body_over_http2():
+    need(shutil.which("curl"), "curl")
     value = json.dumps({"value": "x" * 3_000_000})
     text = subprocess.run(
         ["curl", "-sS", "--cacert", authority, "-X", "PUT", "-H", f"Authorization: Bearer {token}",
@@ -51,14 +58,18 @@ def curl_sends_a_long_body_over_http2():
     assert len(curl(f"https://localhost:{node.port}/t/key/long")) > 3_000_000
 
 
+@case
 def redis_cli_over_tls():
+    need(shutil.which("redis-cli"), "redis-cli")
     text = subprocess.run(
         ["redis-cli", "--tls", "--cacert", authority, "-h", "localhost", "-p", str(node.port), "SET", "k", "v"],
         check=True, timeout=LIMIT, capture_output=True, text=True).stdout
     assert text == "OK\n", text
 
 
+@case
 def redis_py_over_tls():
+    need(find_spec("redis"), "redis")
     import redis
     client = redis.Redis("localhost", node.port, ssl=True, ssl_ca_certs=authority, socket_timeout=LIMIT)
     assert client.set("a", "1") and client.incr("a") == 2
@@ -68,7 +79,10 @@ def redis_py_over_tls():
         assert all(pipeline.execute())
 
 
+@case
 def httpx_with_pythons_h2():
+    need(find_spec("httpx"), "httpx")
+    need(find_spec("h2"), "h2")
     import httpx
     context = ssl.create_default_context(cafile=authority)
     with httpx.Client(http2=True, http1=False, verify=context, timeout=LIMIT) as client:
@@ -78,7 +92,10 @@ def httpx_with_pythons_h2():
         assert client.get(f"https://localhost:{node.port}/t/key/none").status_code == 404
 
 
+@case
 def forty_tabs_of_one_host_are_all_live():
+    need(shutil.which("chromium"), "chromium")
+    need(find_spec("websockets"), "websockets")
     from browser import Browser
 
     async def play():
@@ -96,7 +113,9 @@ def forty_tabs_of_one_host_are_all_live():
     asyncio.run(play())
 
 
+@case
 def no_request_is_lost_while_the_certificate_is_renewed():
+    need(shutil.which("h2load"), "h2load")
     with subprocess.Popen(["h2load", "-D", "2", "-c", "8", "-m", "4", f"https://localhost:{node.port}/t/key/a"],
                           stdout=subprocess.PIPE, text=True) as load:
         while load.poll() is None:
@@ -108,30 +127,8 @@ def no_request_is_lost_while_the_certificate_is_renewed():
     assert " 0 failed, 0 errored" in text and " 0 succeeded" not in text, text
 
 
-def can_import(*names):
-    try:
-        for name in names:
-            __import__(name)
-        return True
-    except ImportError:
-        return False
-
-
-tests = [(curl_over_tls_and_http2, shutil.which("curl")), (curl_sends_a_long_body_over_http2, shutil.which("curl")),
-         (redis_cli_over_tls, shutil.which("redis-cli")), (redis_py_over_tls, can_import("redis")),
-         (httpx_with_pythons_h2, can_import("httpx", "h2")),
-         (forty_tabs_of_one_host_are_all_live, shutil.which("chromium") and can_import("websockets")),
-         (no_request_is_lost_while_the_certificate_is_renewed, shutil.which("h2load"))]
 try:
-    for test, is_there in tests:
-        if not is_there:
-            print("skipped", name_of(test))
-            continue
-        try:
-            test()
-            report(name_of(test))
-        except Exception as error:  # noqa: BLE001
-            report(name_of(test), error)
+    main()
 finally:
     node.remove()
     shutil.rmtree(folder, ignore_errors=True)

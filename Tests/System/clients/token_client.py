@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Tokens that an application brings along: made by PyJWT with each algorithm, with the claims that
 Keycloak, Auth0 and Supabase put into theirs, and forged in twenty ways."""
 import base64
@@ -13,8 +14,9 @@ import jwt
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-import node
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 SECRET = "the secret that the application's backend signs with"
 keys = {
@@ -59,6 +61,7 @@ def with_file(content):
     return file.name
 
 
+@case
 def tokens_of_each_algorithm_work():
     there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
     try:
@@ -75,6 +78,7 @@ def tokens_of_each_algorithm_work():
         there.remove()
 
 
+@case
 def claims_of_login_services_work():
     now = int(time.time())
     keycloak = claims(
@@ -106,6 +110,7 @@ def part(value):
     return base64.urlsafe_b64encode(text).rstrip(b"=").decode()
 
 
+@case
 def forgeries_do_not():
     rsa_public = public(keys["RS256"])
     there = Node("--token-keys", with_file(b"".join(map(public, keys.values()))), JWT_SECRET=SECRET)
@@ -156,6 +161,7 @@ def forgeries_do_not():
                 assert owner(there, token) is None, name
             status, _ = there.ask("PUT", "/t", {"read": "admin"}, token)
             assert status in (401, 403), name
+        assert there.ask("POST", "/token/revoke", {"sub": "alice"}, signed("RS256", claims(needletail="backend")))[0] == 403
         assert owner(there, ".".join(good)) == "app:alice"
         status, _ = there.ask(
             "PUT", "/t", {"read": "public"}, signed("HS256", claims(needletail="admin")))
@@ -164,6 +170,7 @@ def forgeries_do_not():
         there.remove()
 
 
+@case
 def keys_from_an_address_are_read_and_kept():
     folder = tempfile.mkdtemp()
     certificate, key = folder + "/c.pem", folder + "/k.pem"
@@ -204,13 +211,4 @@ def keys_from_an_address_are_read_and_kept():
         server.shutdown()
 
 
-for test in [
-    tokens_of_each_algorithm_work, claims_of_login_services_work, forgeries_do_not,
-    keys_from_an_address_are_read_and_kept,
-]:
-    try:
-        test()
-        report(name_of(test))
-    except Exception as error:
-        report(name_of(test), error)
-raise SystemExit(1 if node.failures else 0)
+main()

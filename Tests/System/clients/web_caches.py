@@ -1,10 +1,13 @@
+#!/usr/bin/env python3
 """Caches and sessions of Python's web frameworks, with nothing changed but the port."""
 from flask import Flask
 from flask_caching import Cache
 
 import django
 from django.conf import settings
-from node import Node, name_of, report
+from node import Node
+
+from harness.run import case, main
 
 node = Node("--shards", "2")
 settings.configure(
@@ -14,6 +17,7 @@ settings.configure(
     INSTALLED_APPS=["django.contrib.sessions"], SECRET_KEY="of no worth")
 
 
+@case
 def django_caches():
     from django.core.cache import cache
     cache.set("a", {"x": 1}, 30)
@@ -28,6 +32,7 @@ def django_caches():
     assert cache.get_many(["p", "q", "b", "g"]) == {}
 
 
+@case
 def django_keeps_sessions_over_a_restart():
     from django.contrib.sessions.backends.cache import SessionStore
     session = SessionStore()
@@ -40,6 +45,7 @@ def django_keeps_sessions_over_a_restart():
     assert "user" not in SessionStore(session_key=session.session_key)
 
 
+@case
 def flask_caches():
     app = Flask("app")
     cache = Cache(app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_PORT": node.port})
@@ -50,12 +56,5 @@ def flask_caches():
 
 
 django.setup()
-try:
-    for test in [django_caches, django_keeps_sessions_over_a_restart, flask_caches]:
-        try:
-            test()
-            report(name_of(test))
-        except Exception as error:
-            report(name_of(test), error)
-finally:
-    node.remove()
+with node:
+    main()

@@ -1,1 +1,1 @@
-"""The nodes and the checks of `cluster-faults`."""
+"""The nodes and the checks of `faults.py`."""

@@ -2,10 +2,11 @@
 import signal
 from contextlib import closing
 
-from cluster.nodes import ADMIN, eventually
-from cluster.promises import BRIEF, log_in, same, settle
+from cluster.promises import BRIEF, log_in, settle
 from cluster.strong import make_strong
 from harness.http1 import Connection, request
+from harness.members import ADMIN, eventually
+from harness.run import same
 
 
 @BRIEF.append

@@ -4,12 +4,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
-from cluster.nodes import PATIENCE_S, Redis, eventually
 from cluster.operation import members
-from cluster.promises import BRIEF, LONG, refused, same, settle
+from cluster.promises import BRIEF, LONG, refused, settle
 from cluster.strong import Strong, await_majority, make_strong
 from harness.http1 import Connection, request
+from harness.members import PATIENCE_S, Redis, eventually
 from harness.resp import Refusal
+from harness.run import same
 
 
 def peak_mib(node):

@@ -4,9 +4,9 @@ import time
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from cluster.nodes import Redis, eventually
 from cluster.promises import settle
 from harness import Failure
+from harness.members import Redis, eventually
 from harness.resp import Refusal
 
 CONFIRMED_MIN = 100

@@ -2,12 +2,13 @@
 import time
 from contextlib import closing
 
-from cluster.nodes import ADMIN, PATIENCE_S, Redis, eventually, together
-from cluster.promises import BRIEF, LONG, await_minority, log_in, same, settle
+from cluster.promises import BRIEF, LONG, await_minority, log_in, settle
 from cluster.strong import make_strong
 from harness import Failure
 from harness.http1 import Connection
+from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.producers import Log, Producer
+from harness.run import Skipped, same
 
 
 class Appender:
@@ -143,7 +144,7 @@ def the_pages_of_a_deleted_log_go_on_all_nodes(nodes, spare):
 @LONG.append
 def a_node_that_deletes_a_log_while_it_is_cut_off_takes_no_entry_from_the_others(nodes, spare):
     if not nodes[0].network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     admin = log_in(nodes[0], "admin", ADMIN)
     with closing(Redis(nodes[0])) as redis:
         fill(redis, "contested", 100, 1000)
@@ -171,7 +172,7 @@ def sent_bytes(node):
 @LONG.append
 def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare):
     if not nodes[0].network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     count = 50_000
     with closing(Redis(nodes[0])) as redis:
         for _ in range(10):

@@ -9,18 +9,20 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 
-from cluster.nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, together
-from cluster.promises import BRIEF, LONG, log_in, refused, same, settle
-from cluster.strong import EVENTUAL, Strong, await_majority, make_strong, open_socket
+from cluster.promises import BRIEF, LONG, log_in, refused, settle
+from cluster.strong import EVENTUAL, Strong, await_majority, make_strong
 from harness.http1 import Connection, request
+from harness.listeners import Socket
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, together
 from harness.ports import free_port
+from harness.run import same
 
 
 @contextmanager
 def members(count, command):
     """Members of another cluster, on loopback. They do not run yet."""
     with tempfile.TemporaryDirectory(prefix="cluster-faults-") as folder, ExitStack() as stack:
-        nodes = [Member(number, command, folder, False) for number in range(1, count + 1)]
+        nodes = [Member(number, command, folder) for number in range(1, count + 1)]
         for node in nodes:
             stack.callback(node.kill)
         try:
@@ -73,7 +75,7 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
             one.expect(201, "PUT", f"/new{number}/key/k", {"value": 1}, admin)
             same(two.expect(200, "GET", f"/new{number}/keys").json, ["k"])
         same(two.expect(200, "GET", "/new0").json["consistency"], "strong")
-        same(open_socket(two, admin)(op="get", table="none", key="k")["status"], 404)
+        same(Socket(two, admin, timeout=PATIENCE_S).reply("get", table="none", key="k")["status"], 404)
         one.expect(200, "PUT", "/loose", {"consistency": "eventual"}, admin)
         eventually(lambda: two.ask("GET", "/membership?detail=1").json[f"{one.host}:{one.port}"]["leader"], "nobody leads")
         same((os.path.exists(one.directory + "/engine"), "unspoken" in one.log() + two.log()), (False, False))
@@ -85,7 +87,7 @@ def nodes_share_an_engine_and_make_all_tables_strong(nodes, spare):
         same(together(lambda ask: ask(), [
             lambda: one.ask("GET", "/none/keys").status, lambda: one.ask("POST", "/none/keys", ["k"]).status,
             lambda: one.ask("GET", "/none/key/k").status, lambda: one.ask("GET", "/v1/kv/k", None, admin).status,
-            lambda: open_socket(one, admin)(op="keys", table="none")["status"]]), [503] * 5)
+            lambda: Socket(one, admin, timeout=PATIENCE_S).reply("keys", table="none")["status"]]), [503] * 5)
         one.expect(404, "GET", "/none/keys", headers=EVENTUAL)
         one.expect(201, "PUT", "/loose/key/k", {"value": 1}, admin)
 
@@ -125,7 +127,7 @@ def a_node_takes_over_the_options_and_config_set_changes_them_on_all(nodes, spar
                 same(two.redis("CONFIG", "SET", *change.split()), "OK")
             # The anonymous stream ends.
             same(list(islice(stream.lines(head), 20, 21)), [])
-        for change, why in [("consistency strong", "PUT /TABLE"), ("token-issuer them", "at its start"),
+        for change, why in [("consistency strong", "PUT /TABLE"), ("token-issuer them", "at startup"),
                             ("signup maybe", "open, closed"), ("signup open scripts admin", "of its own")]:
             same(why in refused(one, "CONFIG", "SET", *change.split()), True)
 
@@ -273,7 +275,7 @@ def an_engine_with_damaged_files_is_replaced(nodes, spare):
     with open(sick.directory + "/engine/streams", "w") as file:
         file.write("no folder")
     sick.start()
-    eventually(lambda: "gets its data from the others" in sick.log(), "the engine is not replaced")
+    eventually(lambda: "gets its data from the other nodes" in sick.log(), "the engine is not replaced")
     eventually(lambda: len(open(sick.directory + "/engine/names").readlines()) == 1, "its former name still counts")
     eventually(lambda: len(glob.glob(sick.directory + "/engine/streams/*/*/streams/*/msgs/*.blk")) >= 2
                and gauge(sick, "engine_healthy"), "it gets no streams")
@@ -311,7 +313,7 @@ def a_member_does_not_start_with_another_secret_unless_all_change_it(nodes, spar
         two.start(one).wait_ready()
         two.drain()
         one.environment = two.environment = {"CLUSTER_SECRET": "another secret of the tests"}
-        two.start().ends_with("it differs from the last start's")
+        two.start().ends_with("it has changed since the last start")
         one.drain()
         for node in one, two:
             os.remove(node.directory + "/engine/engine.conf")
@@ -392,6 +394,6 @@ def a_forgotten_member_does_not_serve_through_a_long_drain(nodes, spare):
 @BRIEF.append
 def a_join_does_not_replace_a_living_member(nodes, spare):
     spare.start(nodes[0], "--advertise", f"{nodes[1].host}:{nodes[1].port}")
-    eventually(lambda: "a living member has the address" in spare.log(), "the join does not wait")
+    eventually(lambda: "a live node has the address" in spare.log(), "the join does not wait")
     spare.wipe()
     same([node.hears() for node in nodes], [3, 3, 3])

@@ -9,24 +9,38 @@ import subprocess
 import time
 from contextlib import closing, contextmanager, suppress
 
-from cluster.nodes import ADMIN, PATIENCE_S, Member, Redis, eventually, run, together
 from cluster.operation import gauge, members, option, three_running
-from cluster.promises import BRIEF, LONG, await_minority, is_down, log_in, refused, same, settle
+from cluster.promises import BRIEF, LONG, await_minority, is_down, log_in, refused, settle
 from cluster.strong import Strong, await_majority, make_strong
 from harness import Failure
 from harness.http1 import Connection
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, eventually, run, together
 from harness.ports import free_port
 from harness.resp import Refusal
+from harness.run import Skipped, same
 from harness.small_disk import Mount
 
 
 class Data:
-    """An eventual counter, a strong one and a login, which each procedure must keep."""
+    """An eventual counter, a strong one, a login, files and a log, which each procedure must keep."""
 
     def __init__(self, nodes):
         make_strong(nodes[0])
         self.token, self.count = log_in(nodes[0], "ada"), 0
+        self.files = {f"/file/ada/{number}": os.urandom(300_000) for number in range(8)}
+        self.versions = [nodes[0].expect(201, "PUT", path, body, self.token).json["id"] for path, body in self.files.items()]
+        self.entries = [nodes[0].redis("XADD", "story", "*", "text", "x" * 3000) for _ in range(30)]
         self.check(nodes)
+
+    def await_copies(self, nodes):
+        """The line that the guide waits for. A former build may not print it."""
+        if any(node.command[0] == os.environ.get("FORMER_BINARY") for node in nodes):
+            return
+        for node in nodes if nodes[1:] else []:
+            eventually(lambda: "copies   complete" in node.status(), f"{node.name} lacks copies")
+        for version in self.versions:
+            copies = sum(os.path.exists(f"{node.directory}/files/{version}") for node in nodes)
+            same(min(copies, 3), min(len(nodes), 3))
 
     def check(self, nodes):
         """These nodes are the whole cluster. Each of them counts on from where the last one stopped."""
@@ -37,7 +51,10 @@ class Data:
         if nodes[1:]:
             settle(nodes)
         await_majority(nodes)
+        self.await_copies(nodes)
         for node in nodes:
+            same([path for path, body in self.files.items() if node.expect(200, "GET", path, None, self.token).body != body], [])
+            same([entry[0] for entry in node.redis("XRANGE", "story", "-", "+")], self.entries)
             self.count += 1
             same((node.redis("INCR", "kept"), Strong(node)("INCR", "kept")), (self.count, self.count))
             node.expect(200, "GET", "/apikeys", None, self.token)
@@ -175,6 +192,7 @@ def procedure_go_back_to_one_node_and_grow_again(nodes, spare):
         same(one.redis("CONFIG", "SET", "table-write", "admin"), "OK")
         together(Member.drain, [one, two])
         await_minority(three)
+        eventually(lambda: "needs a majority" in refused(three, "CLUSTER", "FORGET", one.name), "a last copy would be lost")
         done(three, "CLUSTER", "FORGET", one.name, "FORCE")
         data.check([three])
         two.start().ends_with("empty --dir")
@@ -204,7 +222,7 @@ def a_clone_of_a_running_member_does_not_start(nodes, spare):
 @LONG.append
 def a_first_join_through_a_firewall_names_the_port_and_leaves_the_node_as_it_was(nodes, spare):
     if not spare.network or not shutil.which("nft"):
-        return "no network namespaces, or no nft"
+        raise Skipped("no network namespaces, or no nft")
     with members(2, spare.command[:3]) as (one, two):
         data = Data([one.start().wait_ready()])
         run("nft 'table ip wall { chain in { type filter hook input priority 0;"
@@ -263,7 +281,7 @@ def the_node_that_made_an_account_names_it_as_an_owner(nodes, spare):
 @LONG.append
 def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, spare):
     if not spare.network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     admin = log_in(nodes[0], "admin", ADMIN)
     same(Redis(nodes[0]).pipeline(("RPUSH", "orders", "old"), ("WAIT", 2, 0)), [1, 2])
     since = [len(node.log()) for node in nodes]
@@ -290,7 +308,7 @@ def a_minority_cannot_erase_a_queue_and_the_logs_tell_of_the_partition(nodes, sp
 @LONG.append
 def with_minority_writes_each_side_counts_for_itself(nodes, spare):
     if not spare.network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     alone, *others = nodes
     same(others[0].redis("CONFIG", "SET", "minority-writes", "yes"), "OK")
     alone.cut(others)
@@ -320,7 +338,7 @@ def a_member_that_starts_alone_with_old_data_changes_no_collection(nodes, spare)
 @LONG.append
 def a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partition(nodes, spare):
     if not spare.network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     stolen = {"username": "rita", "password": "the stolen one"}
     rita = log_in(nodes[1], "rita", stolen["password"])
     with cut_off(nodes) as (alone, other, _):
@@ -337,7 +355,7 @@ def a_login_with_a_former_password_on_a_cut_off_node_ends_with_the_partition(nod
 @LONG.append
 def a_flush_also_deletes_the_older_keys_of_a_member_that_is_cut_off(nodes, spare):
     if not spare.network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
 
     def ask(node, *words):
         return Redis(node).pipeline(("SELECT", 6), words)[1]
@@ -355,7 +373,7 @@ def a_full_disk_costs_the_other_members_one_pause(nodes, spare):
         try:
             disk = Mount(os.path.dirname(full.directory), "tmpfs", 200)
         except subprocess.CalledProcessError:
-            return "no right to mount a disk"
+            raise Skipped("no right to mount a disk")
         try:
             full.directory = disk.path + "/data"
             data = Data([one.start().wait_ready(), two.start(one).wait_ready(), full.start(one)])
@@ -397,7 +415,7 @@ def a_home_that_is_stuck_in_a_script_is_passed_over(nodes, spare):
 @LONG.append
 def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
     if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
-        return "no libfaketime"
+        raise Skipped("no libfaketime")
     with members(3, spare.command[:3]) as (one, two, wrong):
         path = wrong.directory + ".clock"
 
@@ -448,7 +466,7 @@ def a_clock_that_steps_gives_no_lock_twice_and_expires_nothing(nodes, spare):
 @LONG.append
 def one_wrong_clock_does_not_stop_the_two_that_start_after_it(nodes, spare):
     if not (libraries := glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")):
-        return "no libfaketime"
+        raise Skipped("no libfaketime")
     with three_running(spare) as (one, two, wrong):
         data = Data([one, two, wrong])
         together(Member.drain, [one, two, wrong])

@@ -5,17 +5,13 @@ import signal
 import socket
 from contextlib import closing
 
-from cluster.nodes import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness import TOP, Failure, until
 from harness.http1 import Connection, request
+from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.resp import Refusal
+from harness.run import Skipped, same
 
 BRIEF, LONG = [], []
-
-
-def same(found, expected):
-    if found != expected:
-        raise Failure(f"found {found!r:.400}, expected {expected!r:.400}")
 
 
 def refused(node, *words):
@@ -219,6 +215,10 @@ def subscribers_of_all_nodes_add_up(nodes, spare):
 def the_alert_rules_and_the_dashboard_name_metrics_that_exist(nodes, spare):
     metrics = nodes[0].expect(200, "GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     samples = set(re.findall(r"^needletail_\w+", metrics, re.M))
+    # This family has no sample while all is well.
+    samples |= set(re.findall(r"^# TYPE (needletail_problem) ", metrics, re.M))
+    # Only a node with TLS has this one. operations/service.py checks it.
+    samples.add("needletail_certificate_expiry_time_seconds")
     for name in ["alerts.yaml", "grafana.json"]:
         with open(os.path.join(TOP, "deploy", name)) as file:
             same(set(re.findall(r"needletail_\w+", file.read())) - samples, set())
@@ -231,7 +231,7 @@ def a_node_with_other_rules_or_its_own_accounts_cannot_join(nodes, spare):
     spare.start().wait_ready()
     spare.kill()
     same(spare.start(nodes[0]).process.wait(PATIENCE_S), 1)
-    same("has records of its own" in spare.log(), True)
+    same("already has records" in spare.log(), True)
     spare.wipe()
 
 
@@ -281,7 +281,7 @@ def a_rolling_restart_loses_no_increment(nodes, spare):
 def a_node_that_is_cut_off_gives_no_name_and_revives_no_key(nodes, spare):
     alone, *others = nodes
     if not alone.network:
-        return "no network namespaces"
+        raise Skipped("no network namespaces")
     admin = log_in(alone, "admin", ADMIN)
     place, key = make_key(alone, admin)
     alone.cut(others)

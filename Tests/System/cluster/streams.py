@@ -1,9 +1,10 @@
 """Redis' streams across nodes."""
 from contextlib import closing
 
-from cluster.nodes import Redis, eventually
-from cluster.promises import BRIEF, same, settle
+from cluster.promises import BRIEF, settle
 from cluster.strong import make_strong
+from harness.members import Redis, eventually
+from harness.run import same
 
 
 def connect(node, database):

@@ -1,18 +1,20 @@
 """What docs/reference/cluster-guarantees.md promises of strong tables, and the clients that use one while nodes fail."""
-import json
 import os
 import pty
 import random
 import subprocess
 import time
 from contextlib import closing
+from functools import partial
 
 from cluster.linearizable import NEVER, Operation, unexplained
-from cluster.nodes import ADMIN, PATIENCE_S, Redis, eventually, together
-from cluster.promises import BRIEF, LONG, log_in, refused, same
+from cluster.promises import BRIEF, LONG, log_in, refused
 from harness import Failure
 from harness.http1 import Connection, request
+from harness.listeners import Socket, Stream
+from harness.members import ADMIN, PATIENCE_S, Redis, eventually, together
 from harness.resp import Refusal
+from harness.run import Skipped, same
 
 STRONG, EVENTUAL = ["X-Consistency: strong"], ["X-Consistency: eventual"]
 
@@ -28,20 +30,6 @@ def make_strong(node):
 def await_majority(nodes):
     for node in nodes:
         eventually(lambda: node.ask("GET", "/db9/key/none").status == 404, f"{node.name} finds no majority")
-
-
-def open_socket(node, admin):
-    """Returns a function that sends an operation over WebSocket and returns its reply."""
-    socket = Connection(node, PATIENCE_S)
-    socket.expect(101, "GET", "/ws", None, admin, [
-        "Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13", f"Sec-WebSocket-Key: {'A' * 22}=="])
-
-    def operate(**operation):
-        text = json.dumps({"id": 1, "table": "db9", **operation}).encode()
-        socket.send(bytes([0x81, 0x80 | len(text), 0, 0, 0, 0]) + text)
-        length = socket.take(2)[1]
-        return json.loads(socket.take(int.from_bytes(socket.take(2), "big") if length == 126 else length))
-    return operate
 
 
 class Strong(Redis):
@@ -124,9 +112,7 @@ def the_check_finds_a_stale_read_and_a_lost_or_doubled_write(nodes, spare):
 @BRIEF.append
 def every_node_reads_a_strong_write_at_once(nodes, spare):
     admin = make_strong(nodes[0])
-    stream = Connection(nodes[2], PATIENCE_S)
-    stream.send(request("GET", "/db9/subscribe/heard"))
-    events = (json.loads(line[5:]) for line in stream.lines(stream.head()) if line.startswith(b"data:"))
+    events = Stream(nodes[2], "/db9/subscribe/heard", timeout=PATIENCE_S).events()
     for turn, writer in enumerate(nodes):
         reader, key, value = nodes[turn - 1], f"now{turn}", "x" * 300 ** turn
         writer.expect(201, "PUT", f"/db9/key/{key}", {"value": {"a": value}}, admin)
@@ -144,7 +130,7 @@ def every_node_reads_a_strong_write_at_once(nodes, spare):
     nodes[1].expect(401, "PUT", "/db9/key/heard", {"value": 0}, log_in(nodes[1], "mallory"))
     nodes[1].expect(409, "PUT", "/db9", {"consistency": "eventual"}, admin)
 
-    operate = open_socket(nodes[1], admin)
+    operate = partial(Socket(nodes[1], admin, timeout=PATIENCE_S).reply, table="db9")
     same(operate(op="put", key="ws", value=1)["status"], 201)
     same(Strong(nodes[0]).pipeline(("GET", "ws"), ("SET", "ws2", 1)), ["1", "OK"])
     same(operate(op="keys", prefix="ws")["keys"], ["ws", "ws2"])
@@ -292,7 +278,7 @@ def a_node_that_missed_more_than_the_strong_log_keeps_takes_a_copy(nodes, spare)
 def clients_hear_of_each_new_map_and_the_prompt_goes_to_another_member(nodes, spare):
     program = nodes[0].command[0] + "-cli"
     if not os.path.exists(program):
-        return "needletail-cli is not built"
+        raise Skipped("needletail-cli is not built")
     first, second, third = nodes
     redis = Redis(first)
     redis("SUBSCRIBE", "__cluster__:topology")

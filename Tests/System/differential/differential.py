@@ -1,17 +1,18 @@
 """Runs the same random commands against redis-server and needletail and compares every reply.
 
-Prints each difference with the command that showed it and exits with 1 when there was one. What is known to
+Prints each difference with the command that showed it and fails when there was one. What is known to
 differ, and why, stands in docs/reference/differences-from-redis.md; `normal` below is the same list for a machine.
 Beside Redis 7.4 or later only what 7.0 lacks is compared. Beside 7.0 it fails if the node has a command that it never sends.
 """
 import random
-import sys
 import time
 
 import more
 import searches
 import streams
+from harness import Failure
 from harness.resp import Redis
+from harness.run import same
 from scripts import SCRIPTS
 
 KEYS = [b"a", b"b", b"c", b"list", b"l2", b"num", b"f", b"{t}x", b"{t}y", b"gone"]
@@ -418,13 +419,13 @@ def close(a, b):
     return False
 
 
-def same(words, one, other):
+def is_alike(words, one, other):
     if words[0].upper() in (b"HSCAN", b"SSCAN", b"ZSCAN") and isinstance(one, list) and isinstance(other, list):
         # Only a walk that ends at once has to be the same.
         if one[0] != b"0" or other[0] != b"0":
             return True
     # A command with two mistakes may be refused for its empty key.
-    if other == (b"-", b"ERR a key is 1 to 1024 bytes") and b"" in words and one[0] == b"-":
+    if other == (b"-", b"ERR a key must be 1 to 1024 bytes") and b"" in words and one[0] == b"-":
         return True
     if normal(words, one) == normal(words, other):
         return True
@@ -473,7 +474,7 @@ def compare(servers, count, seed):
     has_fields = redis.ask([b"COMMAND", b"INFO", b"hexpire"]) != [None]
     if not has_fields:
         if names := unknown(ours):
-            sys.exit(f"these commands are never compared: {names}")
+            raise Failure(f"these commands are never compared: {names}")
         different += converse(servers)
         different += searches.compare(r, redis, ours, count // 5)
     for text in [] if has_fields else SCRIPTS:
@@ -496,23 +497,21 @@ def compare(servers, count, seed):
         try:
             other = ours.reply()
         except OSError as failure:
-            print(f"{number}: {b' '.join(words)[:200]!r} was not answered: {failure}")
-            print(f"   queued: {multi[-20:]!r:.2000}")
-            sys.exit(1)
+            raise Failure(f"{number}: {b' '.join(words)[:200]!r} was not answered; queued: {multi[-20:]!r:.2000}") from failure
         name = words[0].upper()
         if name == b"DUMP" and isinstance(one, bytes) and isinstance(other, bytes):
             words = [b"RESTORE", words[1], b"0"]
             one, other = redis.ask(words + [other, b"REPLACE"]), ours.ask(words + [one, b"REPLACE"])
         if name == b"EXEC" and isinstance(one, list) and isinstance(other, list):
-            fine = len(one) == len(other) == len(multi) and all(map(same, multi, one, other))
+            fine = len(one) == len(other) == len(multi) and all(map(is_alike, multi, one, other))
             if not fine:
                 # The first command of the transaction that shows it.
                 for queued, reply, ours_reply in zip(multi, one, other):
-                    if not same(queued, reply, ours_reply):
+                    if not is_alike(queued, reply, ours_reply):
                         words, one, other = queued, reply, ours_reply
                         break
         else:
-            fine = same(words, one, other)
+            fine = is_alike(words, one, other)
         if one == (b"+", b"QUEUED"):
             multi.append(words)
         elif name in (b"EXEC", b"DISCARD", b"MULTI"):
@@ -524,4 +523,4 @@ def compare(servers, count, seed):
                 shown += 1
                 print(f"{number}: {b' '.join(words)[:200]!r}\n   redis: {one!r:.300}\n   ours:  {other!r:.300}")
     print(f"{count} commands, seed {seed}: {different} replies differ")
-    sys.exit(1 if different else 0)
+    same(different, 0)

@@ -23,15 +23,14 @@ LACKING = "skipped"
 #: How a proxy is started with a configuration, and where it then listens.
 PROXIES = {
     "nginx": (["nginx", "-p", ".", "-c", "proxy", "-g", "daemon off; pid proxy.pid;"], 8080),
-    "caddy": (["caddy", "run", "--adapter", "caddyfile", "--config", "proxy"], 8081),
 }
 
 
 def all_pages(top):
-    """Generated pages have no commands of their own."""
+    """Generated pages have no commands of their own, and operations/production.py plays the production guide."""
     generated = {f"docs/reference/{name}.md" for name in ("http", "options", "commands", "counts")}
     found = ["README.md", *sorted(os.path.relpath(p, top) for p in glob.glob(f"{top}/docs/*/*.md"))]
-    return [name for name in found if name not in generated]
+    return [name for name in found if name not in generated | {"docs/guides/production.md"}]
 
 
 def blocks(text):
@@ -123,7 +122,7 @@ def is_alike(found, wanted):
     return re.fullmatch(pattern, plain(found), re.S) is not None
 
 
-def run(top, name, verbose):
+def run(top, name):
     with open(os.path.join(top, name)) as file:
         text = file.read()
     if "```" not in text:
@@ -218,10 +217,7 @@ def proxy(place, said, language, text):
     if not shutil.which(command[0]):
         yield LACKING, f"{said}: needs {language}"
         return
-    if language == "nginx":
-        text = f"events {{}}\nhttp {{\naccess_log off;\n{text}\n}}\n"
-    else:
-        text = text.replace("live.example", f":{port}")
+    text = f"events {{}}\nhttp {{\naccess_log off;\n{text}\n}}\n"
     with open(os.path.join(place.folder, "proxy"), "w") as file:
         file.write(text)
     with open(os.path.join(place.folder, "proxy.log"), "w+") as log:

@@ -7,6 +7,7 @@ import tempfile
 import time
 
 from harness.node import Server
+from harness.run import binary
 
 PORT = 6660
 ADDRESS = f"127.0.0.1:{PORT}"
@@ -20,9 +21,9 @@ class Place:
         self.folder = tempfile.mkdtemp(prefix="needletail-docs-")
         commands = os.path.join(self.folder, ".commands")
         os.mkdir(commands)
-        binary = os.path.realpath(os.environ["NEEDLETAIL_BINARY"])
+        program = os.path.realpath(binary())
         for name in ["needletail", "needletail-cli"]:
-            os.symlink(os.path.join(os.path.dirname(binary), name), os.path.join(commands, name))
+            os.symlink(os.path.join(os.path.dirname(program), name), os.path.join(commands, name))
         # On a terminal curl shows no progress; here it would.
         with open(os.path.join(self.folder, ".curlrc"), "w") as settings_of_curl:
             settings_of_curl.write("silent\nshow-error\n")
@@ -42,13 +43,13 @@ class Place:
             shutil.copy(os.path.join(self.top, "clients/javascript/needletail.js"),
                         os.path.join(self.folder, "needletail.mjs"))
             # node imports nothing over HTTP.
-            text = re.sub(r"'http[^']*/needletail.js'", "'./needletail.mjs'", text)
+            text = re.sub(r"'http[^']*/needletail.js'|'needletail'", "'./needletail.mjs'", text)
         name = os.path.join(self.folder, {"js": "sample.mjs", "python": "sample.py"}[language])
         with open(name, "w") as file:
             file.write(text)
         out = os.path.join(self.folder, "out")
         with open(out, "wb") as output:
-            # What `Tests/System/clients/run` has installed is there for samples, too.
+            # What `Tests/System/clients/run.py` has installed is there for samples, too.
             own = os.path.join(self.top, ".build/clients/bin/python")
             packages = " ".join(re.findall(r"# pip install (.+)", text)).split()
             if packages and os.path.exists(own):
@@ -61,7 +62,7 @@ class Place:
         end = time.monotonic() + seconds
         while process.poll() is None and time.monotonic() < end:
             time.sleep(0.05)
-            if os.path.getsize(out) and "watch(" in text:
+            if os.path.getsize(out) and ("watch(" in text or "subscribe(" in text):
                 end = min(end, time.monotonic() + 0.3)
         status = process.poll()
         if status is None:

@@ -11,6 +11,7 @@ from place import ADDRESS, ADMIN, Place
 ELSEWHERE = {
     "/admin/connections/{address}": "it needs the address of another client",
     "/admin/hooks/{id}": "it needs the id of a hook",
+    "/admin/restore": "its body is a part of a backup; Tests/System/storage/backups.py sends real ones",
     "/apikeys/{id}": "it needs the id of a key",
     "/cluster/file": "members say it to each other",
     "/cluster/join": "members say it to each other",
@@ -22,9 +23,8 @@ const logIn = async (user, secret) => (await needletail.post(`http://{ADDRESS}/a
 const token = await logIn('alice', 'open sesame'), admin = await logIn('admin', 'a long secret')
 """,
     "Python": f"""import json, needletail
-def log_in(user, secret):
-    return needletail.post("http://{ADDRESS}/auth/" + user, {{"secret": secret}})["token"]
-token, admin = log_in("alice", "open sesame"), log_in("admin", "a long secret")
+client, admin_client = needletail.Client("http://{ADDRESS}"), needletail.Client("http://{ADDRESS}")
+token, admin = client.log_in("alice", "open sesame"), admin_client.log_in("admin", "a long secret")
 """,
     "Shell": f"""log_in() {{ curl -s --json "{{\\"secret\\":\\"$2\\"}}" {ADDRESS}/auth/$1 | sed 's/.*"token":"//; s/".*//'; }}
 TOKEN=$(log_in alice 'open sesame'); ADMIN=$(log_in admin 'a long secret')
@@ -63,7 +63,7 @@ def answer_to(place, language, source, is_stream, is_text, is_empty):
         text = place.play("js", SETUP[language] + source.replace(
             ", console.log", ", (change) => console.log(JSON.stringify(change))"), LIMIT_S)[1]
     else:
-        source = re.sub(r"(?ms)^needletail\..*", lambda call: f"print(json.dumps({call[0]}))", source)
+        source = re.sub(r"(?ms)^(admin_)?client\..*", lambda call: f"print(json.dumps({call[0]}))", source)
         text = place.play("python", SETUP[language] + source.replace(
             "print(change)", "print(json.dumps(change))"), LIMIT_S)[1]
     if is_empty and text.strip() in ("", "undefined", "null"):
@@ -107,7 +107,7 @@ def in_order(paths):
     return sorted(operations, key=lambda each: (each[0] == "/logout", each[1] == "delete"))
 
 
-def run(top, name, verbose):
+def run(top, name):
     with open(os.path.join(top, name)) as file:
         paths = json.load(file)["paths"]
     for language in SETUP:
@@ -126,7 +126,7 @@ def run(top, name, verbose):
                     yield None, f"{said}: {ELSEWHERE[path]}"
                     continue
                 first = next(iter(operation["responses"].values()))
-                (kind, content), = first.get("content", {"": {}}).items()
+                kind, content = next(iter(first.get("content", {"": {}}).items()))
                 wanted = content.get("example")
                 if kind == "text/html":
                     continue  # a page for people: Tests/System/clients opens it

@@ -1,6 +1,7 @@
 """What the Python programs share. It uses the standard library only.
 
-`node` starts servers, `http1` and `resp` talk to them, `receiver` takes their hooks, and `ports` finds free ports.
+`run` runs the cases. `node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners`
+talk to them, `receiver` takes their hooks, and `ports` finds free ports.
 """
 import os
 import time

@@ -1,9 +1,10 @@
 /*
- * Makes the disk below a process fail on demand: preloaded by Tests/System/disk-faults.
+ * Makes the disk below a process fail on demand: preloaded by Tests/System/storage/disk-faults.py.
  *
  * The file named by DISK_FAULTS is mapped; each call below has two words in it, a countdown and an
  * errno. With every call on a file of a journal a countdown above 0 goes down, and at 1 the calls
  * fail, and go on failing until the word is set to 0. An errno of 0 means: do only a part.
+ * An errno of HANG makes a sync wait instead.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -18,6 +19,7 @@
 #include <unistd.h>
 
 enum call { PWRITE, SYNC, ALLOCATE, CALLS };
+enum { HANG = -2 };
 
 struct fault {
     _Atomic int countdown;
@@ -83,7 +85,8 @@ ssize_t pwrite64(int fd, const void *bytes, size_t count, off_t offset) {
 int fdatasync(int fd) {
     static __typeof__(fdatasync) *real;
     if (!real) real = REAL(fdatasync);
-    int error = fails(SYNC, fd);
+    int error;
+    while ((error = fails(SYNC, fd)) == HANG) usleep(100000);
     if (error > 0) {
         errno = error;
         return -1;

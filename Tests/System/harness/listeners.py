@@ -9,13 +9,10 @@ from attacks.socket_talk import frame
 
 from . import TIMEOUT_S, Failure
 from .http1 import Connection, request
+from .run import same
 
 SIGNING_KEY = "the signing key of these tests, long enough"
-
-
-def same(found, expected):
-    if found != expected:
-        raise Failure(f"found {str(found)[:600]}, not {str(expected)[:600]}")
+UPGRADE = ["Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13", "Sec-WebSocket-Key: " + "A" * 22 + "=="]
 
 
 def granted(subject, seconds=3600, **lists):
@@ -27,33 +24,40 @@ def granted(subject, seconds=3600, **lists):
     return (signed + b"." + encoded(hmac.digest(SIGNING_KEY.encode(), signed, hashlib.sha256))).decode()
 
 
-class Stream(Connection):
+def blocks(lines):
+    """The fields of each block of an event stream. A heartbeat has none."""
+    fields = {}
+    for line in lines:
+        name, _, value = line.decode().partition(":")
+        value = value.removeprefix(" ")
+        if not line:
+            yield fields
+            fields = {}
+        elif name:
+            fields[name] = f"{fields[name]}\n{value}" if name == "data" and name in fields else value
+
+
+class EventReader:
     """Server-Sent Events, read as a browser reads them."""
 
-    def __init__(self, node, path, token=None, headers=(), status=200):
-        super().__init__(node)
-        self.send(request("GET", path, None, token, headers))
-        self.answer, self.id = self.head(), None
-        same((path, self.answer.status), (path, status))
-        self.rest = self.lines(self.answer)
+    def __init__(self, lines, last_id=None, timeout=TIMEOUT_S):
+        self.blocks, self.id, self.timeout = blocks(lines), last_id, timeout
 
     def message(self):
         """(name, data) of the next message; None at the end of the stream."""
-        name, data, end = None, [], time.monotonic() + TIMEOUT_S
-        for line in self.rest:
+        end = time.monotonic() + self.timeout
+        for fields in self.blocks:
             # Heartbeats keep the socket from timing out.
             if time.monotonic() > end:
                 raise Failure("no message comes")
-            field, _, value = line.decode().partition(":")
-            if not line and data:
-                return name, "\n".join(data)
-            if field == "data":
-                data.append(value.removeprefix(" "))
-            elif field == "event":
-                name = value.removeprefix(" ")
-            elif field == "id":
-                self.id = value.strip()
+            self.id = fields.get("id", self.id)
+            if "data" in fields:
+                return fields.get("event"), fields["data"]
         return None
+
+    def events(self):
+        """The JSON of each message."""
+        return (json.loads(data) for _, data in iter(self.message, None))
 
     def event(self):
         name, data = self.message()
@@ -64,12 +68,21 @@ class Stream(Connection):
         return event["event"], event.get("key")
 
 
+class Stream(Connection, EventReader):
+    def __init__(self, node, path, token=None, headers=(), status=200, last_id=None, timeout=TIMEOUT_S):
+        Connection.__init__(self, node, timeout)
+        self.send(request("GET", path, None, token, [*headers, *([f"Last-Event-ID: {last_id}"] if last_id else [])]))
+        self.answer = self.head()
+        same((path, self.answer.status), (path, status))
+        EventReader.__init__(self, self.lines(self.answer), last_id, timeout)
+
+
 class Socket(Connection):
-    def __init__(self, node, token=None, path="/ws", status=101):
-        super().__init__(node)
-        self.send(request("GET", path, None, token, [
-            "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Version: 13",
-            "Sec-WebSocket-Key: " + base64.b64encode(bytes(16)).decode()]))
+    """A WebSocket. `events` has those that came before a reply."""
+
+    def __init__(self, node, token=None, path="/ws", status=101, timeout=TIMEOUT_S):
+        super().__init__(node, timeout)
+        self.send(request("GET", path, None, token, UPGRADE))
         same(self.head().status, status)
         self.events = []
 
@@ -84,11 +97,19 @@ class Socket(Connection):
     def post(self, op, **members):
         self.send(frame(json.dumps({"id": 1, "op": op, **members}).encode()))
 
-    def __call__(self, op, **members):
+    def reply(self, op, **members):
         self.post(op, **members)
         while "status" not in (message := self.receive()):
             self.events.append(message)
-        return message["status"]
+        return message
+
+    def __call__(self, op, **members):
+        return self.reply(op, **members)["status"]
+
+    def pipeline(self, *operations):
+        """Sends all operations at once, and returns their replies in the same order."""
+        self.send(b"".join(frame(json.dumps({"id": number, **one}).encode()) for number, one in enumerate(operations)))
+        return sorted((self.receive() for _ in operations), key=lambda reply: reply["id"])
 
     def event(self):
         return self.events.pop(0) if self.events else self.receive()

@@ -69,6 +69,15 @@ class Server:
             raise Failure(f"SIGTERM did not end the node:\n{self.log()}") from None
         if code != 0:
             raise Failure(f"SIGTERM ended the node with {code}:\n{self.log()}")
+        self.refuse_lines(r" error not at rest |\"event\":\"not at rest\"", "the node did not come to rest")
+
+    def check_books(self):
+        """The node has found no memory that it can't explain, and no slow turn but the admin's."""
+        self.refuse_lines(r" warn slow turn |unexplained.memory", "the node's own checks have failed")
+
+    def refuse_lines(self, pattern, what):
+        if found := [line for line in self.log().splitlines() if re.search(pattern, line)]:
+            raise Failure(f"{what}:\n" + "\n".join(found[:10]))
 
     def __enter__(self):
         return self

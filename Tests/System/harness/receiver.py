@@ -27,7 +27,7 @@ class Post:
 
 
 class Receiver(http.server.ThreadingHTTPServer):
-    """`answers[path]` is a status, or a function of the post that gives a status and header fields. The default is 204."""
+    """`answers[path]` is a status, or a function of the post that gives a status, header fields and perhaps a body. The default is 204."""
     request_queue_size = 1024
 
     def __init__(self, certificate=None, key=None):
@@ -71,11 +71,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
         post = Post(self.path, {name.lower(): value for name, value in self.headers.items()}, body, time.time())
         self.server.posts.append(post)
         answer = self.server.answers.get(self.path, 204)
-        post.status, fields = answer(post) if callable(answer) else (answer, {})
+        post.status, fields, *reply = answer(post) if callable(answer) else (answer, {})
+        reply = b"".join(reply)
         self.send_response(post.status)
-        for name, value in {"Content-Length": "0", **fields}.items():
+        for name, value in {"Content-Length": str(len(reply)), **fields}.items():
             self.send_header(name, value)
         self.end_headers()
+        if reply:
+            self.wfile.write(reply)
 
     def log_message(self, *_):
         pass

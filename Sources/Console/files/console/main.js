@@ -1,0 +1,90 @@
+// The frame of the console: the navigation, and the view that the address names, as in /dashboard#keys/flights.
+// A view exports `show(place, { me, signal, path })`. The signal ends its requests when the user leaves it.
+import { one } from '/assets/page.js'
+import { ask, pause, toLogin } from './api.js'
+import { button, h, notice, say } from './parts.js'
+import { onPulse, pulse, silentNodes, startPulse } from './pulse.js'
+import { whoAmI } from './session.js'
+import { number } from './words.js'
+import * as admin from './views/admin.js'
+import * as apiKeys from './views/api-keys.js'
+import * as channels from './views/channels.js'
+import * as cluster from './views/cluster.js'
+import * as files from './views/files.js'
+import * as hooks from './views/hooks.js'
+import * as keys from './views/keys.js'
+import * as live from './views/live.js'
+import * as overview from './views/overview.js'
+import * as usage from './views/usage.js'
+
+let me
+while (!me) {
+  try {
+    me = await whoAmI() ?? await toLogin()
+  } catch (error) {
+    notice('silent', `${location.host} can't sign you in yet.`, `${error.message}. The page keeps trying.`)
+    await pause(2000)
+  }
+}
+me = { ...me, isAdmin: me.name === 'admin' }
+
+const views = [
+  { name: 'overview', title: 'Overview', ...overview },
+  { name: 'keys', title: 'Keys', ...keys, figure: () => number(pulse.metrics.key_count) },
+  { name: 'files', title: 'Files', ...files },
+  { name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.streams.open) },
+  { name: 'channels', title: 'Channels', ...channels, isForAdmin: true },
+  { name: 'hooks', title: 'Hooks', ...hooks },
+  { name: 'api-keys', title: 'API keys', ...apiKeys },
+  { name: 'usage', title: 'Usage', ...usage },
+  { name: 'cluster', title: 'Cluster', ...cluster, isForAdmin: true, figure: livingNodes },
+  { name: 'admin', title: 'Admin', ...admin, isForAdmin: true },
+].filter((view) => me.isAdmin || !view.isForAdmin)
+
+function livingNodes() {
+  const all = pulse.nodes.length, silent = silentNodes().length
+  return silent ? `${all - silent} of ${all}` : `${all}`
+}
+
+async function signOut() {
+  leaving.abort()
+  try {
+    await ask('POST', '/logout', {})
+  } catch (error) {
+    open()
+    return notice('refused', 'You are still signed in.', `${error.message}. Try again.`)
+  }
+  toLogin('')
+}
+
+let leaving
+function open() {
+  const [name, ...path] = location.hash.slice(1).split('/')
+  const view = views.find((view) => view.name === name) ?? views[0], isFirst = !leaving
+  leaving?.abort()
+  leaving = new AbortController()
+  notice('refused')
+  for (const { link } of views) link.ariaCurrent = link === view.link ? 'page' : null
+  document.title = `${view.title} · Needletail`
+  const place = h('div.view')
+  one('#view').replaceChildren(place)
+  view.show(place, { me, signal: leaving.signal, path })
+  if (view.link.parentNode.scrollWidth > innerWidth) view.link.scrollIntoView({ block: 'nearest', inline: 'center' })
+  scrollTo(0, 0)
+  if (!isFirst) one('h1', place).focus({ preventScroll: true })
+}
+
+for (const view of views) view.link = h('a', { href: `#${view.name}` }, view.title, ' ', h('span.m'))
+one('.side nav').append(...views.map((view) => view.link))
+one('.who').append(
+  h('span', location.host, h('br'), me.isLocal ? 'Local mode: you are the admin' : ['Signed in as ', h('b', me.name)],
+    h('br'), me.email && [me.email, h('br')]),
+  h('a', { href: '/docs' }, 'Docs'), me.isLocal ? '' : button('Sign out', signOut, '.link'))
+if (me.isAdmin) {
+  startPulse()
+  onPulse(undefined, () => {
+    for (const { link, figure } of views) if (figure && pulse.metrics) say(link.lastChild, figure())
+  })
+}
+addEventListener('hashchange', open)
+open()

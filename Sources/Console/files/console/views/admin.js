@@ -1,0 +1,110 @@
+// The rules of tables, the accounts, and the users of the application.
+import { ask, complain, every, get } from '../api.js'
+import { button, choice, command, guarded, h, headline, rowHead, say, section, table } from '../parts.js'
+import { listTables } from '../pulse.js'
+import { day, number } from '../words.js'
+
+const rowsMax = 100
+const rules = {
+  read: ['May read', { 'everyone': 'public', 'signed-in users': 'authenticated', 'the owner': 'owner',
+    'granted tokens': 'granted', 'the admin': 'admin' }],
+  write: ['May write', { 'the owner': 'owner', 'signed-in users': 'authenticated', 'granted tokens': 'granted',
+    'the admin': 'admin' }],
+  consistency: ['Consistency', { 'eventual': 'eventual', 'strong': 'strong' }],
+}
+
+export function show(place, { signal }) {
+  place.append(headline('Admin'), tableRules(signal), people(signal), revocation(), section('Backup',
+    h('p', 'Saves all data in one file while the node runs. The key that signs tokens is not included.'),
+    command(`needletail backup ${location.origin} needletail.backup`)))
+}
+
+// A rule opens or closes a table at once, so a choice is saved by a button and not by an arrow key.
+function tableRules(signal) {
+  let tables = []
+  const saved = h('p.dim', { role: 'status' })
+  const search = h('input.m', { type: 'search', placeholder: 'Search the tables', 'aria-label': 'Search the tables', oninput: draw })
+  const list = table('Rules of tables', ['Table', ...Object.values(rules).map(([label]) => label), '_Save'], (now) => {
+    const choices = Object.entries(rules).map(([name, [label, options]]) => Object.assign(
+      choice({ name, 'aria-label': `${now.name}: ${label}`, onchange: () => { save.disabled = !changed().length } }, options),
+      { value: now[name] }))
+    const changed = () => choices.filter(({ name, value }) => value !== now[name]).map(({ name, value }) => [name, value])
+    const save = button('Save', () => ask('PUT', `/${now.name}`, Object.fromEntries(changed())).then(() => {
+      say(saved, `The new rules of ${now.name} apply now, also to open connections.`)
+      return load()
+    }).catch(complain))
+    Object.assign(save, { disabled: true, ariaLabel: `Save the rules of ${now.name}` })
+    return [rowHead(h('span.m', now.name)), ...choices.map((select) => h('td', select)), h('td.r', save)]
+  }, 'No tables. Writing a record creates one.')
+
+  function draw() {
+    search.hidden = tables.length <= rowsMax
+    search.placeholder = `${rowsMax} of ${number(tables.length)} tables. Search to see others`
+    list.show(tables.filter(({ name }) => name.includes(search.value)).slice(0, rowsMax)
+      .map(({ name, read, write, consistency }) => ({ name, read, write, consistency })))
+  }
+  async function load() {
+    const listed = await listTables()
+    if (!listed) say(saved, 'This address does not have the admin’s API. The node serves it on its --operations listener.')
+    list.hidden = !listed
+    tables = listed ?? []
+    draw()
+  }
+  search.hidden = true
+  every(5000, signal, load)
+  return section('Table rules', search, list, saved)
+}
+
+function revocation() {
+  const field = (name, more) => h('input.m', { name, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false', ...more })
+  const sub = field('sub', { required: true, placeholder: 'alice' })
+  const sid = field('sid', { placeholder: 'all devices' }), iss = field('iss', { placeholder: 'none' })
+  const done = h('p.dim', { role: 'status' })
+
+  async function revoke() {
+    const whose = sub.value + (sid.value && ` on ${sid.value}`)
+    const { known } = await ask('POST', '/token/revoke', Object.fromEntries([...new FormData(form)].filter(([, value]) => value)))
+    say(done, `The tokens of ${whose} are revoked.${known ? '' : ' But the node has never seen this user: check sub, without app:, and iss.'}`)
+    if (known) form.reset()
+  }
+  const onsubmit = (event) => {
+    event.preventDefault()
+    revoke().catch(complain)
+  }
+  const form = h('form.fields', { onsubmit }, h('label', 'User (sub)', sub), h('label', 'Device (sid)', sid),
+    h('label', 'Issuer (iss)', iss), h('button', 'Revoke tokens'))
+  return section('Users of your application',
+    h('p', 'Revoke the tokens that your application has signed until now. Their streams and pushes end. The user can sign in again.'), form, done)
+}
+
+function people(signal) {
+  // The cursors of the pages up to the one that is shown.
+  const cursors = ['']
+  let next
+  const change = (method, name, body) => ask(method, `/admin/users/${name}`, body).then(load).catch(complain)
+  const list = table('Everybody with an account', ['Name', 'Since', 'May sign in', '_Change'], (user) => [
+    rowHead(user.name), h('td', day(user.created_at)), h('td', user.is_active ? 'yes' : 'no'),
+    h('td.r', h('div.row.right', Object.assign(
+      button(user.is_active ? 'Disable' : 'Enable', () => change('PATCH', user.name, { is_active: !user.is_active })),
+      { ariaLabel: `${user.is_active ? 'Disable' : 'Enable'} ${user.name}` }),
+    guarded('Delete', user.name, 'Their records stay, and the name cannot be reused.', () => change('DELETE', user.name)))),
+  ], 'Nobody has an account yet.')
+  const turn = (step) => () => {
+    step()
+    load().catch(complain)
+  }
+  const earlier = button('Previous page', turn(() => cursors.length > 1 && cursors.pop()))
+  const later = button('Next page', turn(() => cursors.push(next)))
+  const pages = h('div.row', { hidden: true }, earlier, later)
+
+  async function load() {
+    const { users, cursor } = await get(`/admin/users?limit=${rowsMax}${cursors.at(-1) && `&cursor=${cursors.at(-1)}`}`)
+    list.show(users.filter((user) => !user.is_deleted))
+    next = cursor
+    earlier.disabled = cursors.length === 1
+    later.disabled = !cursor
+    pages.hidden = earlier.disabled && later.disabled
+  }
+  every(5000, signal, load)
+  return section('Accounts', list, pages)
+}

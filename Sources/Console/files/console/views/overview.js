@@ -1,0 +1,121 @@
+// The admin sees how the node is doing. Everybody else sees their own space.
+import { every, follow, get } from '../api.js'
+import { arrange, button, command, figure, h, headline, lineChart, rowHead, say, section, table } from '../parts.js'
+import { hidden, listTables, onPulse, ownMap, pulse } from '../pulse.js'
+import { ownSpace } from '../records.js'
+import { describe } from '../value.js'
+import { bytes, clock, duration, now, number } from '../words.js'
+import { addressOf } from './keys.js'
+import { sums, usageChart } from './usage.js'
+
+const changesShown = 6
+// A change is told as a difference if its key is among this many that changed last.
+const changesKept = 100
+// The names of this many tables fit into the address of a stream.
+const tablesFollowed = 40
+
+export const show = (place, context) => (context.me.isAdmin ? showNode : showSpace)(place, context)
+
+function verdict(problems, { uptime_seconds }) {
+  if (problems.length === 1) return ['There is one problem.', 'It disappears when it is resolved.']
+  if (problems.length) return [`There are ${problems.length} problems.`, 'The worst of each node come first.']
+  const up = `has been up for ${duration(uptime_seconds * 1000)}.`
+  return ['All is well.', pulse.nodes.length > 1 ? `${pulse.nodes.length} nodes answer. This one ${up}` : `This node ${up}`]
+}
+
+function showNode(place, { signal }) {
+  const head = headline(), figures = h('dl.figures'), history = h('section.stack'), room = h('tbody'), last = h('p.dim')
+  const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), last)
+  const list = table('Problems', ['Problem', 'What to do', 'Node', 'Since'], ({ name, message, remedy, node, since }) => [
+    h('td.long', h('b.bad', message), h('div.m.dim', name)), h('td.long', remedy), h('td.m', node), h('td.dim', clock(since))])
+  list.hidden = true
+  place.append(head, list, figures, history, h('div.two', changes, limits))
+
+  // A member that has just died delays this answer, so it is not part of the pulse.
+  let ofAllNodes = []
+  every(2000, signal, async () => {
+    ofAllNodes = pulse.nodes.length > 1 ? (await get('/admin/problems')).problems : []
+  })
+
+  onPulse(signal, () => {
+    const { metrics, samples, isHidden } = pulse
+    figures.hidden = history.hidden = limits.hidden = isHidden
+    if (isHidden) return head.say(...hidden)
+    const own = pulse.nodes.find((node) => node.node_id === metrics.node_id)?.address
+    const problems = [...metrics.problems.map((problem) => ({ ...problem, node: own })), ...ofAllNodes.filter(({ node }) => node !== own)]
+    head.say(...verdict(problems, metrics))
+    list.hidden = !problems.length
+    list.show(problems)
+    const minute = (label, name, latest = samples.at(-1)?.[name]) => figure(label, latest === undefined ? '–' : number(latest),
+      lineChart(`${label}, last minute`, samples.slice(-60).map((sample) => sample[name]), 60))
+    figures.replaceChildren(minute('Listening now', 'listeners', metrics.streams.open), minute(ownMap() ? 'Keys on this node' : 'Keys', 'keys', metrics.key_count),
+      minute('Requests a second', 'requests'),
+      figure('Delivery latency', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
+        h('small', metrics.streams.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
+
+    const events = samples.map((sample) => sample.events), most = Math.max(0, ...events)
+    const peak = most ? `at most ${number(most)}, at ${clock(samples[events.indexOf(most)].time)}` : 'none so far'
+    history.replaceChildren(h('div.row.apart', h('h2', 'Changes delivered a second'), h('small', peak)),
+      h('figure', lineChart(`Changes delivered a second: ${peak}`, events, Math.max(2, events.length), '.tall'),
+        h('figcaption.row.apart.dim.m', h('span', clock(samples[0]?.time ?? now())), h('span', `now ${number(events.at(-1) ?? 0)}`))))
+
+    const meter = (label, used, limit, unit) => h('tr', rowHead(label), h('td.whole', `${unit(used)} of ${unit(limit)}`),
+      h('td', h('svg.meter', { 'aria-hidden': 'true' }, h('rect', { width: `${100 * used / (limit || Infinity)}%`, height: '100%' }))))
+    room.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
+      meter('Buffers', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
+      meter('Connections', metrics.connections.open, metrics.connections.limit, number))
+    const { taken, bytes: size } = metrics.snapshots
+    say(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
+  })
+
+  let topics, following
+  signal.addEventListener('abort', () => following?.abort())
+  every(3000, signal, async () => {
+    const names = new Set(['default', ...(await listTables() ?? []).slice(0, tablesFollowed).map(({ name }) => name)])
+    const wanted = [...names].map((name) => `&topic=${name}/*`).join('')
+    if (wanted === topics || signal.aborted) return
+    topics = wanted
+    following?.abort()
+    following = new AbortController()
+    follow(`/subscribe?initial=false${topics}`, following.signal, changes.hear, changes.start)
+  })
+}
+
+function showSpace(place, { me, signal }) {
+  const head = headline(`Your space, ${me.name}.`, 'Only you and your API keys can read it.')
+  const figures = h('dl.figures'), history = h('div'), changes = justChanged(signal, ownSpace)
+  place.append(head, figures, section('Requests, last 48 hours', history), h('div.two', changes,
+    section('Write from a program', h('p', h('a', { href: '#api-keys' }, 'Create an API key'), ', and send it with each request.'),
+      command(`curl -X PUT -H "X-API-Key: $KEY" -d Hello ${location.origin}/v1/kv/greeting`))))
+  follow('/v1/subscribe?initial=false', signal, changes.hear, changes.start)
+  every(10_000, signal, async () => {
+    figures.replaceChildren(...sums((await get('/usage/stats')).today, ' today'))
+    history.replaceChildren(usageChart('hour', (await get('/usage?period=hour')).usage))
+  })
+}
+
+// The newest changes, a row for each key. They are drawn four times a second, however many come.
+function justChanged(signal, space) {
+  const body = h('tbody'), waiting = h('p.dim'), newest = new Map()
+  let isPaused = false
+  const toggle = button('Pause', () => say(toggle, (isPaused = !isPaused) ? 'Resume' : 'Pause'), '.link')
+  const made = h('section.stack', h('div.row.apart', h('h2', 'Just changed'), h('div.row', toggle, h('a', { href: '#keys' }, 'All keys'))),
+    h('table.changes', body), waiting)
+  made.start = () => say(waiting, 'Listening. The next change appears here.')
+  made.hear = (event) => {
+    if (event.initial) return
+    const name = space ? event.key : `${event.table}/${event.key}`, last = newest.get(name)?.event
+    const before = last?.event === 'Updated' ? last.value : undefined
+    newest.delete(name)
+    newest.set(name, { event, before, time: now() })
+    if (newest.size > changesKept) newest.delete(newest.keys().next().value)
+  }
+  every(250, signal, () => {
+    if (isPaused) return
+    waiting.hidden = newest.size > 0
+    arrange(body, [...newest].slice(-changesShown).reverse().map(([name, change]) => change.row ??= h('tr',
+      h('td.m', h('a', { href: addressOf(space ?? change.event.table, change.event.key) }, name)),
+      h('td', h('span.now', describe(change.event, change.before))), h('td.r.dim.when', clock(change.time)))))
+  })
+  return made
+}

@@ -1,0 +1,28 @@
+/// Lets nodes take turns at appending to one subject.
+///
+/// The last node to append learns the new sequence first, so under load it would win every race. A
+/// losing node announces the sequence at which it began to wait, and the node that has waited
+/// longest goes first. Safety does not depend on this.
+public struct AppendOrder: Sendable {
+    /// How long a waiting node can delay the others, for example because it has died.
+    public static let waitMsMax: Int64 = 100
+
+    private var waiting: [Origin: (since: UInt64, endMs: Int64)] = [:]
+    private var lastAppended: [Origin: UInt64] = [:]
+
+    public init() {}
+
+    public mutating func waits(_ origin: Origin, since: UInt64, at now: Int64) {
+        // Ignore a late announcement: the node may already have made the append that it waited for.
+        if since >= lastAppended[origin] ?? 0 { waiting[origin] = (since, now + Self.waitMsMax) }
+    }
+
+    public mutating func appended(by origin: Origin, sequence: UInt64) {
+        lastAppended[origin] = max(sequence, lastAppended[origin] ?? 0)
+        if let wait = waiting[origin], wait.since < sequence { waiting[origin] = nil }
+    }
+
+    public func isTurn(of origin: Origin, since: UInt64, at now: Int64) -> Bool {
+        !waiting.contains { now < $1.endMs && ($1.since, $0) < (since, origin) }
+    }
+}

@@ -1,0 +1,289 @@
+public import Keyspace
+
+/// Compares the members' copies of the records, and finds those that differ from the majority's.
+///
+/// Replication does not rely on it. It finds what a bug or bad memory has changed on one node.
+/// One member asks the others for a sum over each bucket of slots. It asks twice, because a record
+/// that is written meanwhile also changes a sum. For buckets that differ both times it asks for a
+/// row for each record.
+public struct Audit: Sendable {
+    /// What an audit compares of one record.
+    public struct Row: Equatable, Sendable {
+        public var bucket: UInt16
+        public var stamp: Stamp
+        /// A hash of the name, the stamp and the value; 0 for a tombstone.
+        public var sum: UInt64
+
+        public init(bucket: UInt16, stamp: Stamp, sum: UInt64) {
+            self.bucket = bucket
+            self.stamp = stamp
+            self.sum = sum
+        }
+    }
+
+    /// A record that a member must replace or drop.
+    public struct Mend: Equatable, Sendable {
+        public var name: [UInt8]
+        public var odd: Origin
+        /// The stamp that the odd member showed; 0: it lacks the record.
+        public var seen: Stamp
+        /// The member that sends the right record. It is the odd one if the record must go.
+        public var source: Origin
+    }
+
+    public enum Question: Equatable, Sendable {
+        case sums
+        case rows(buckets: [UInt16])
+        case mend([Mend])
+    }
+
+    public enum Answer: Equatable, Sendable {
+        case sums([UInt64])
+        case rows([[UInt8]: Row])
+        case tooManyRows
+    }
+
+    public enum Step: Equatable, Sendable {
+        case ask(Question)
+        /// `left`: how many buckets differ and were not examined.
+        case done([Mend], left: Int)
+    }
+
+    /// The first half is for tables that every node has, the second for spread ones.
+    public static let buckets = 2 * Slot.count / slotsPerBucket
+    private static let slotsPerBucket = 8
+    private static let examinedMax = 256
+    public static let mendsMax = 1000
+
+    public static func bucket(slot: UInt16, isSpread: Bool) -> UInt16 {
+        UInt16(Int(slot) / slotsPerBucket + (isSpread ? buckets / 2 : 0))
+    }
+
+    public let members: [Origin]
+    public let map: Placement?
+    /// Newer records may still be on their way, so they are not compared.
+    public let horizon: Stamp
+    private var answers: [Origin: Answer] = [:]
+    private var suspects: [UInt16]?
+    private var examined: [UInt16] = []
+
+    public init(members: [Origin], map: Placement?, horizon: Stamp) {
+        self.members = members.sorted()
+        self.map = map
+        self.horizon = horizon
+    }
+
+    private func replicas(of bucket: UInt16) -> [Origin] {
+        let slot = (Int(bucket) - Self.buckets / 2) * Self.slotsPerBucket
+        guard let map, slot >= 0 else { return members }
+        return members.filter { map.groups[Slot.group(UInt16(slot))].roles[$0] == .serves }
+    }
+
+    /// Takes a member's answer to the last question, which at first is `sums`. nil: other answers
+    /// are missing.
+    public mutating func take(_ answer: Answer, from member: Origin) -> Step? {
+        guard members.contains(member) else { return nil }
+        answers[member] = answer
+        guard answers.count == members.count else { return nil }
+        defer { answers = [:] }
+        guard examined.isEmpty else { return compareRows() }
+        let isFirst = suspects == nil
+        let differing = (suspects ?? Array(0..<UInt16(Self.buckets))).filter(hasUnequalSums)
+        suspects = differing
+        if differing.isEmpty { return .done([], left: 0) }
+        if isFirst { return .ask(.sums) }
+        examined = Array(differing.prefix(Self.examinedMax))
+        return .ask(.rows(buckets: examined))
+    }
+
+    private func hasUnequalSums(_ bucket: UInt16) -> Bool {
+        let sums = replicas(of: bucket).map { member -> UInt64? in
+            guard case .sums(let sums) = answers[member], sums.count == Self.buckets else {
+                return nil
+            }
+            return sums[Int(bucket)]
+        }
+        return Set(sums).count > 1
+    }
+
+    private mutating func compareRows() -> Step {
+        let left = suspects?.count ?? 0
+        var rows: [Origin: [[UInt8]: Row]] = [:]
+        for case (let member, .rows(let some)) in answers { rows[member] = some }
+        guard rows.count == members.count else {
+            examined.removeLast((examined.count + 1) / 2)
+            return examined.isEmpty ? .done([], left: left) : .ask(.rows(buckets: examined))
+        }
+        var names: [[UInt8]: UInt16] = [:]
+        for some in rows.values { for (name, row) in some { names[name] = row.bucket } }
+        var mends: [Mend] = []
+        for (name, bucket) in names where mends.count < Self.mendsMax {
+            guard examined.contains(bucket) else { continue }
+            mends += judge(name, replicas(of: bucket).map { ($0, rows[$0]?[name]) })
+        }
+        return .done(mends, left: left - examined.count + (mends.count < Self.mendsMax ? 0 : 1))
+    }
+
+    /// The version that most replicas have is right. Among equals the newest is, so a record is
+    /// dropped only if more replicas lack it than have it.
+    private func judge(_ name: [UInt8], _ rows: [(member: Origin, row: Row?)]) -> [Mend] {
+        guard rows.allSatisfy({ $0.row.map { $0.stamp <= horizon } ?? true }) else { return [] }
+        let sums = rows.map { $0.row?.sum ?? 0 }
+        func rank(_ place: Int) -> (Int, Stamp, Int) {
+            let stamp = rows[place].row?.stamp ?? Stamp(rawValue: 0)
+            return (sums.count { $0 == sums[place] }, stamp, -place)
+        }
+        guard let right = rows.indices.max(by: { rank($0) < rank($1) }) else { return [] }
+        return rows.indices.filter { sums[$0] != sums[right] }.map { place in
+            Mend(
+                name: name, odd: rows[place].member,
+                seen: rows[place].row?.stamp ?? Stamp(rawValue: 0),
+                source: rows[sums[right] == 0 ? place : right].member)
+        }
+    }
+}
+
+/// What the members say to each other in an audit. A lost message lets the audit time out.
+public enum AuditMessage: Equatable, Sendable {
+    /// All members compare the same records: those up to `horizon` that outlive `expiryMs`.
+    public struct Scope: Equatable, Sendable {
+        public var map: UInt64
+        public var horizon: Stamp
+        public var expiryMs: Int64
+
+        public init(map: UInt64, horizon: Stamp, expiryMs: Int64) {
+            self.map = map
+            self.horizon = horizon
+            self.expiryMs = expiryMs
+        }
+    }
+
+    case ask(id: UInt64, Scope, Audit.Question)
+    case answer(id: UInt64, Audit.Answer)
+    /// The right record. Its sender had every write up to `complete` before it read the record.
+    case record(Entry, seen: Stamp, complete: Stamp, map: UInt64)
+
+    public func packed(from sender: Origin) -> [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(sender)
+        switch self {
+        case .ask(let id, let scope, let question):
+            packer.put(UInt8(1))
+            packer.put(id)
+            packer.put(scope.map)
+            packer.put(scope.horizon)
+            packer.put(scope.expiryMs)
+            packer.put(question)
+        case .answer(let id, let answer):
+            packer.put(UInt8(2))
+            packer.put(id)
+            packer.put(answer)
+        case .record(let entry, let seen, let complete, let map):
+            packer.put(UInt8(3))
+            packer.put([entry])
+            packer.put(seen)
+            packer.put(complete)
+            packer.put(map)
+        }
+        return packer.bytes
+    }
+
+    public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, message: AuditMessage)? {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        let sender = from.take(Origin.self)
+        let message: AuditMessage?
+        switch from.take(UInt8.self) {
+        case 1:
+            let id = from.take(UInt64.self)
+            let scope = Scope(
+                map: from.take(UInt64.self), horizon: from.takeStamp(),
+                expiryMs: from.take(Int64.self))
+            message = from.takeQuestion().map { .ask(id: id, scope, $0) }
+        case 2:
+            let id = from.take(UInt64.self)
+            message = from.takeAnswer().map { .answer(id: id, $0) }
+        case 3:
+            guard let entry = from.takeEntries().first else { return nil }
+            message = .record(
+                entry, seen: from.takeStamp(), complete: from.takeStamp(),
+                map: from.take(UInt64.self))
+        default: return nil
+        }
+        return from.isWhole ? message.map { (sender, $0) } : nil
+    }
+}
+
+extension Packer {
+    fileprivate mutating func put(_ question: Audit.Question) {
+        switch question {
+        case .sums: put(UInt8(1))
+        case .rows(let buckets):
+            put(UInt8(2))
+            put(UInt32(buckets.count))
+            for bucket in buckets { put(bucket) }
+        case .mend(let mends):
+            put(UInt8(3))
+            put(UInt32(mends.count))
+            for mend in mends {
+                put(mend.name)
+                put(mend.odd)
+                put(mend.seen)
+                put(mend.source)
+            }
+        }
+    }
+
+    fileprivate mutating func put(_ answer: Audit.Answer) {
+        switch answer {
+        case .sums(let sums):
+            put(UInt8(1))
+            put(UInt32(sums.count))
+            for sum in sums { put(sum) }
+        case .rows(let rows):
+            put(UInt8(2))
+            put(UInt32(rows.count))
+            for (name, row) in rows {
+                put(name)
+                put(row.bucket)
+                put(row.stamp)
+                put(row.sum)
+            }
+        case .tooManyRows: put(UInt8(3))
+        }
+    }
+}
+
+extension Unpacker {
+    fileprivate mutating func takeQuestion() -> Audit.Question? {
+        switch take(UInt8.self) {
+        case 1: .sums
+        case 2: .rows(buckets: (0..<takeCount(bytesMin: 2)).map { _ in take(UInt16.self) })
+        case 3:
+            .mend(
+                (0..<takeCount(bytesMin: 14)).map { _ in
+                    Audit.Mend(
+                        name: takeBytes(), odd: take(Origin.self), seen: takeStamp(),
+                        source: take(Origin.self))
+                })
+        default: nil
+        }
+    }
+
+    fileprivate mutating func takeAnswer() -> Audit.Answer? {
+        switch take(UInt8.self) {
+        case 1: return .sums((0..<takeCount(bytesMin: 8)).map { _ in take(UInt64.self) })
+        case 2:
+            var rows: [[UInt8]: Audit.Row] = [:]
+            for _ in 0..<takeCount(bytesMin: 22) {
+                let name = takeBytes()
+                rows[name] = Audit.Row(
+                    bucket: take(UInt16.self), stamp: takeStamp(), sum: take(UInt64.self))
+            }
+            return .rows(rows)
+        case 3: return .tooManyRows
+        default: return nil
+        }
+    }
+}

@@ -1,0 +1,186 @@
+import Keyspace
+
+/// The codecs of the map and of what exists only with it.
+extension Placement {
+    public var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(number)
+        packer.put(UInt8(clamping: replicas))
+        packer.put(UInt32(exceptions.count))
+        for name in exceptions.sorted(by: { $0.lexicographicallyPrecedes($1) }) { packer.put(name) }
+        packer.put(UInt32(weights.count))
+        for (origin, weight) in weights.sorted(by: { $0.key < $1.key }) {
+            packer.put(origin)
+            packer.put(weight)
+        }
+        packer.put(UInt32(groups.count))
+        for group in groups {
+            packer.put(group.primary)
+            packer.put(group.since)
+            packer.put(group.wanted)
+            packer.put(group.roles.sorted { $0.key < $1.key }.flatMap { [$0, $1.rawValue] })
+        }
+        return packer.bytes
+    }
+
+    /// Decodes a map. nil: the bytes are not a map that this version understands.
+    public init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        self.init(number: from.take(UInt64.self), replicas: Int(from.take(UInt8.self)), groups: [])
+        for _ in 0..<from.takeCount(bytesMin: 4) { exceptions.insert(from.takeBytes()) }
+        for _ in 0..<from.takeCount(bytesMin: 3) {
+            let origin = from.take(Origin.self)
+            weights[origin] = from.take(UInt16.self)
+        }
+        guard from.takeCount(bytesMin: 17) == Slot.groups else { return nil }
+        for _ in 0..<Slot.groups {
+            var group = Group(primary: from.take(Origin.self), roles: [:])
+            group.since = from.take(UInt64.self)
+            group.wanted = from.takeBytes()
+            var roles = Unpacker(from.takeBytes())
+            while roles.left > 0 {
+                let origin = roles.take(Origin.self)
+                guard let role = Role(rawValue: roles.take(UInt8.self)), roles.isWhole else {
+                    return nil
+                }
+                group.roles[origin] = role
+            }
+            groups.append(group)
+        }
+        guard from.isWhole, from.left == 0, number > 0 else { return nil }
+    }
+}
+
+extension Inventory {
+    public func pack(into packer: inout Packer) {
+        packer.put(map.packed)
+        packer.put(whole.rawValue)
+        packer.put(kept.rawValue)
+        packer.put(floor)
+        packer.put(marks: firm)
+    }
+
+    public init?(from: inout Unpacker) {
+        guard let map = Placement(packed: from.takeBytes()) else { return nil }
+        self.init(
+            map: map, whole: from.takeGroupSet(), kept: from.takeGroupSet(),
+            floor: from.takeStamp(),
+            firm: from.takeMarkList())
+    }
+}
+
+extension Report {
+    public func pack(into packer: inout Packer) {
+        packer.put(number)
+        packer.put(whole.rawValue)
+        for flag in [isNew, isSwept, isFull] { packer.put(flag) }
+        packer.put(marks: marks)
+        packer.put(files != nil)
+        files?.pack(into: &packer)
+    }
+
+    public init(from: inout Unpacker) {
+        self.init(number: from.take(UInt64.self), whole: from.takeGroupSet())
+        (isNew, isSwept, isFull) = (from.takeFlag(), from.takeFlag(), from.takeFlag())
+        marks = from.takeMarkList()
+        // A report of version 1.0.0 ends here.
+        if from.left > 0, from.takeFlag() { files = FileCounts(from: &from) }
+    }
+}
+
+extension FileCounts {
+    fileprivate func pack(into packer: inout Packer) {
+        packer.put(heard != nil)
+        if let heard { packer.put(heard.sorted()) }
+        packer.put(whole.rawValue)
+        for counts in [old, late] {
+            packer.put(UInt32(counts.count))
+            for (group, count) in counts.sorted(by: { $0.key < $1.key }) {
+                packer.put(UInt8(group))
+                packer.put(UInt32(clamping: count))
+            }
+        }
+    }
+
+    fileprivate init(from: inout Unpacker) {
+        self.init(
+            heard: from.takeFlag() ? Set(from.takeBytes()) : nil, whole: from.takeGroupSet(),
+            old: from.takeCountsByGroup(), late: from.takeCountsByGroup())
+    }
+}
+
+extension CopyRequest {
+    public func pack(into packer: inout Packer) {
+        packer.put(groups.rawValue)
+        packer.put(isGain)
+        packer.put(after)
+        for number in [ticket, map, sequence] { packer.put(number) }
+        packer.put(marks: marks)
+    }
+
+    public init(from: inout Unpacker) {
+        self.init(
+            groups: from.takeGroupSet(), isGain: from.takeFlag(), after: from.takeStamp(),
+            ticket: from.take(UInt64.self), map: from.take(UInt64.self),
+            sequence: from.take(UInt64.self), marks: from.takeMarkList())
+    }
+}
+
+extension CopyHead.Part {
+    public func pack(into packer: inout Packer) {
+        packer.put(map.packed)
+        packer.put(source)
+        packer.put(asked.rawValue)
+        packer.put(isGain)
+        packer.put(after)
+        packer.put(ticket)
+        packer.put(whole.rawValue)
+        packer.put(marks: firm)
+    }
+
+    /// If this fails, `from` is no longer whole: the copy must not pass for one of all records.
+    public init?(from: inout Unpacker) {
+        guard let map = Placement(packed: from.takeBytes()) else {
+            from.fail()
+            return nil
+        }
+        self.init(
+            source: from.take(Origin.self), map: map, asked: from.takeGroupSet(),
+            isGain: from.takeFlag(), after: from.takeStamp(), ticket: from.take(UInt64.self),
+            whole: from.takeGroupSet(), firm: from.takeMarkList())
+    }
+}
+
+extension Packer {
+    fileprivate mutating func put(marks: [Origin: Mark]) {
+        put(UInt32(marks.count))
+        for (origin, mark) in marks.sorted(by: { $0.key < $1.key }) {
+            put(origin)
+            put(mark)
+        }
+    }
+}
+
+extension Unpacker {
+    fileprivate mutating func takeGroupSet() -> GroupSet { GroupSet(rawValue: take(UInt128.self)) }
+
+    fileprivate mutating func takeCountsByGroup() -> [Int: Int] {
+        var counts: [Int: Int] = [:]
+        for _ in 0..<takeCount(bytesMin: 5) {
+            let group = Int(take(UInt8.self))
+            counts[group] = Int(take(UInt32.self))
+        }
+        return counts
+    }
+
+    fileprivate mutating func takeMarkList() -> [Origin: Mark] {
+        var marks: [Origin: Mark] = [:]
+        for _ in 0..<takeCount(bytesMin: 13) {
+            let origin = take(Origin.self)
+            marks[origin] = takeMark()
+        }
+        return marks
+    }
+}

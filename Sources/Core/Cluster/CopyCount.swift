@@ -1,0 +1,127 @@
+import Keyspace
+
+/// What a member lacks of the bytes of files. The fields are those of `Shortfall` in `Files`.
+public struct FileCounts: Equatable, Sendable {
+    public var heard: Set<Origin>?
+    public var whole: GroupSet
+    public var old: [Int: Int]
+    public var late: [Int: Int]
+
+    public init(heard: Set<Origin>?, whole: GroupSet, old: [Int: Int], late: [Int: Int]) {
+        (self.heard, self.whole, self.old, self.late) = (heard, whole, old, late)
+    }
+}
+
+/// Counts the copies of records and files, from the map and the members' reports. Without a map,
+/// every member should have every group.
+public struct CopyCount: Equatable, Sendable {
+    /// What would be gone with some members.
+    public struct Loss: Equatable, Sendable {
+        public var groups = 0
+        public var files = 0
+        /// False: the other members have not counted their files since these fell silent.
+        public var isCounted = true
+        /// No fetch between the living members can prevent the loss.
+        public var isFinal = false
+
+        /// Such as "2 groups of records and 1 file"; nil: nothing is known to be lost.
+        public var text: String? {
+            let parts = [
+                groups > 0 ? "\(Self.counted(groups, "group")) of records" : nil,
+                files > 0 ? Self.counted(files, "file") : nil,
+            ].compactMap { $0 }
+            return parts.isEmpty ? nil : parts.joined(separator: " and ")
+        }
+
+        private static func counted(_ number: Int, _ noun: String) -> String {
+            "\(number) \(noun)\(number == 1 ? "" : "s")"
+        }
+    }
+
+    public var map: Placement?
+    public var members: Set<Origin> = []
+    /// With this node.
+    public var living: Set<Origin> = []
+    public var reports: [Origin: Report] = [:]
+    public var needsMajority = false
+    /// How many files each group has; empty: there are none.
+    public var totals: [Int] = []
+
+    public init() {}
+
+    /// The members that have all of a group's records.
+    private func sources(of group: Int) -> Set<Origin> {
+        guard let map else { return members.filter { reports[$0]?.isNew != true } }
+        return members.intersection(map.groups[group].sources)
+    }
+
+    private func fileCounts(of origins: Set<Origin>) -> [FileCounts] {
+        origins.intersection(living).compactMap { reports[$0]?.files }
+    }
+
+    /// The groups with fewer living copies than were asked for.
+    public var shortGroups: GroupSet {
+        GroupSet { sources(of: $0).intersection(living).count < map?.replicas ?? members.count }
+    }
+
+    /// Without a map: all members live, and one of them does not have the records yet.
+    public var awaitsFirstCopy: Bool { map == nil && living == members && !shortGroups.isEmpty }
+
+    /// The groups that refuse read-modify-writes, for want of a majority.
+    public var refusingGroups: GroupSet {
+        guard needsMajority else { return [] }
+        guard 2 * living.count > members.count else { return .all }
+        return map?.groups { 2 * $0.roles.keys.count(where: living.contains) <= $0.roles.count }
+            ?? []
+    }
+
+    /// False: a member is still reading the records of files.
+    public var isCounted: Bool { fileCounts(of: members).allSatisfy { $0.heard != nil } }
+
+    /// At least this many files have fewer living copies than were asked for.
+    public var shortFiles: Int {
+        let short = shortGroups
+        return totals.enumerated().reduce(0) { sum, each in
+            let (group, total) = each
+            let late = fileCounts(of: sources(of: group)).map { $0.late[group] ?? 0 }
+            return sum + (short.has(group) ? total : late.max() ?? 0)
+        }
+    }
+
+    /// Whether a move is unfinished, and it is for this member to notice if it stalls: only a member
+    /// that copies sees its own progress.
+    public func isMoveWatched(by me: Origin) -> Bool {
+        guard let map else { return false }
+        let isEmptying = map.weights.contains { $1 == 0 && !map.kept(by: $0).isEmpty }
+        guard map.unsettled > 0 || isEmptying else { return false }
+        let copying = living.filter { origin in
+            map.groups.contains { $0.roles[origin] == .gains }
+                || !map.kept(by: origin).isSubset(of: reports[origin]?.withFiles ?? .all)
+        }
+        return copying.isEmpty || copying.contains(me)
+    }
+
+    /// The count of files is an upper bound: a group's other replicas may lack different ones.
+    public func loss(without gone: Set<Origin>) -> Loss {
+        var loss = Loss()
+        for group in 0..<Slot.groups {
+            let sources = sources(of: group)
+            let total = totals.isEmpty ? 0 : totals[group]
+            let isAffected = !sources.isDisjoint(with: gone)
+            if isAffected, sources.isSubset(of: gone) { loss.groups += 1 }
+            if isAffected, sources.subtracting(gone).isDisjoint(with: living) {
+                // A silent replica may have missed any upload.
+                loss.files += total
+                if total > 0 || loss.groups > 0 { loss.isFinal = true }
+                continue
+            }
+            let counts = fileCounts(of: sources)
+            let fresh = counts.filter { $0.heard?.isDisjoint(with: gone) == true }
+            let missing = fresh.map { $0.old[group] ?? 0 }.min() ?? 0
+            loss.files += missing
+            if missing > 0, fresh.allSatisfy({ $0.whole.has(group) }) { loss.isFinal = true }
+            if fresh.isEmpty, !counts.isEmpty || isAffected && total > 0 { loss.isCounted = false }
+        }
+        return loss
+    }
+}

@@ -1,0 +1,318 @@
+public import Keyspace
+
+/// A key or a prefix whose changes a node gets from another.
+public struct FeedTopic: Equatable, Sendable {
+    /// The topic's hash and its table's number on the listening node.
+    public var id: UInt64
+    public var table: TableNumber
+    public var space: Space
+    public var tableName: [UInt8]
+    public var isKey: Bool
+    public var bytes: [UInt8]
+
+    public init(
+        id: UInt64, table: TableNumber, space: Space, tableName: [UInt8], isKey: Bool,
+        bytes: [UInt8]
+    ) {
+        (self.id, self.table, self.space) = (id, table, space)
+        (self.tableName, self.isKey, self.bytes) = (tableName, isKey, bytes)
+    }
+}
+
+/// A shard of another node.
+public struct FeedSource: Hashable, Sendable {
+    public var node: Origin
+    public var shard: Int
+}
+
+/// Decides where one shard gets the changes of its groups from: from its own records, or through a
+/// *feed* from a replica.
+///
+/// A feed carries events and catch-up pages in the replica's order, so a subscriber sees "the
+/// present state, then every change" as it does between shards. A group keeps its source for as
+/// long as that serves it. Two sources are never in step, so a change of the source is announced by
+/// `reset`.
+public final class FeedRouter<Request> {
+    public enum Output {
+        /// From now on the feed shall carry these groups. Opens the feed if there is none.
+        case want(GroupSet, FeedSource)
+        case listen(FeedTopic, FeedSource)
+        case forget(id: UInt64, FeedSource)
+        case ask(Request, ticket: UInt32, GroupSet, FeedSource)
+        case close(FeedSource)
+        /// Subscribers of these groups must begin again, before any later event reaches them.
+        case reset(GroupSet)
+        /// Route the request again.
+        case again(Request)
+    }
+
+    private struct Pending {
+        var request: Request
+        var topic: UInt64?
+        var groups: GroupSet
+    }
+
+    private final class Feed {
+        var groups: GroupSet = []
+        /// `since`: all changes of the topic after this one of the shard have come.
+        var topics: [UInt64: (topic: FeedTopic, since: UInt64)] = [:]
+        /// The topics, in the order in which they are checked for subscribers.
+        var round: ArraySlice<UInt64> = []
+        var asked: [UInt32: Pending] = [:]
+        var queued: ArraySlice<Pending> = []
+    }
+
+    /// The most requests in flight on a feed. The replica buffers a page for each.
+    static var askedMax: Int { 32 }
+    /// The most requests that wait, as many as a shard has subscriptions.
+    static var waitingMax: Int { 262_144 }
+    /// How long a node gets no new groups after it has failed or refused some.
+    static var avoidMs: UInt64 { 200 }
+    static var retryMs: UInt64 { 20 }
+    static var sweepMs: UInt64 { 250 }
+    /// How many requests or topics one tick looks at.
+    static var stepsPerTick: Int { 256 }
+
+    /// The groups of this shard.
+    public let groups: GroupSet
+    /// Those that this node serves.
+    public private(set) var local: GroupSet
+    private let shards: Int
+    private let flaw: Flaw?
+    private var mapView: MapView?
+    private var feeds: [FeedSource: Feed] = [:]
+    private var sources = [FeedSource?](repeating: nil, count: Slot.groups)
+    /// For each group, the shard's change since which it has had its source; `.max` while that has
+    /// sent nothing.
+    private var since = [UInt64](repeating: 0, count: Slot.groups)
+    private var shardCounts: [Origin: Int] = [:]
+    private var avoidedUntilMs: [Origin: UInt64] = [:]
+    private var parked: ArraySlice<(request: Request, dueMs: UInt64)> = []
+    private var outputs: ArraySlice<Output> = []
+    private var lastTicket: UInt32 = 0
+    private var sweepDueMs: UInt64 = 0
+    private var newTopics = 0
+
+    public init(shard: Int, of shards: Int, flaw: Flaw? = nil) {
+        groups = GroupSet { Slot.shard(ofGroup: $0, shards: shards) == shard }
+        (local, self.shards, self.flaw) = (groups, shards, flaw)
+    }
+
+    public func nextOutput() -> Output? { outputs.popFirst() }
+
+    public var isFull: Bool {
+        feeds.values.reduce(parked.count) { $0 + $1.queued.count } >= Self.waitingMax
+    }
+
+    /// When `tick` has work.
+    public var dueMs: UInt64? {
+        [parked.first?.dueMs, feeds.isEmpty ? nil : sweepDueMs].compactMap { $0 }.min()
+    }
+
+    // MARK: Sources
+
+    /// Takes a new map. `seq` is a change number that no subscriber has seen yet.
+    public func adopt(_ mapView: MapView?, seq: UInt64) {
+        self.mapView = mapView
+        let served = groups.intersection(mapView?.served ?? .all)
+        for (source, feed) in sortedFeeds {
+            let kept = mapView?.offered(by: source.node) ?? []
+            take(feed.groups.subtracting(kept.subtracting(served)), from: source)
+        }
+        reset(local.subtracting(served))
+        for group in served.subtracting(local) { since[group] = seq }
+        local = served
+    }
+
+    /// A feed has ended.
+    public func lose(_ source: FeedSource, at nowMs: UInt64) {
+        avoidedUntilMs[source.node] = nowMs + Self.avoidMs
+        take(.all, from: source)
+    }
+
+    /// A source does not serve these groups, or has them on another of its shards.
+    public func drop(_ groups: GroupSet, of source: FeedSource, shards: Int, at nowMs: UInt64) {
+        let wasKnown = shardCounts[source.node] ?? self.shards == shards
+        shardCounts[source.node] = shards
+        if wasKnown { avoidedUntilMs[source.node] = nowMs + Self.avoidMs }
+        take(groups, from: source)
+    }
+
+    private func take(_ groups: GroupSet, from source: FeedSource) {
+        guard let feed = feeds[source], case let lost = groups.intersection(feed.groups),
+            !lost.isEmpty
+        else { return }
+        feed.groups.subtract(lost)
+        for group in lost { sources[group] = nil }
+        reset(lost)
+        for (ticket, pending) in feed.asked.sorted(by: { $0.key < $1.key })
+        where !pending.groups.isSubset(of: feed.groups) {
+            feed.asked[ticket] = nil
+            parked.append((pending.request, 0))
+        }
+        for pending in feed.queued where !pending.groups.isSubset(of: feed.groups) {
+            parked.append((pending.request, 0))
+        }
+        let kept = feed.groups
+        feed.queued.removeAll { !$0.groups.isSubset(of: kept) }
+        if kept.isEmpty { feeds[source] = nil }
+        outputs.append(kept.isEmpty ? .close(source) : .want(kept, source))
+        sendQueued(feed, source)
+    }
+
+    private func reset(_ groups: GroupSet) {
+        let heard = GroupSet { groups.has($0) && since[$0] != .max }
+        for group in groups { since[group] = .max }
+        if !heard.isEmpty, flaw != .feedGapSilent { outputs.append(.reset(heard)) }
+    }
+
+    private var sortedFeeds: [(key: FeedSource, value: Feed)] {
+        feeds.sorted { ($0.key.node, $0.key.shard) < ($1.key.node, $1.key.shard) }
+    }
+
+    /// The sources of foreign groups. A group that has none gets its first living replica.
+    private func findSources(of groups: GroupSet, at nowMs: UInt64) -> [FeedSource] {
+        var found: [FeedSource] = []
+        var grown: Set<FeedSource> = []
+        for group in groups {
+            if sources[group] == nil, let source = firstSource(of: group, at: nowMs) {
+                sources[group] = source
+                if feeds[source] == nil { feeds[source] = Feed() }
+                feeds[source]?.groups.insert(group: group)
+                grown.insert(source)
+            }
+            if let source = sources[group], !found.contains(source) { found.append(source) }
+        }
+        for source in found where grown.contains(source) {
+            outputs.append(.want(feeds[source]?.groups ?? [], source))
+        }
+        return found
+    }
+
+    private func firstSource(of group: Int, at nowMs: UInt64) -> FeedSource? {
+        guard let mapView else { return nil }
+        let node = mapView.servers[group].first {
+            $0 != mapView.me && avoidedUntilMs[$0] ?? 0 <= nowMs
+        }
+        // A node with another number of shards says so.
+        return node.map {
+            FeedSource(
+                node: $0, shard: Slot.shard(ofGroup: group, shards: shardCounts[$0] ?? shards))
+        }
+    }
+
+    // MARK: Requests
+
+    /// Routes the request for a subscription's next page, and registers its topic at all sources.
+    /// Returns the groups of that page if this node has to make it.
+    public func route(
+        _ request: Request, _ topic: FeedTopic?, _ place: ListPlace, at nowMs: UInt64
+    ) -> GroupSet? {
+        let found = findSources(of: place.left.subtracting(local), at: nowMs)
+        if let topic { for source in found { register(topic, at: source) } }
+        let next = place.current.isEmpty ? place.left : place.current
+        let here = next.intersection(local)
+        guard here.isEmpty, !next.isEmpty else { return here }
+        for source in found {
+            guard let feed = feeds[source], case let groups = next.intersection(feed.groups),
+                !groups.isEmpty
+            else { continue }
+            feed.queued.append(Pending(request: request, topic: topic?.id, groups: groups))
+            sendQueued(feed, source)
+            return nil
+        }
+        park(request, at: nowMs)
+        return nil
+    }
+
+    /// Keeps a request that can't be answered now.
+    public func park(_ request: Request, at nowMs: UInt64) {
+        parked.append((request, nowMs + Self.retryMs))
+    }
+
+    private func register(_ topic: FeedTopic, at source: FeedSource) {
+        guard let feed = feeds[source], feed.topics[topic.id]?.topic != topic else { return }
+        if feed.topics.updateValue((topic, .max), forKey: topic.id) == nil {
+            feed.round.append(topic.id)
+            newTopics += 1
+        }
+        // Topics must be forgotten faster than they come.
+        if 2 * newTopics >= Self.stepsPerTick { sweepDueMs = 0 }
+        outputs.append(.listen(topic, source))
+    }
+
+    private func sendQueued(_ feed: Feed, _ source: FeedSource) {
+        while feed.asked.count < Self.askedMax, let pending = feed.queued.popFirst() {
+            lastTicket &+= 1
+            feed.asked[lastTicket] = pending
+            outputs.append(.ask(pending.request, ticket: lastTicket, pending.groups, source))
+        }
+    }
+
+    /// Whether this shard has recorded all changes of a topic after its change `seq`.
+    public func canReplay(topic id: UInt64, in groups: GroupSet, after seq: UInt64) -> Bool {
+        groups.allSatisfy { group in
+            guard since[group] <= seq else { return false }
+            guard let source = sources[group] else { return true }
+            return feeds[source]?.topics[id]?.since ?? .max <= seq
+        }
+    }
+
+    // MARK: What a feed brings
+
+    /// Whether an event counts. It would become the shard's change `seq`.
+    public func takeEvent(in group: Int, from source: FeedSource, seq: UInt64) -> Bool {
+        guard sources[group] == source else { return false }
+        since[group] = min(since[group], seq)
+        return true
+    }
+
+    /// The request that a page answers; nil if it was routed again meanwhile. `seq` is a change
+    /// number that no subscriber has seen yet.
+    public func takePage(_ ticket: UInt32, from source: FeedSource, seq: UInt64) -> Request? {
+        guard let feed = feeds[source], let pending = feed.asked.removeValue(forKey: ticket) else {
+            return nil
+        }
+        for group in pending.groups { since[group] = min(since[group], seq) }
+        if let id = pending.topic, feed.topics[id]?.since == .max { feed.topics[id]?.since = seq }
+        sendQueued(feed, source)
+        return pending.request
+    }
+
+    /// The source can't answer a request now. It may not have taken its topic either.
+    public func postpone(_ ticket: UInt32, from source: FeedSource, at nowMs: UInt64) {
+        guard let feed = feeds[source], let pending = feed.asked.removeValue(forKey: ticket) else {
+            return
+        }
+        if let known = pending.topic.flatMap({ feed.topics[$0] }), known.since == .max {
+            outputs.append(.listen(known.topic, source))
+        }
+        park(pending.request, at: nowMs)
+        sendQueued(feed, source)
+    }
+
+    // MARK: Time
+
+    /// Hands back parked requests, forgets topics that nobody wants, and closes idle feeds.
+    public func tick(at nowMs: UInt64, isWanted: (FeedTopic) -> Bool) {
+        for _ in 0..<Self.stepsPerTick {
+            guard let first = parked.first, first.dueMs <= nowMs else { break }
+            parked.removeFirst()
+            outputs.append(.again(first.request))
+        }
+        guard sweepDueMs <= nowMs else { return }
+        (sweepDueMs, newTopics) = (nowMs + Self.sweepMs, 0)
+        for (source, feed) in sortedFeeds {
+            for _ in 0..<min(Self.stepsPerTick, feed.round.count) {
+                let id = feed.round.removeFirst()
+                if let known = feed.topics[id], isWanted(known.topic) {
+                    feed.round.append(id)
+                } else {
+                    feed.topics[id] = nil
+                    outputs.append(.forget(id: id, source))
+                }
+            }
+            if feed.topics.isEmpty, feed.asked.isEmpty { take(.all, from: source) }
+        }
+    }
+}

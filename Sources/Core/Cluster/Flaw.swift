@@ -1,0 +1,63 @@
+/// Deliberate bugs that the simulator enables one at a time, to prove that it detects them. A real
+/// node never sets one.
+public enum Flaw: String, CaseIterable, Sendable {
+    /// The outbox pointer moves when a batch is sent, not when it is stored.
+    case pointerMovesEarly = "pointer-moves-early"
+    /// A live message is applied although an earlier one is missing.
+    case gapIgnored = "gap-ignored"
+    /// Changes that a member lost in a crash are not sent back to it.
+    case lostTailIgnored = "lost-tail-ignored"
+    /// Tombstones are dropped as soon as this node has everything, whatever the others have.
+    case tombstonesDropEarly = "tombstones-drop-early"
+    /// After a crash, a stamp may be issued a second time.
+    case stampsReused = "stamps-reused"
+    /// An old copy is merged, although it lacks deletes whose tombstones are already dropped.
+    case oldCopyMerged = "old-copy-merged"
+    /// The last entry to arrive wins, whatever its stamp.
+    case mergedByArrival = "merged-by-arrival"
+    /// A node assumes that all members could apply its splices.
+    case spliceUnconfirmed = "splice-unconfirmed"
+    /// A batch that omits entries of this node's groups moves the cursor.
+    case maskUnchecked = "mask-unchecked"
+    /// A gainer takes a copy from a replica that lacks changes which the gainer has skipped.
+    case gainWithoutCover = "gain-without-cover"
+    /// A gainer reports a group as whole before its copy is on the disk.
+    case readyBeforeSync = "ready-before-sync"
+    /// A gainer keeps the old records that it has of a group.
+    case leftoversKept = "leftovers-kept"
+    /// The horizon moves while a group is copied.
+    case tombstonesDropInCopy = "tombstones-drop-in-copy"
+    /// A node sweeps records that it may be the only one to have.
+    case sweptAboveHorizon = "swept-above-horizon"
+    /// A strong write is acknowledged when it is proposed, not when a majority has it.
+    case answeredEarly = "answered-early"
+    /// A strong read is answered from this node's own state.
+    case readsOwnState = "reads-own-state"
+    /// A missing reply from the engine is treated as a refusal.
+    case unknownTakenForRefused = "unknown-taken-for-refused"
+    /// A node does not recognise its own stored proposal after the reply was lost.
+    case ownMessageNotKnown = "own-message-not-known"
+    /// A subject is trimmed up to the messages that all members have applied, even if they have not
+    /// synced them.
+    case trimmedUnsynced = "trimmed-unsynced"
+    /// A passed write that got no answer goes to the next replica.
+    case writePassedTwice = "write-passed-twice"
+    /// A node becomes the write leader without a majority.
+    case minorityDecides = "minority-decides"
+    /// A node becomes the write leader while the lease of a silent one still lasts.
+    case leaseIgnored = "lease-ignored"
+    /// A node becomes the leader although it lacks changes of a silent member that another one has.
+    case absentChangesIgnored = "absent-changes-ignored"
+    /// The stamps of a new write leader may be lower than those of a silent former one.
+    case formerStampsIgnored = "former-stamps-ignored"
+    /// A receipt confirms a write although the others have gone on without it.
+    case overtakenIgnored = "overtaken-ignored"
+    /// A feed changes its source, and its subscribers get no `reset`.
+    case feedGapSilent = "feed-gap-silent"
+    /// A grant counts although it was given under another map.
+    case leaseByOldMap = "home-by-old-map"
+    /// A node drafts a strong request of a group that it held under an earlier map.
+    case draftsByOldMap = "drafts-by-old-map"
+    /// A member plans if it hears none with a lower origin, however the others vote.
+    case twoPlanners = "two-planners"
+}

@@ -1,0 +1,146 @@
+import Invariant
+
+/// Carries the packets of all flows between this node and each other one: in order and once, or not
+/// at all.
+///
+/// The engine may drop a live message, and nothing is sent twice. Instead the batches of a link are
+/// numbered, and a gap or a silence breaks the link with all its flows. The node that notices takes
+/// a new number for its end of the link, which tells the other node.
+public struct FlowLinks: Sendable {
+    public enum Output: Equatable, Sendable {
+        case send(FlowBatch, to: Origin)
+        case deliver([FlowPacket], from: Origin)
+        /// All flows with this node have ended. Packets of new ones must name the generation.
+        case broke(Origin, generation: UInt64)
+    }
+
+    /// The most bytes on their way to one node. The engine's connection drops what exceeds 16 MiB.
+    static let windowBytes = 2 << 20
+    private static let batchBytesMax = 256 << 10
+    /// A link breaks if this much waits for its window.
+    private static let queuedBytesMax = 1 << 30
+
+    private struct Link {
+        let end: UInt64
+        /// 0 until the other node's first batch has come.
+        var otherEnd: UInt64 = 0
+        var isFirst = true
+        var sent: UInt64 = 0
+        var received: UInt64 = 0
+        var queue: ArraySlice<FlowPacket> = []
+        var queuedBytes = 0
+        var inFlight: ArraySlice<(number: UInt64, bytes: Int)> = []
+        var inFlightBytes = 0
+        /// Bytes received since the last batch was sent.
+        var unconfirmedBytes = 0
+        var heardMs: Int64
+        var beatDueMs: Int64
+
+        mutating func batch(from origin: Origin) -> FlowBatch {
+            var (packets, bytes) = ([FlowPacket](), 0)
+            while bytes < batchBytesMax, inFlightBytes < windowBytes, let packet = queue.popFirst()
+            {
+                packets.append(packet)
+                bytes += packet.byteCount
+            }
+            if queue.isEmpty { queue = [] }
+            sent += 1
+            if bytes > 0 { inFlight.append((sent, bytes)) }
+            queuedBytes -= bytes
+            inFlightBytes += bytes
+            invariant(!queue.isEmpty || queuedBytes == 0, "a link counts bytes that do not wait")
+            invariant(inFlight.isEmpty == (inFlightBytes == 0), "a link's window is miscounted")
+            unconfirmedBytes = 0
+            defer { isFirst = false }
+            return FlowBatch(
+                origin: origin, senderEnd: end, receiverEnd: otherEnd, isFirst: isFirst,
+                number: sent, received: received, packets: packets)
+        }
+
+        func hasBatch(at nowMs: Int64) -> Bool {
+            (!queue.isEmpty && inFlightBytes < windowBytes) || nowMs >= beatDueMs
+                || unconfirmedBytes >= windowBytes / 4
+        }
+    }
+
+    private let me: Origin
+    private let silenceMs: Int64
+    private var links: [Origin: Link] = [:]
+    private var generations: [Origin: UInt64] = [:]
+    private var lastNumber: UInt64
+
+    /// `firstNumber` must exceed the numbers that this process has used, and differ from those of
+    /// the node's earlier runs.
+    public init(_ me: Origin, silenceMs: Int64, firstNumber: UInt64) {
+        (self.me, self.silenceMs, lastNumber) = (me, silenceMs, firstNumber)
+    }
+
+    /// Queues packets for `tick`. It drops those of a shard that has not heard of the last break yet.
+    public mutating func send(
+        _ packets: [FlowPacket], to peer: Origin, generation: UInt64, at nowMs: Int64
+    ) {
+        guard generation >= generations[peer] ?? 0 else { return }
+        var link = takeLink(to: peer, at: nowMs)
+        link.queue += packets
+        link.queuedBytes += packets.reduce(0) { $0 + $1.byteCount }
+        links[peer] = link
+    }
+
+    public mutating func receive(_ batch: FlowBatch, at nowMs: Int64) -> [Output] {
+        let peer = batch.origin
+        var link = takeLink(to: peer, at: nowMs)
+        defer { links[peer] = link }
+        // The batch is for an earlier link. This link's next batch tells the sender.
+        guard batch.receiverEnd == 0 || batch.receiverEnd == link.end else { return [] }
+        var outputs: [Output] = []
+        if link.otherEnd != 0, link.otherEnd != batch.senderEnd {
+            outputs.append(noteBreak(peer))
+            // The end stays, or the two nodes would break each other's links for ever.
+            link = Link(end: link.end, sent: link.sent, heardMs: nowMs, beatDueMs: nowMs)
+        }
+        guard link.otherEnd == 0 ? batch.isFirst : batch.number == link.received &+ 1 else {
+            link = takeLink(to: peer, at: nowMs)
+            return [noteBreak(peer)]
+        }
+        (link.otherEnd, link.received, link.heardMs) = (batch.senderEnd, batch.number, nowMs)
+        while let first = link.inFlight.first, first.number <= batch.received {
+            link.inFlightBytes -= link.inFlight.removeFirst().bytes
+        }
+        link.unconfirmedBytes += batch.packets.reduce(0) { $0 + $1.byteCount }
+        if !batch.packets.isEmpty { outputs.append(.deliver(batch.packets, from: peer)) }
+        return outputs
+    }
+
+    /// Sends what waits, and breaks the links to nodes that are silent or dead.
+    public mutating func tick(at nowMs: Int64, isAlive: (Origin) -> Bool) -> [Output] {
+        var outputs: [Output] = []
+        for peer in links.keys.sorted() {
+            var link = takeLink(to: peer, at: nowMs)
+            guard isAlive(peer), nowMs - link.heardMs < silenceMs,
+                link.queuedBytes < Self.queuedBytesMax
+            else {
+                outputs.append(noteBreak(peer))
+                continue
+            }
+            while link.hasBatch(at: nowMs) {
+                outputs.append(.send(link.batch(from: me), to: peer))
+                link.beatDueMs = nowMs + max(1, silenceMs / 6)
+            }
+            links[peer] = link
+        }
+        return outputs
+    }
+
+    /// Removes the link, so that it changes without a copy. If there is none, makes a new one.
+    private mutating func takeLink(to peer: Origin, at nowMs: Int64) -> Link {
+        if let link = links.removeValue(forKey: peer) { return link }
+        lastNumber += 1
+        return Link(end: lastNumber, heardMs: nowMs, beatDueMs: nowMs)
+    }
+
+    private mutating func noteBreak(_ peer: Origin) -> Output {
+        lastNumber += 1
+        generations[peer] = lastNumber
+        return .broke(peer, generation: lastNumber)
+    }
+}

@@ -1,0 +1,27 @@
+/// Bounds how often the map changes. Each new map makes every node sync, ends all leases, and may
+/// reset listeners.
+///
+/// A map costs time, and the planner may spend only so far ahead. That allows a burst of 200 steps
+/// of moves and then two a second, or 20 changes of primaries or weights and then one in 5 s.
+public struct MapPace: Sendable {
+    private static let stepMs: Int64 = 500
+    private static let changeMs: Int64 = 5000
+    private static let burstMs: Int64 = 100_000
+
+    private var spentUntilMs = Int64.min / 2
+
+    public init() {}
+
+    public mutating func note(_ map: Placement, after old: Placement, at now: Int64) {
+        let isStep = zip(map.groups, old.groups).contains { $0.roles != $1.roles }
+        let costMs = isStep ? Self.stepMs : Self.changeMs
+        spentUntilMs = min(max(spentUntilMs, now) + costMs, now + Self.burstMs)
+    }
+
+    public func allowsMap(at now: Int64) -> Bool {
+        spentUntilMs + Self.changeMs <= now + Self.burstMs
+    }
+
+    /// Stays true between two maps that the bound has spaced out.
+    public func keepsChanging(at now: Int64) -> Bool { !allowsMap(at: now - Self.changeMs) }
+}

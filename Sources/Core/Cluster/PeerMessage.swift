@@ -1,0 +1,311 @@
+public import Keyspace
+
+/// What a member says about itself. The others do not wait for one that is sick.
+public enum Health: UInt8, Sendable {
+    case well
+    /// It is slow to apply the others' changes.
+    case behind
+    case diskFull, clock
+    /// It has left a request for the lease unanswered.
+    case overdue
+    /// It was out of the receiver's reach, and may lack changes of that time.
+    case catchingUp
+
+    public var isSick: Bool { self != .well && self != .behind && self != .catchingUp }
+}
+
+/// A part of the list of connections, or of problems.
+public struct ConnectionRows: Equatable, Sendable {
+    /// How many are open, or how many were closed. The text may show fewer.
+    public var count: Int
+    /// JSON objects, each followed by a comma.
+    public var text: [UInt8]
+
+    public init(count: Int = 0, text: [UInt8] = []) {
+        self.count = count
+        self.text = text
+    }
+
+    public static func + (one: Self, other: Self) -> Self {
+        Self(count: one.count + other.count, text: one.text + other.text)
+    }
+}
+
+/// A short live message from one member to another. It may be lost, so the asking side repeats it.
+public enum PeerMessage: Equatable, Sendable {
+    /// The sender wants to be the write leader.
+    case ask(Ask)
+    case grant(Grant)
+    /// The sender wants the receiver's grant to last longer.
+    case renew(Ask)
+    case renewed(ticket: UInt64, askedMs: Int64)
+    /// Sent with each heartbeat. Version 1.0.0 has no ballot.
+    case health(Health, ClusterClock.Reading, Ballot? = nil)
+    /// The sender wants an acknowledgement of its chain up to this mark.
+    case check(Mark)
+    /// The sender has applied the receiver's chain up to this mark. For `bypass`, see `Promises`.
+    case receipt(Mark, bypass: UInt64)
+    /// The sender is shutting down. Peers need not wait for it.
+    case farewell
+    /// Asks the receiver for a position in its chain that covers all its acknowledged writes.
+    /// With `isPrompt`, it names the present end without waiting for its shards.
+    case askEnd(id: UInt64, isPrompt: Bool = false)
+    case end(id: UInt64, Mark)
+    /// How many subscribers does a key have on the receiver?
+    case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
+    case subscribers(id: UInt64, UInt32)
+    /// The sender has a gap in the receiver's chain.
+    case resend(after: Mark)
+    /// The sender has waited since this sequence to append to the strong log.
+    case awaitsTurn(since: UInt64)
+    /// The sender has the strong log on its disk up to here.
+    case synced(sequence: UInt64)
+    /// These members form a new cluster, whose strong writes come after the stamp.
+    case regroup(Membership, after: Stamp)
+    /// Does the receiver have these versions, or newer ones, on its disk? If not, it stays silent.
+    /// `map` is the number of the sender's map, or 0.
+    case askVersions(id: UInt64, [Entry], map: UInt64 = 0)
+    case hasVersions(id: UInt64)
+    /// The receiver lists its clients' connections, or closes the one with this address.
+    case askConnections(id: UInt64, closing: String?)
+    /// The receiver lists its problems, and answers with `connections`.
+    case askProblems(id: UInt64)
+    case connections(id: UInt64, ConnectionRows)
+    /// The sender can work with a map. It adds its report once it has one.
+    case standing(zone: String, Report?)
+    /// Notes about the leases of groups, under the map with this number.
+    case groups(map: UInt64, [GroupNote])
+    /// The sender lacks changes of a silent member that the receiver has.
+    case askRelay
+
+    /// Whether the receiver can act on the note only once it has reached the end of the sender's chain.
+    public var namesOwnMark: Bool {
+        switch self {
+        case .grant, .check, .end, .askVersions: true
+        case .groups(_, let notes): notes.contains { $0.note.namesOwnMark }
+        default: false
+        }
+    }
+
+    private static let groupsKind: UInt8 = 40
+
+    public func packed(from sender: Origin) -> [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(sender)
+        switch self {
+        case .ask(let ask):
+            packer.put(UInt8(1))
+            packer.put(ask)
+        case .grant(let grant):
+            packer.put(UInt8(2))
+            packer.put(grant)
+        case .check(let mark):
+            packer.put(UInt8(3))
+            packer.put(mark)
+        case .receipt(let mark, let bypass):
+            packer.put(UInt8(4))
+            packer.put(mark)
+            packer.put(bypass)
+        case .farewell: packer.put(UInt8(5))
+        case .groups(let map, let notes):
+            packer.put(Self.groupsKind)
+            packer.put(map)
+            packer.put(UInt32(notes.count))
+            for one in notes {
+                packer.put(one.group)
+                packer.put(one.note.packed(from: sender))
+            }
+        case .askRelay: packer.put(UInt8(41))
+        case .askEnd(let id, let isPrompt):
+            packer.put(UInt8(6))
+            packer.put(id)
+            if isPrompt { packer.put(true) }
+        case .end(let id, let mark):
+            packer.put(UInt8(7))
+            packer.put(id)
+            packer.put(mark)
+        case .askSubscribers(let id, let table, let key):
+            packer.put(UInt8(8))
+            packer.put(id)
+            packer.put(table)
+            packer.put(key)
+        case .subscribers(let id, let count):
+            packer.put(UInt8(9))
+            packer.put(id)
+            packer.put(count)
+        case .resend(let mark):
+            packer.put(UInt8(10))
+            packer.put(mark)
+        case .awaitsTurn(let sequence):
+            packer.put(UInt8(11))
+            packer.put(sequence)
+        case .synced(let sequence):
+            packer.put(UInt8(12))
+            packer.put(sequence)
+        case .regroup(let membership, let stamp):
+            packer.put(UInt8(13))
+            packer.put(membership.packed)
+            packer.put(stamp)
+        case .askVersions(let id, let versions, let map):
+            packer.put(UInt8(14))
+            packer.put(id)
+            packer.put(versions)
+            if map > 0 { packer.put(map) }
+        case .hasVersions(let id):
+            packer.put(UInt8(15))
+            packer.put(id)
+        case .renew(let ask):
+            packer.put(UInt8(16))
+            packer.put(ask)
+        case .renewed(let ticket, let askedMs):
+            packer.put(UInt8(17))
+            packer.put(ticket)
+            packer.put(askedMs)
+        case .health(let health, let clocks, let ballot):
+            packer.put(UInt8(18))
+            packer.put(health.rawValue)
+            for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
+            if let ballot { packer.put(ballot) }
+        case .askConnections(let id, let closing):
+            packer.put(UInt8(19))
+            packer.put(id)
+            packer.put(closing != nil)
+            if let closing { packer.put(closing) }
+        case .askProblems(let id):
+            packer.put(UInt8(50))
+            packer.put(id)
+        case .connections(let id, let rows):
+            packer.put(UInt8(20))
+            packer.put(id)
+            packer.put(UInt32(clamping: rows.count))
+            packer.put(rows.text)
+        case .standing(let zone, let report):
+            packer.put(UInt8(30))
+            packer.put(zone)
+            report?.pack(into: &packer)
+        }
+        return packer.bytes
+    }
+
+    /// Decodes a note. nil: the bytes are not a note that this version understands.
+    public static func unpack(_ bytes: [UInt8]) -> (sender: Origin, note: PeerMessage)? {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        let sender = from.take(Origin.self)
+        let note: PeerMessage
+        switch from.take(UInt8.self) {
+        case 1: note = .ask(from.takeAsk())
+        case 2: note = .grant(from.takeGrant())
+        case 3: note = .check(from.takeMark())
+        case 4: note = .receipt(from.takeMark(), bypass: from.take(UInt64.self))
+        case 5: note = .farewell
+        case groupsKind:
+            let map = from.take(UInt64.self)
+            var notes: [GroupNote] = []
+            for _ in 0..<from.takeCount(bytesMin: 8) {
+                let (group, inner) = (from.take(UInt8.self), from.takeBytes())
+                guard inner.dropFirst(2).first != groupsKind, let one = unpack(inner) else {
+                    return nil
+                }
+                notes.append(GroupNote(Int(group), one.note))
+            }
+            note = .groups(map: map, notes)
+        case 41: note = .askRelay
+        case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
+        case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
+        case 8:
+            note = .askSubscribers(
+                id: from.take(UInt64.self), table: from.takeBytes(), key: from.takeBytes())
+        case 9: note = .subscribers(id: from.take(UInt64.self), from.take(UInt32.self))
+        case 10: note = .resend(after: from.takeMark())
+        case 11: note = .awaitsTurn(since: from.take(UInt64.self))
+        case 12: note = .synced(sequence: from.take(UInt64.self))
+        case 13:
+            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+            note = .regroup(membership, after: from.takeStamp())
+        case 14:
+            note = .askVersions(
+                id: from.take(UInt64.self), from.takeEntries(),
+                map: from.left > 0 ? from.take(UInt64.self) : 0)
+        case 15: note = .hasVersions(id: from.take(UInt64.self))
+        case 16: note = .renew(from.takeAsk())
+        case 17: note = .renewed(ticket: from.take(UInt64.self), askedMs: from.take(Int64.self))
+        case 18:
+            note = .health(
+                Health(rawValue: from.take(UInt8.self)) ?? .behind,
+                .init(
+                    systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
+                    stampMs: from.take(Int64.self)), from.takeBallot())
+        case 19:
+            note = .askConnections(
+                id: from.take(UInt64.self), closing: from.takeFlag() ? from.takeText() : nil)
+        case 50: note = .askProblems(id: from.take(UInt64.self))
+        case 20:
+            note = .connections(
+                id: from.take(UInt64.self),
+                ConnectionRows(count: Int(from.take(UInt32.self)), text: from.takeBytes()))
+        case 30: note = .standing(zone: from.takeText(), from.left > 0 ? Report(from: &from) : nil)
+        default: return nil
+        }
+        return from.isWhole ? (sender, note) : nil
+    }
+}
+
+extension Packer {
+    fileprivate mutating func put(_ ballot: Ballot) {
+        put(ballot.isFit)
+        put(ballot.choice ?? 0)
+        put(ballot.heardCount ?? 0)
+        put(ballot.givenUp.sorted())
+    }
+
+    fileprivate mutating func put(_ ask: Ask) {
+        put(ask.ticket)
+        put(ask.without)
+        for time in [ask.sentMs, ask.leaseMs, ask.stampMs] { put(time) }
+    }
+
+    fileprivate mutating func put(_ grant: Grant) {
+        put(grant.ticket)
+        put(UInt32(grant.marks.count))
+        for (origin, mark) in grant.marks {
+            put(origin)
+            put(mark)
+        }
+        put(grant.askedMs)
+        put(grant.afterMs)
+        put(grant.bypass)
+    }
+}
+
+extension Unpacker {
+    fileprivate mutating func takeBallot() -> Ballot? {
+        guard left > 0 else { return nil }
+        var ballot = Ballot(
+            isFit: takeFlag(), choice: take(Origin.self), heardCount: take(UInt8.self))
+        ballot.givenUp = Set(takeBytes())
+        return ballot
+    }
+
+    fileprivate mutating func takeAsk() -> Ask {
+        var ask = Ask(ticket: take(UInt64.self))
+        ask.without = takeBytes()
+        ask.sentMs = take(Int64.self)
+        ask.leaseMs = take(Int64.self)
+        ask.stampMs = take(Int64.self)
+        return ask
+    }
+
+    fileprivate mutating func takeGrant() -> Grant {
+        var grant = Grant(ticket: take(UInt64.self), marks: [:])
+        for _ in 0..<takeCount(bytesMin: 13) {
+            let origin = take(Origin.self)
+            grant.marks[origin] = takeMark()
+        }
+        grant.askedMs = take(Int64.self)
+        grant.afterMs = take(Int64.self)
+        grant.bypass = take(UInt64.self)
+        return grant
+    }
+}

@@ -1,0 +1,194 @@
+import Keyspace
+
+/// Copies of records: for a new member, for one that missed more than the streams still hold, and
+/// for one that gains groups.
+extension Replica {
+    // MARK: Giving
+
+    /// The header for a copy whose records are read from now on; nil if this node has nothing to
+    /// give yet. `sequence` is how far this node has applied the strong log.
+    ///
+    /// An asker without a map gets none of the spread tables. It learns the map from the header.
+    public func copyHead(for request: CopyRequest? = nil, sequence: UInt64 = 0) -> CopyHead? {
+        if isNew { return nil }
+        var cursors = members.filter { !$0.value.isLeaving }.mapValues(\.cursor)
+        cursors[origin] = Cursor()
+        cursors[origin]?.mark = Mark(epoch, last)
+        cursors[origin]?.sequence = storedSequence
+        cursors[origin]?.claim = safe.claim
+        var head = CopyHead(complete: safe.complete, horizon: horizon, cursors: cursors)
+        guard let inventory else { return request?.isGain == true ? nil : head }
+        let request = request ?? CopyRequest(groups: [], ticket: 0, map: 0)
+        if request.isGain {
+            let hasCome =
+                inventory.map.number >= request.map && sequence >= request.sequence
+                && request.marks.allSatisfy { cursors[$0]?.mark ?? Mark(0, 0) >= $1 }
+            guard hasCome || flaw == .gainWithoutCover, request.groups.isSubset(of: whole),
+                !members.values.contains(where: \.isLeaving)
+            else { return nil }
+        }
+        head.part = CopyHead.Part(
+            source: origin, map: inventory.map, asked: request.groups, isGain: request.isGain,
+            after: request.after, ticket: request.ticket,
+            whole: request.groups.intersection(whole), firm: inventory.firm)
+        head.part?.firm[origin] = end
+        return head
+    }
+
+    /// Whether the records that are read now still fit the header. If not, the copy must end.
+    public func mayGive(_ head: CopyHead) -> Bool {
+        guard let spread else { return true }
+        guard head.cursors[origin]?.mark.epoch == epoch else { return false }
+        guard let part = head.part else { return spread.spoiledAt.isEmpty }
+        if part.isGain, dropped > head.horizon, flaw != .tombstonesDropInCopy { return false }
+        return spread.tablesSince <= part.map.number
+            && part.whole.allSatisfy { spread.spoiledAt[$0] ?? 0 <= part.map.number }
+    }
+
+    // MARK: Taking
+
+    /// What goes with `Output.askCopy`; nil without a map.
+    public var copyRequest: CopyRequest? {
+        spread.map {
+            CopyRequest(
+                groups: whole, after: horizon, ticket: $0.strong.trimmed,
+                map: $0.inventory.map.number
+            )
+        }
+    }
+
+    /// Starts receiving a member's copy. Returns false if merging it would be unsafe.
+    public mutating func begin(_ copy: CopyHead, _ records: inout some Records) -> Bool {
+        if let part = copy.part {
+            adopt(part.map, &records)
+            guard part.map.tablesDigest == spread?.tables else { return false }
+        }
+        // Tombstones up to the horizon are gone here. An older copy would bring the deleted records
+        // back.
+        guard copy.complete >= horizon || flaw == .oldCopyMerged else { return false }
+        // A copy from a member's earlier epoch may hold changes that the member has since lost,
+        // with no sign that other nodes lack them.
+        // Under a map one copy may not move a cursor. So it is enough that the sender has begun the
+        // epoch, or nodes that each miss another's chain would refuse each other for ever.
+        let addsUp = copy.part != nil && !copy.isGain && !isNew
+        for (origin, cursor) in copy.cursors
+        where (addsUp ? cursor.reached : cursor.mark).epoch < epoch(of: origin) { return false }
+        if copy.isGain, !coversGain(copy) { return false }
+        let isNewEpoch = copy.cursors.contains { origin, cursor in
+            epoch(of: origin) > 0 && cursor.mark.epoch > epoch(of: origin)
+        }
+        if copy.isGain, copying?.head.isGain == true { copying = nil }
+        interruptCopy(&records)
+        copying = (copy, isNewEpoch)
+        for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
+            // Records are read after the header, so they may come from any later position in the
+            // epoch.
+            begin(Mark(cursor.reached.epoch, .max), of: origin, &records)
+        }
+        if copy.isGain { beginGain(copy, &records) }
+        return true
+    }
+
+    mutating func interruptCopy(_ records: inout some Records) {
+        guard let head = copying.take()?.head else { return }
+        noteLeftovers()
+        // Records of a copy that was interrupted may exist on this node alone. Those of a gain come
+        // from epochs that this node follows, so it relays them if their origin loses them.
+        if head.isGain { failGain() } else { oweRelay(&records) }
+    }
+
+    /// Merges some records of the copy, in any order. False: the copy is out of date and has ended.
+    public mutating func take(copied entries: [Entry], _ records: inout some Records) -> Bool {
+        guard let head = copying?.head else { return false }
+        // A member has restarted or left since the copy began. A late chunk may hold a write that
+        // all other nodes have lost.
+        let isCurrent = head.cursors.allSatisfy { member, cursor in
+            member == origin || members[member] != nil && epoch(of: member) <= cursor.reached.epoch
+        }
+        guard isCurrent, !isSweeping else {
+            interruptCopy(&records)
+            return false
+        }
+        if head.isGain { spread?.gain?.hasMoved = true }
+        // The horizon may have moved since the copy began. Everything up to it is here already, or
+        // was deleted and its tombstone dropped.
+        for entry in entries where entry.stamp > horizon || head.isGain || flaw == .oldCopyMerged {
+            clock.restore(entry.stamp)
+            records.merge(entry)
+        }
+        return true
+    }
+
+    /// Call once the whole copy has arrived.
+    public mutating func finishCopy(_ records: inout some Records) {
+        spread?.strong.finished = nil
+        guard let (copy, isNewEpoch) = copying.take() else { return }
+        if copy.isGain { return finishGain(copy, &records) }
+        if copy.part?.asked.isSubset(of: whole) != true { noteLeftovers() }
+        spread?.strong.finished = StrongRepair.Source(
+            origin: copy.part?.source ?? 0, groups: copy.part?.whole ?? .all,
+            trimmed: copy.part?.ticket ?? 0)
+        var hasOtherEpoch = false
+        for (origin, cursor) in copy.cursors.sorted(by: { $0.key < $1.key }) {
+            guard let member = members[origin] else { continue }
+            // Different epochs mean that the member has restarted. The node with the older epoch
+            // may hold writes that the member lost.
+            let epoch = member.cursor.mark.epoch
+            if epoch > 0, epoch != cursor.mark.epoch { hasOtherEpoch = true }
+            guard cursor.mark > member.cursor.mark, !member.isLeaving,
+                var cursor = reach(cursor, of: origin, by: copy.part, &records)
+            else { continue }
+            cursor.begun = max(cursor.begun, member.cursor.begun)
+            members[origin]?.cursor = cursor
+            members[origin]?.needsCopy = false
+            members[origin]?.hasGap = false
+            records.keep(cursor, of: origin)
+        }
+        if isNew || spread == nil { copied = max(copied, copy.complete) }
+        if isNew {
+            isNew = false
+            clock.restore(newestClaim)
+            horizon = copy.horizon
+            records.dropTombstones(upTo: horizon)
+            records.keepJoined(complete: copied)
+        }
+        if isNewEpoch || hasOtherEpoch { oweRelay(&records) }
+    }
+
+    /// The cursor that all whole groups have reached with this copy and earlier ones, if any.
+    private mutating func reach(
+        _ cursor: Cursor, of member: Origin, by part: CopyHead.Part?, _ records: inout some Records
+    ) -> Cursor? {
+        guard spread != nil, let mark = members[member]?.cursor.mark else { return cursor }
+        // A sender has the records of its own chain in all groups, until the horizon passes them.
+        let groups = part.map { $0.source == member ? $0.asked : $0.whole } ?? .all
+        let firm = part.map { $0.firm[member] ?? Mark(0, 0) } ?? cursor.mark
+        mapState.add(
+            Spread.Reach(groups: groups, cursor: cursor, firm: firm), of: member, beyond: mark)
+        guard let common = mapState.commonReach(of: member) else { return nil }
+        // The cursor skips changes of the groups that are not whole yet.
+        mapState.gain = nil
+        raiseFirmMark(of: member, to: common.firm, &records)
+        return common.cursor
+    }
+
+    // MARK: The strong log
+
+    /// Call when a read shows that the strong log has lost its messages up to this sequence.
+    public mutating func noteTrimmed(upTo sequence: UInt64) {
+        spread?.strong.noteTrimmed(upTo: sequence)
+    }
+
+    /// Call after `finishCopy`, with the sender's place in the strong log. Returns the place to
+    /// which this node may skip; nil: it stays where it is.
+    public mutating func agreed(_ copy: GroupCopy) -> GroupCopy? {
+        guard let inventory else { return copy }
+        guard let place = mapState.strong.take(copy, inventory, me: origin) else { return nil }
+        if place.sequence > mapState.strong.sequence { mapState.gain = nil }
+        return place
+    }
+}
+
+extension CopyHead {
+    var isGain: Bool { part?.isGain == true }
+}

@@ -1,0 +1,64 @@
+/// A message for the listeners of a key, which is not stored. It reaches each node at most once.
+public struct TopicMessage: Equatable, Sendable {
+    /// The first byte between nodes. It differs from `Batch.format`, which begins the message of a
+    /// Redis channel, so a node of an earlier version ignores it.
+    private static let format: UInt8 = 0x80
+    /// Messages are never conflated, so each listener's shard may have to queue many.
+    public static let valueBytesMax = 64 * 1024
+
+    public var table: [UInt8]
+    public var key: [UInt8]
+    public var value: [UInt8]
+    /// False: the value is any bytes.
+    public var isJSON: Bool
+    public var timeMs: Int64
+    /// The sender's identifier and name.
+    public var ownerHigh: UInt64
+    public var ownerLow: UInt64
+    public var ownerName: [UInt8]
+
+    public init(
+        table: [UInt8], key: [UInt8], value: [UInt8], isJSON: Bool, timeMs: Int64,
+        ownerHigh: UInt64, ownerLow: UInt64, ownerName: [UInt8]
+    ) {
+        (self.table, self.key, self.value) = (table, key, value)
+        (self.isJSON, self.timeMs) = (isJSON, timeMs)
+        (self.ownerHigh, self.ownerLow, self.ownerName) = (ownerHigh, ownerLow, ownerName)
+    }
+
+    public init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Self.format else { return nil }
+        self.init(
+            table: from.takeBytes(), key: from.takeBytes(), value: from.takeBytes(),
+            isJSON: from.takeFlag(), timeMs: from.take(Int64.self),
+            ownerHigh: from.take(UInt64.self), ownerLow: from.take(UInt64.self),
+            ownerName: from.takeBytes())
+        guard from.isWhole else { return nil }
+    }
+
+    public var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Self.format)
+        for bytes in [table, key, value] { packer.put(bytes) }
+        packer.put(isJSON)
+        packer.put(timeMs)
+        packer.put(ownerHigh)
+        packer.put(ownerLow)
+        packer.put(ownerName)
+        return packer.bytes
+    }
+
+    /// What a node keeps of a message that it has to drop, so that its listeners get `lagged`.
+    public var lost: TopicMessage {
+        var notice = self
+        (notice.value, notice.isJSON) = ([], true)
+        return notice
+    }
+
+    /// No JSON is empty.
+    public var isLost: Bool { isJSON && value.isEmpty }
+
+    /// About how much memory it takes in a queue.
+    public var byteCount: Int { table.count + key.count + value.count + 256 }
+}

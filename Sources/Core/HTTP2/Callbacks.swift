@@ -1,0 +1,204 @@
+internal import CNghttp2
+internal import Glibc
+
+/// The callbacks of nghttp2. Each only records an event or copies bytes, and runs no node code.
+enum Callbacks {
+    nonisolated(unsafe) static let shared: OpaquePointer? = {
+        var callbacks: OpaquePointer?
+        unsafe nghttp2_session_callbacks_new(&callbacks)
+        unsafe nghttp2_session_callbacks_set_on_begin_frame_callback(callbacks, beginFrame)
+        unsafe nghttp2_session_callbacks_set_on_begin_headers_callback(callbacks, beginHeaders)
+        unsafe nghttp2_session_callbacks_set_on_header_callback(callbacks, takeField)
+        unsafe nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks, frameReceived)
+        unsafe nghttp2_session_callbacks_set_on_invalid_frame_recv_callback(callbacks, frameRefused)
+        unsafe nghttp2_session_callbacks_set_on_data_chunk_recv_callback(callbacks, dataReceived)
+        unsafe nghttp2_session_callbacks_set_on_stream_close_callback(callbacks, streamClosed)
+        unsafe nghttp2_session_callbacks_set_on_frame_send_callback(callbacks, frameSent)
+        return unsafe callbacks
+    }()
+
+    private static func session(
+        _ data: UnsafeMutableRawPointer?
+    ) -> UnsafeMutablePointer<SessionState> {
+        unsafe data.unsafelyUnwrapped.assumingMemoryBound(to: SessionState.self)
+    }
+
+    private static func stream(
+        _ handle: OpaquePointer?, _ id: Int32
+    ) -> UnsafeMutablePointer<StreamState>? {
+        unsafe nghttp2_session_get_stream_user_data(handle, id)?.assumingMemoryBound(
+            to: StreamState.self)
+    }
+
+    private static func isRequest(_ frame: UnsafePointer<nghttp2_frame>) -> Bool {
+        unsafe frame.pointee.hd.type == UInt8(NGHTTP2_HEADERS.rawValue)
+            && frame.pointee.headers.cat == NGHTTP2_HCAT_REQUEST
+    }
+
+    private static let beginFrame: nghttp2_on_begin_frame_callback = { _, head, data in
+        guard let head = unsafe head?.pointee else { return 0 }
+        let session = unsafe session(data)
+        switch nghttp2_frame_type(UInt32(head.type)) {
+        case NGHTTP2_HEADERS: unsafe session.pointee.fieldBytes = head.length
+        case NGHTTP2_CONTINUATION: unsafe session.pointee.fieldBytes += head.length
+        default: unsafe session.pointee.fieldBytes = 0
+        }
+        return 0
+    }
+
+    private static let beginHeaders: nghttp2_on_begin_headers_callback = { handle, frame, data in
+        guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
+        let session = unsafe session(data)
+        let id = unsafe frame.pointee.hd.stream_id
+        let stream = unsafe session.pointee.add(StreamState(owner: session, id: id))
+        unsafe nghttp2_session_set_stream_user_data(handle, id, stream)
+        unsafe session.pointee.request.begin()
+        return 0
+    }
+
+    private static let takeField: nghttp2_on_header_callback = {
+        handle, frame, name, nameCount, value, valueCount, _, data in
+        // Trailers are ignored.
+        guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
+        let session = unsafe session(data)
+        unsafe session.pointee.request.take(
+            UnsafeBufferPointer(start: name, count: nameCount),
+            UnsafeBufferPointer(start: value, count: valueCount),
+            most: session.pointee.limits.headBytesMax)
+        let isMuch = unsafe session.pointee.text.count > SessionState.textBytesMax
+        return isMuch ? NGHTTP2_ERR_PAUSE.rawValue : 0
+    }
+
+    private static let frameReceived: nghttp2_on_frame_recv_callback = { handle, frame, data in
+        guard let frame = unsafe frame else { return 0 }
+        let session = unsafe session(data)
+        let head = unsafe frame.pointee.hd
+        let ends = head.flags & UInt8(NGHTTP2_FLAG_END_STREAM.rawValue) != 0
+        unsafe session.pointee.fieldBytes = 0
+        switch nghttp2_frame_type(UInt32(head.type)) {
+        case NGHTTP2_HEADERS where unsafe isRequest(frame):
+            guard let stream = unsafe stream(handle, head.stream_id) else { return 0 }
+            unsafe requestReceived(session, stream, ends: ends)
+            return 0
+        case NGHTTP2_HEADERS, NGHTTP2_DATA:
+            if !ends, head.length == 0 { unsafe session.pointee.countIdleFrame() }
+            guard ends, let stream = unsafe stream(handle, head.stream_id) else { break }
+            switch unsafe stream.pointee.framing {
+            case .none, .length: break
+            case .chunks: unsafe session.pointee.add(stream, "0\r\n\r\n")
+            case .tunnel: unsafe session.pointee.events.append(.init(kind: .ended, stream: stream))
+            }
+        case NGHTTP2_RST_STREAM, NGHTTP2_PING, NGHTTP2_SETTINGS, NGHTTP2_PRIORITY:
+            unsafe session.pointee.countIdleFrame()
+        default: break
+        }
+        return 0
+    }
+
+    /// nghttp2 answers an invalid frame with a reset, which the client may never read.
+    private static let frameRefused: nghttp2_on_invalid_frame_recv_callback = { _, _, _, data in
+        unsafe session(data).pointee.countIdleFrame()
+        return 0
+    }
+
+    private static func requestReceived(
+        _ session: UnsafeMutablePointer<SessionState>, _ stream: UnsafeMutablePointer<StreamState>,
+        ends: Bool
+    ) {
+        let request = unsafe session.pointee.request
+        if request.isForged {
+            unsafe session.pointee.countIdleFrame()
+            unsafe nghttp2_submit_rst_stream(
+                session.pointee.handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), stream.pointee.id,
+                NGHTTP2_PROTOCOL_ERROR.rawValue)
+            return
+        }
+        unsafe stream.pointee.isToHead = request.isToHead
+        unsafe stream.pointee.isTunnel = request.isTunnel
+        let framing: StreamState.Framing =
+            if request.isTunnel { .tunnel } else if ends { .none } else if request.hasLength {
+                .length
+            } else { .chunks }
+        unsafe stream.pointee.framing = framing
+        unsafe session.pointee.announce(stream)
+        unsafe session.pointee.addText(stream) { request.write(into: &$0, framing: framing) }
+        if ends, request.isTunnel {
+            unsafe session.pointee.events.append(.init(kind: .ended, stream: stream))
+        }
+    }
+
+    private static let dataReceived: nghttp2_on_data_chunk_recv_callback = {
+        handle, _, id, bytes, count, data in
+        let session = unsafe session(data)
+        guard let stream = unsafe stream(handle, id) else {
+            unsafe nghttp2_session_consume(handle, id, count)
+            return 0
+        }
+        let isChunk = unsafe stream.pointee.framing == .chunks
+        if isChunk {
+            unsafe session.pointee.addText(stream) { text in
+                text += Array(String(count, radix: 16).utf8)
+                text.append(static: "\r\n")
+            }
+        }
+        unsafe session.pointee.events.append(
+            .init(kind: .received, stream: stream, bytes: bytes, count: count, flow: count))
+        if isChunk { unsafe session.pointee.add(stream, "\r\n") }
+        return 0
+    }
+
+    private static let streamClosed: nghttp2_on_stream_close_callback = { handle, id, _, data in
+        guard let stream = unsafe stream(handle, id) else { return 0 }
+        let session = unsafe session(data)
+        unsafe nghttp2_session_set_stream_user_data(handle, id, nil)
+        unsafe stream.pointee.isGone = true
+        if unsafe !stream.pointee.isAnnounced {
+            // The stream closed before its request head was complete.
+            unsafe session.pointee.free(stream)
+            return 0
+        }
+        unsafe session.pointee.events.append(.init(kind: .gone, stream: stream))
+        return 0
+    }
+
+    /// If a reply completes before its request does, reset the stream, so that the client stops
+    /// sending (RFC 9113, 8.1).
+    private static let frameSent: nghttp2_on_frame_send_callback = { handle, frame, _ in
+        guard let frame = unsafe frame else { return 0 }
+        let head = unsafe frame.pointee.hd
+        let carries =
+            head.type == UInt8(NGHTTP2_DATA.rawValue)
+            || head.type == UInt8(NGHTTP2_HEADERS.rawValue)
+        guard carries, head.flags & UInt8(NGHTTP2_FLAG_END_STREAM.rawValue) != 0 else { return 0 }
+        unsafe stream(handle, head.stream_id)?.pointee.isComplete = true
+        if unsafe nghttp2_session_get_stream_remote_close(handle, head.stream_id) == 0 {
+            unsafe nghttp2_submit_rst_stream(
+                handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), head.stream_id, NGHTTP2_NO_ERROR.rawValue
+            )
+        }
+        return 0
+    }
+
+    static let readBody: nghttp2_data_source_read_callback = {
+        handle, id, room, count, flags, _, _ in
+        guard let stream = unsafe stream(handle, id), let room = unsafe room,
+            let flags = unsafe flags
+        else {
+            return Int(NGHTTP2_ERR_TEMPORAL_CALLBACK_FAILURE.rawValue)
+        }
+        let copied = unsafe StreamState.readBody(stream, into: room, count: count)
+        if unsafe stream.pointee.reader.isDone {
+            unsafe flags.pointee |= NGHTTP2_DATA_FLAG_EOF.rawValue
+        } else if copied == 0 {
+            // Proxies take empty frames for an attack.
+            unsafe stream.pointee.isDeferred = true
+            return Int(NGHTTP2_ERR_DEFERRED.rawValue)
+        } else if unsafe stream.pointee.pending == nil {
+            // Deferring would keep 160 bytes in nghttp2 for as long as the stream is idle.
+            unsafe stream.pointee.isResting = true
+            unsafe flags.pointee |=
+                NGHTTP2_DATA_FLAG_EOF.rawValue | NGHTTP2_DATA_FLAG_NO_END_STREAM.rawValue
+        }
+        return copied
+    }
+}

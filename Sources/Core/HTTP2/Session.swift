@@ -1,0 +1,237 @@
+internal import CNghttp2
+internal import Glibc
+import Invariant
+
+/// One HTTP/2 connection without its socket. Each stream looks like an HTTP/1.1 connection.
+///
+/// A stream delivers its request as HTTP/1.1 text and takes its reply as HTTP/1.1 text, so the rest
+/// of the node handles only one form of HTTP. nghttp2 does flow control, header compression and
+/// frame ordering. Extended CONNECT (RFC 8441) appears as an upgrade to WebSocket.
+///
+/// It is used like a socket driver: `receive` takes bytes, `next` returns events, and `write`
+/// produces the connection's output. Each stream has at most one `send` in flight.
+///
+/// This struct is a handle: its copies refer to the same session. One thread at a time may use it.
+@safe public struct HTTP2Session {
+    let state: UnsafeMutablePointer<SessionState>
+
+    public struct Limits: Sendable {
+        /// The most concurrent streams. Further streams are refused, and the client retries.
+        public var streamsMax = 1000
+        /// A longer head is cut here, and the HTTP parser then refuses it.
+        public var headBytesMax = 16 * 1024
+        /// What `HTTP2Stream.sendHeartbeat` sends.
+        public var heartbeat: StaticString = ""
+        /// Whether HPACK may remember fields. Its tables take about 4 KB of a browser's connection.
+        public var hasFieldTables = true
+
+        public init() {}
+    }
+
+    /// The flow-control windows for one stream and for the whole connection.
+    static let streamWindowBytes = 256 * 1024
+    static let windowBytes = 1 << 20
+
+    /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
+    /// fills with old dates.
+    private static let replyTableBytes = 512
+
+    public init(_ limits: Limits, frameBuffer: HTTP2FrameBuffer = HTTP2FrameBuffer()) {
+        let made = UnsafeMutablePointer<SessionState>.allocate(capacity: 1)
+        unsafe made.initialize(to: SessionState(limits: limits, frameBuffer: frameBuffer))
+        unsafe state = unsafe made
+        var session: OpaquePointer?
+        var options: OpaquePointer?
+        unsafe nghttp2_option_new(&options)
+        unsafe nghttp2_option_set_no_auto_window_update(options, 1)
+        unsafe nghttp2_option_set_no_closed_streams(options, 1)
+        unsafe nghttp2_option_set_max_outbound_ack(options, 100)
+        unsafe nghttp2_option_set_max_deflate_dynamic_table_size(
+            options, limits.hasFieldTables ? Self.replyTableBytes : 0)
+        let result = unsafe frameBuffer.lend { allocator in
+            unsafe nghttp2_session_server_new3(&session, Callbacks.shared, made, options, allocator)
+        }
+        unsafe nghttp2_option_del(options)
+        invariant(result == 0, "out of memory for an HTTP/2 connection")
+        unsafe made.pointee.handle = unsafe session.unsafelyUnwrapped
+        var settings = [
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS.rawValue),
+                value: UInt32(limits.streamsMax)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE.rawValue),
+                value: UInt32(Self.streamWindowBytes)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE.rawValue),
+                value: UInt32(limits.headBytesMax)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_ENABLE_CONNECT_PROTOCOL.rawValue), value: 1),
+        ]
+        if !limits.hasFieldTables {
+            settings.append(
+                nghttp2_settings_entry(
+                    settings_id: Int32(NGHTTP2_SETTINGS_HEADER_TABLE_SIZE.rawValue), value: 0))
+        }
+        unsafe nghttp2_submit_settings(
+            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
+        unsafe nghttp2_session_set_local_window_size(
+            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), 0, Int32(Self.windowBytes))
+    }
+
+    /// Ends the session and frees its streams: no event comes for them any more.
+    public func free() {
+        unsafe nghttp2_session_del(state.pointee.handle)
+        unsafe state.pointee.freeBlocks()
+        unsafe state.deinitialize(count: 1)
+        unsafe state.deallocate()
+    }
+
+    /// The owner's number for this connection.
+    public var line: UInt32 {
+        get { unsafe state.pointee.line }
+        nonmutating set { unsafe state.pointee.line = newValue }
+    }
+
+    /// When the owner next sends heartbeats; `.max`: no stream needs any.
+    public var heartbeatDueMs: UInt64 {
+        get { unsafe state.pointee.heartbeatDueMs }
+        nonmutating set { unsafe state.pointee.heartbeatDueMs = newValue }
+    }
+
+    /// Visits the streams that have a line and are not closed.
+    public func forEachStream(_ visit: (HTTP2Stream, _ line: UInt32) -> Void) {
+        unsafe SessionState.forEachStream(of: state) { stream in
+            guard unsafe stream.pointee.line != .max, unsafe !stream.pointee.isReleased else {
+                return
+            }
+            unsafe visit(HTTP2Stream(state: stream), stream.pointee.line)
+        }
+    }
+
+    // MARK: In
+
+    /// Consumes received bytes and returns their count. After every call, drain `next`, because its
+    /// events may point into these bytes. nil means that the peer is hostile or does not speak
+    /// HTTP/2. `write` then produces a last error frame, and the session is over.
+    public func receive(_ bytes: UnsafeRawBufferPointer, nowMs: UInt64) -> Int? {
+        if unsafe state.pointee.isRefused { return nil }
+        unsafe state.pointee.refill(nowMs)
+        let start = unsafe bytes.baseAddress?.assumingMemoryBound(to: UInt8.self)
+        let used = unsafe nghttp2_session_mem_recv(state.pointee.handle, start, bytes.count)
+        guard unsafe used < 0 || state.pointee.isHostile else { return used }
+        unsafe state.pointee.isRefused = true
+        let speaksOther = used == Int(NGHTTP2_ERR_BAD_CLIENT_MAGIC.rawValue)
+        let reason = speaksOther ? NGHTTP2_PROTOCOL_ERROR : NGHTTP2_ENHANCE_YOUR_CALM
+        unsafe nghttp2_session_terminate_session(state.pointee.handle, reason.rawValue)
+        return nil
+    }
+
+    /// The next stream event, in order.
+    public func next() -> HTTP2Event? { unsafe SessionState.next(state) }
+
+    // MARK: Out
+
+    public var hasOutput: Bool {
+        unsafe !state.pointee.unwritten.isEmpty
+            || nghttp2_session_want_write(state.pointee.handle) != 0
+    }
+
+    /// Fills `room` with frames and returns the byte count. Call `next` afterwards, because stream
+    /// sends may have completed.
+    public func write(into room: UnsafeMutableRawBufferPointer) -> Int {
+        var count = unsafe min(state.pointee.unwritten.count, room.count)
+        if count > 0 {
+            unsafe state.pointee.unwritten.prefix(count).withUnsafeBytes {
+                unsafe room.copyMemory(from: $0)
+            }
+            let rest = unsafe state.pointee.unwritten.dropFirst(count)
+            unsafe state.pointee.unwritten = rest.isEmpty ? [] : rest
+        }
+        while count < room.count {
+            var start: UnsafePointer<UInt8>?
+            let made = unsafe nghttp2_session_mem_send(state.pointee.handle, &start)
+            guard made > 0, let frame = unsafe start else { break }
+            let part = min(made, room.count - count)
+            unsafe memcpy(room.baseAddress.unsafelyUnwrapped + count, frame, part)
+            count += part
+            if part < made {
+                // Another session may use the frame buffer next.
+                unsafe state.pointee.unwritten = unsafe ArraySlice(
+                    UnsafeBufferPointer(start: frame + part, count: made - part))
+            }
+        }
+        return count
+    }
+
+    /// Sends GOAWAY: the client must open no more streams, and open streams continue. If `isFinal`
+    /// is false, this is only a notice, and requests in flight are still accepted.
+    public func goAway(isFinal: Bool) {
+        if isFinal {
+            unsafe nghttp2_submit_goaway(
+                state.pointee.handle, UInt8(NGHTTP2_FLAG_NONE.rawValue),
+                nghttp2_session_get_last_proc_stream_id(state.pointee.handle),
+                NGHTTP2_NO_ERROR.rawValue, nil, 0)
+        } else {
+            unsafe nghttp2_submit_shutdown_notice(state.pointee.handle)
+        }
+    }
+
+    /// Abandons all open streams and queues GOAWAY. The session is over once that is written.
+    public func terminate() {
+        unsafe nghttp2_session_terminate_session(
+            state.pointee.handle, NGHTTP2_NO_ERROR.rawValue)
+    }
+
+    /// Nothing more will be read or written: the connection can end.
+    public var isOver: Bool {
+        unsafe !hasOutput && nghttp2_session_want_read(state.pointee.handle) == 0
+    }
+
+    /// Streams whose request has arrived.
+    public var streamCount: Int { unsafe state.pointee.streamCount }
+
+    /// Whether a request head is partly received. No other frame may arrive until it ends.
+    public var isWithinHead: Bool { unsafe state.pointee.unfinishedCount > 0 }
+
+    /// The memory that the session has beyond that of an idle one and of its open streams: unfinished
+    /// fields, which Huffman's code may double, and tables that keep their largest size.
+    public var extraBytes: Int {
+        let gone = unsafe state.pointee.streamCountMost - streamCount
+        return unsafe 2 * state.pointee.fieldBytes
+            + (isWithinHead ? state.pointee.limits.headBytesMax : 0)
+            + (gone > Self.goneStreamsFree ? gone * Self.goneStreamBytes : 0)
+    }
+
+    private static var goneStreamBytes: Int { 96 }
+    /// A browser has at most about this many requests in flight.
+    private static var goneStreamsFree: Int { 100 }
+
+    /// Call this when the connection is lost. `.gone` follows for each open stream. Undelivered
+    /// input is dropped, because its buffer may have been reused.
+    public func end() {
+        unsafe state.pointee.dropInput()
+        unsafe SessionState.forEachStream(of: state) { stream in
+            guard unsafe stream.pointee.isAnnounced else {
+                return unsafe state.pointee.free(stream)
+            }
+            guard unsafe !stream.pointee.isReleased, unsafe !stream.pointee.isGone else { return }
+            unsafe stream.pointee.isGone = true
+            unsafe state.pointee.events.append(.init(kind: .gone, stream: stream))
+        }
+    }
+}
+
+/// An event on one stream of a connection.
+@safe public enum HTTP2Event {
+    /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `line` is not
+    /// set yet. The bytes are valid until the next call of `next`.
+    case received(HTTP2Stream, UnsafeRawBufferPointer)
+    /// The client of an upgraded stream sends no more.
+    case ended(HTTP2Stream)
+    /// The stream's `send` has completed.
+    case sent(HTTP2Stream)
+    /// The stream has completed, or the client cancelled it. The owner must close it.
+    case gone(HTTP2Stream)
+    /// The stream's `close` has completed. Its handle is no longer valid.
+    case closed(line: UInt32)
+}

@@ -1,0 +1,181 @@
+/// The claims we use from a token issued by an application's backend or its login service. Every
+/// other claim is ignored (RFC 7519 section 4).
+public struct ApplicationClaims: Equatable, Sendable {
+    /// The token's issuer; empty if the claim is absent.
+    public let issuer: [UInt8]
+    public let subject: [UInt8]
+    public let expiresAtS: UInt64
+    public let notBeforeS: UInt64
+    public let issuedAtS: UInt64?
+    /// The claim `sid`, which names one device or login of the user.
+    let sessionName: [UInt8]?
+    public let audiences: [[UInt8]]
+    /// The token has `"needletail":"admin"`. This counts only if our own secret signed the token.
+    public internal(set) var isAdmin: Bool
+    /// The same for `"needletail":"backend"`.
+    public internal(set) var isBackend: Bool
+    /// The topics that the token grants or is restricted to; nil if it has no lists. If it has only
+    /// one list, the other counts as empty.
+    public let read: TopicList?
+    public let write: TopicList?
+
+    /// Throws if a claim that we use is missing or malformed. The whole token is then refused,
+    /// because that claim might have restricted it.
+    init(_ payload: [UInt8]) throws(TokenRefusal) {
+        guard let object = JSONObject(payload) else { throw .wrongClaims }
+        guard let subject = object.name("sub") else { throw .wrongClaim(.sub) }
+        guard let expiresAtS = object.seconds("exp") else { throw .wrongClaim(.exp) }
+        if object.has("iss"), object.text("iss") == nil { throw .wrongClaim(.iss) }
+        if object.has("nbf"), object.seconds("nbf") == nil { throw .wrongClaim(.nbf) }
+        issuer = object.text("iss") ?? []
+        self.subject = subject
+        self.expiresAtS = expiresAtS
+        notBeforeS = object.seconds("nbf") ?? 0
+        // A time in milliseconds would be later than every revocation.
+        issuedAtS = object.seconds("iat").flatMap { $0 < 100_000_000_000 ? $0 : nil }
+        sessionName = object.name("sid")
+        isAdmin = object.text("needletail") == Array("admin".utf8)
+        isBackend = object.text("needletail") == Array("backend".utf8)
+        if let audience = object["aud"] {
+            if let one = JSONObject.string(audience) {
+                audiences = [one]
+            } else if let list = JSONObject.array(audience) {
+                let texts = list.compactMap(JSONObject.string)
+                guard texts.count == list.count else { throw .wrongClaim(.aud) }
+                audiences = texts
+            } else {
+                throw .wrongClaim(.aud)
+            }
+        } else {
+            audiences = []
+        }
+        var lists = try TopicLists(object)
+        if let details = object["authorization_details"] {
+            guard lists.add(details: details) else { throw .wrongClaim(.authorizationDetails) }
+        }
+        read = lists.read
+        write = lists.write
+    }
+
+    /// The principal's permanent identifier, equal on every node: 128 bits of a hash of issuer and
+    /// subject. A length prefix keeps the two fields unambiguous.
+    public var identifier: Identifier { Self.identifier(issuer: issuer, subject: subject) }
+
+    /// Identifies the user's tokens with this `sid`. Without one, it equals `identifier`.
+    public var session: Identifier { Self.session(sessionName, of: identifier) }
+
+    static func identifier(issuer: [UInt8], subject: [UInt8]) -> Identifier {
+        var text = Array("application ".utf8)
+        text.append(decimal: UInt64(issuer.count))
+        text.append(UInt8(ascii: " "))
+        return hash(text + issuer + subject)
+    }
+
+    static func session(_ name: [UInt8]?, of user: Identifier) -> Identifier {
+        name.map { hash(Array("session \(user.text) ".utf8) + $0) } ?? user
+    }
+
+    private static func hash(_ text: [UInt8]) -> Identifier {
+        let digest = Digest.sha256(unsafe text.span.bytes)
+        var high: UInt64 = 0
+        var low: UInt64 = 0
+        for index in 0..<8 {
+            high = high << 8 | UInt64(digest.bytes[index])
+            low = low << 8 | UInt64(digest.bytes[index + 8])
+        }
+        return Identifier(high: high, low: low)
+    }
+
+    public static let nameBytesMax = 200
+
+    /// `app:` and the subject: the principal's name in records, logs and folders. Everything but
+    /// letters, digits and `._@|-` is percent-encoded. A long name is cut between two characters.
+    public var name: [UInt8] {
+        var output = Array("app:".utf8)
+        for byte in subject {
+            switch byte {
+            case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
+                UInt8(ascii: "0")...UInt8(ascii: "9"), UInt8(ascii: "."), UInt8(ascii: "_"),
+                UInt8(ascii: "@"), UInt8(ascii: "|"), UInt8(ascii: "-"):
+                guard output.count < Self.nameBytesMax else { return output }
+                output.append(byte)
+            default:
+                guard output.count + 3 <= Self.nameBytesMax else { return output }
+                output.append(UInt8(ascii: "%"))
+                for digit in [byte >> 4, byte & 15] {
+                    output.append(digit + (digit < 10 ? UInt8(ascii: "0") : UInt8(ascii: "A") - 10))
+                }
+            }
+        }
+        return output
+    }
+}
+
+/// The topic lists of a token, from its own claims or from `authorization_details` (RFC 9396).
+private struct TopicLists {
+    var read: TopicList?
+    var write: TopicList?
+
+    init(_ object: JSONObject) throws(TokenRefusal) {
+        guard let read = Self.list(object["read"]) else { throw .wrongClaim(.read) }
+        guard let write = Self.list(object["write"]) else { throw .wrongClaim(.write) }
+        self.read = read
+        self.write = write
+        fillUp()
+    }
+
+    /// Reads `authorization_details` as in Mercure 1.0: rows of `actions` and `topics`. Only rows
+    /// of Mercure's type count. A malformed row invalidates the token, as Mercure requires.
+    mutating func add(details: [UInt8]) -> Bool {
+        guard let rows = JSONObject.array(details) else { return false }
+        for row in rows {
+            guard let row = JSONObject(row), let type = row.text("type") else { return false }
+            guard
+                type == Array("mercure".utf8)
+                    || type == Array("https://mercure.rocks/authorization-detail".utf8)
+            else { continue }
+            guard let actions = row["actions"].flatMap(JSONObject.array), !actions.isEmpty,
+                let topics = row["topics"].flatMap(JSONObject.array), !topics.isEmpty
+            else { return false }
+            for action in actions {
+                let name = JSONObject.string(action)
+                let reads = name == Array("subscribe".utf8)
+                guard reads || name == Array("publish".utf8) else { return false }
+                var list = (reads ? read : write) ?? TopicList()
+                for topic in topics {
+                    guard let matcher = JSONObject(topic), let text = matcher.text("match"),
+                        // URL patterns do not apply to our topics.
+                        matcher["match_type"].map(JSONObject.string) ?? Array("exact".utf8)
+                            == Array("exact".utf8),
+                        // An exact match must not become a prefix. A star alone is every topic.
+                        text.count == 1 || text.last != UInt8(ascii: "*"),
+                        list.add(unsafe text.span.bytes)
+                    else { return false }
+                }
+                if reads { read = list } else { write = list }
+            }
+        }
+        fillUp()
+        return true
+    }
+
+    private mutating func fillUp() {
+        if read != nil || write != nil {
+            read = read ?? TopicList()
+            write = write ?? TopicList()
+        }
+    }
+
+    /// Returns `.some(nil)` if the member is absent, and nil if it is not a list of topics.
+    private static func list(_ value: [UInt8]?) -> TopicList?? {
+        guard let value else { return .some(nil) }
+        guard let elements = JSONObject.array(value) else { return nil }
+        var list = TopicList()
+        for element in elements {
+            guard let topic = JSONObject.string(element), list.add(unsafe topic.span.bytes) else {
+                return nil
+            }
+        }
+        return list
+    }
+}

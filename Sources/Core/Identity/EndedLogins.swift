@@ -1,0 +1,242 @@
+/// Logins that were revoked before their tokens expired, and how often each login was renewed.
+///
+/// A login needs no entry until it is renewed or revoked. From then on it has one, until its tokens
+/// have expired. A revocation overrides everything older, in whatever order nodes receive it.
+///
+/// The upper half of a login's id names the password that it was made with. So a login ends with
+/// its password, even if a node that had not heard of the change issued it later.
+public struct EndedLogins: ~Copyable {
+    /// The most entries of one user, which take about 150 kB in the store. The admin has no limit.
+    public static let ofUserMax = 1024
+
+    public struct Login: Equatable, Sendable, BitwiseCopyable {
+        /// The `sid`. Earlier versions also stored the `jti` of each used refresh token.
+        public var id: Identifier
+        /// nil in the records of earlier versions.
+        public var user: Identifier?
+        /// No token of the login was issued after this time.
+        var atS: UInt64
+        /// The entry can be dropped after this time.
+        public var untilS: UInt64
+    }
+
+    /// The end of tokens. It must be stored, so that it applies after a restart and on other nodes.
+    public enum End: Equatable, Sendable, BitwiseCopyable {
+        case one(Login)
+        /// The first `count` refresh tokens of a login were used.
+        case renewed(Login, count: UInt64)
+        /// All of a user's tokens that were issued up to `issuedUpToS`.
+        case all(user: Identifier, issuedUpToS: UInt64)
+        /// Tokens that the application has signed. `Revocations` keeps these.
+        case application(Revocation)
+    }
+
+    private struct Entry { var atS: UInt64 = 0, untilS: UInt64 = 0, renewals: UInt64 = 0 }
+
+    /// The entries of each user, by the keys of their records.
+    private var entries: [Identifier?: [Identifier: Entry]] = [:]
+    private var issuedUpToS: [Identifier: UInt64] = [:]
+    /// The tag of each account's present password.
+    private var passwordTags: [Identifier: UInt32] = [:]
+    /// Begins the id of a login that has a tag. The ids of earlier versions are random throughout.
+    private static let tagMarker: UInt64 = 0x9d3a_51c7
+    /// How many entries may be written before the expired ones are removed.
+    private var writesUntilSweep = 1024
+
+    public init() {}
+
+    public var count: Int { entries.values.reduce(issuedUpToS.count) { $0 + $1.count } }
+
+    /// Whether the login of a verified token is still active.
+    public func isInForce(_ claims: Claims) -> Bool {
+        guard entries[claims.subject]?[claims.login] == nil, entries[nil]?[claims.login] == nil
+        else { return false }
+        if claims.login.high >> 32 == Self.tagMarker, let tag = passwordTags[claims.subject],
+            tag != UInt32(truncatingIfNeeded: claims.login.high)
+        {
+            return false
+        }
+        return issuedUpToS[claims.subject].map { claims.issuedAtS > $0 } ?? true
+    }
+
+    /// The `iat` of a user's next token: now, but at least a second after all revoked tokens.
+    public func issueTimeS(for user: Identifier, nowS: UInt64) -> UInt64 {
+        max(nowS, (issuedUpToS[user] ?? 0) + 1)
+    }
+
+    /// The id of a new login with the user's present password.
+    public func newLogin(of user: Identifier, random: Identifier) -> Identifier {
+        guard let tag = passwordTags[user] else { return random }
+        return Identifier(high: Self.tagMarker << 32 | UInt64(tag), low: random.low)
+    }
+
+    /// Changes with each new password of a user, and each end of all their logins.
+    public struct Era: Equatable, Sendable {
+        public let password: UInt32
+        public let loggedOutS: UInt64
+
+        public init(password: UInt32, loggedOutS: UInt64) {
+            (self.password, self.loggedOutS) = (password, loggedOutS)
+        }
+
+        public func hasEnded(by present: Era) -> Bool {
+            present.password != password || present.loggedOutS > loggedOutS
+        }
+    }
+
+    public func era(of user: Identifier) -> Era {
+        Era(password: passwordTags[user] ?? 0, loggedOutS: issuedUpToS[user] ?? 0)
+    }
+
+    // MARK: Deciding
+
+    /// The revocation of a login, or of all logins of a user. `lifetimeS` is the longest lifetime
+    /// of the login's tokens. A user who has no room for another entry loses all logins.
+    public func end(login: Identifier?, of user: Identifier, nowS: UInt64, lifetimeS: UInt64) -> End
+    {
+        guard let login, hasRoom(for: login, of: user, nowS: nowS) else {
+            return .all(user: user, issuedUpToS: issueTimeS(for: user, nowS: nowS))
+        }
+        return .one(self.login(login, of: user, nowS: nowS, lifetimeS: lifetimeS))
+    }
+
+    public enum Renewal: Equatable, Sendable {
+        /// The login continues. `next` is the `jti` of its next refresh token.
+        case renewed(End, next: Identifier)
+        /// The token was used before. Somebody else has a copy of it, so its login must end.
+        case reused
+        case ended
+        /// The user has no room for another entry.
+        case tooMany
+    }
+
+    /// Judges a verified refresh token, which can be exchanged for new tokens only once.
+    ///
+    /// The `jti` of a login's first refresh token is random. Each later one is the upper half of
+    /// the `sid` and the number of renewals. So one counter detects every token that was used.
+    public func renew(_ claims: Claims, nowS: UInt64, lifetimeS: UInt64) -> Renewal {
+        guard isInForce(claims) else { return .ended }
+        let (id, user) = (claims.login, claims.subject)
+        let number = claims.token.high == id.high ? claims.token.low : 0
+        guard number >= entries[user]?[id.counterKey]?.renewals ?? 0,
+            entries[nil]?[claims.token] == nil
+        else { return .reused }
+        guard hasRoom(for: id, of: user, nowS: nowS) else { return .tooMany }
+        return .renewed(
+            .renewed(login(id, of: user, nowS: nowS, lifetimeS: lifetimeS), count: number &+ 1),
+            next: Identifier(high: id.high, low: number &+ 1))
+    }
+
+    private func hasRoom(for login: Identifier, of user: Identifier, nowS: UInt64) -> Bool {
+        guard user != .admin, let own = entries[user], own[login.counterKey] == nil,
+            own.count >= Self.ofUserMax
+        else { return true }
+        return own.values.count(where: { $0.untilS > nowS }) < Self.ofUserMax
+    }
+
+    private func login(_ id: Identifier, of user: Identifier, nowS: UInt64, lifetimeS: UInt64)
+        -> Login
+    {
+        let atS = issueTimeS(for: user, nowS: nowS)
+        return Login(id: id, user: user, atS: atS, untilS: atS + lifetimeS + Token.clockSkewMaxS)
+    }
+
+    // MARK: Applying
+
+    /// Takes note of an account's present password. True: the logins with another one have ended.
+    public mutating func adopt(_ account: Account) -> Bool {
+        let tag = account.password.tag
+        return passwordTags.updateValue(tag, forKey: account.id).map { $0 != tag } ?? false
+    }
+
+    /// Applies a decision of this node, or a stored one. Returns the keys of the records that it
+    /// makes needless.
+    public mutating func apply(_ end: End, nowS: UInt64) -> [Identifier] {
+        switch end {
+        case .renewed(let login, let count):
+            write(login, at: end.identifier, renewals: count, nowS: nowS)
+            return []
+        case .one(let login):
+            write(login, at: end.identifier, renewals: 0, nowS: nowS)
+            let counter = login.id.counterKey
+            return entries[login.user]?.removeValue(forKey: counter) == nil ? [] : [counter]
+        case .all(let user, let lastS):
+            issuedUpToS[user] = max(lastS, issuedUpToS[user] ?? 0)
+            let own = entries[user] ?? [:]
+            let later = own.filter { $0.value.atS > lastS }
+            entries[user] = later.isEmpty ? nil : later
+            return own.keys.filter { later[$0] == nil }
+        case .application: return []
+        }
+    }
+
+    private mutating func write(_ login: Login, at key: Identifier, renewals: UInt64, nowS: UInt64)
+    {
+        let old = entries[login.user]?[key] ?? Entry()
+        entries[login.user, default: [:]][key] = Entry(
+            atS: max(old.atS, login.atS), untilS: max(old.untilS, login.untilS),
+            renewals: max(old.renewals, renewals))
+        writesUntilSweep -= 1
+        guard writesUntilSweep == 0 else { return }
+        entries = entries.mapValues { own in own.filter { $0.value.untilS > nowS } }
+            .filter { !$0.value.isEmpty }
+        writesUntilSweep = max(1024, count)
+    }
+}
+
+extension Identifier {
+    /// A login's renewals are not stored under the key of its revocation. Otherwise a renewal on
+    /// another node could overwrite the revocation.
+    fileprivate var counterKey: Identifier { Identifier(high: high, low: ~low) }
+}
+
+/// The stored form: a flat JSON object under the key `identifier`.
+extension EndedLogins.End {
+    public var identifier: Identifier {
+        switch self {
+        case .one(let login): login.id
+        case .renewed(let login, _): login.id.counterKey
+        case .all(let user, _): user
+        case .application(let revocation): revocation.session
+        }
+    }
+
+    public var encoded: [UInt8] {
+        func members(_ login: EndedLogins.Login) -> String {
+            #""until":\#(login.untilS)"#
+                + (login.user.map { #","at":\#(login.atS),"user":"\#($0.text)""# } ?? "")
+        }
+        let text =
+            switch self {
+            case .one(let login): members(login)
+            case .renewed(let login, let count): members(login) + #","renewals":\#(count)"#
+            case .all(_, let lastS): #""issued_up_to":\#(lastS)"#
+            case .application(let revocation):
+                #""issued_up_to":\#(revocation.issuedUpToS),"until":\#(revocation.untilS)"#
+                    + #","user":"\#(revocation.user.text)""#
+            }
+        return Array("{\(text)}".utf8)
+    }
+
+    public init?(_ identifier: Identifier, encoded: RawSpan) {
+        guard let object = JSONObject(unsafe encoded.withUnsafeBytes { unsafe Array($0) }) else {
+            return nil
+        }
+        let user = object.text("user").flatMap { unsafe Identifier($0.span.bytes) }
+        if let lastS = object.seconds("issued_up_to") {
+            if let user, let untilS = object.seconds("until") {
+                self = .application(
+                    Revocation(user: user, session: identifier, issuedUpToS: lastS, untilS: untilS))
+            } else {
+                self = .all(user: identifier, issuedUpToS: lastS)
+            }
+            return
+        }
+        guard let untilS = object.seconds("until") else { return nil }
+        let count = object.seconds("renewals")
+        let login = EndedLogins.Login(
+            id: count == nil ? identifier : identifier.counterKey,
+            user: user, atS: object.seconds("at") ?? 0, untilS: untilS)
+        self = count.map { .renewed(login, count: $0) } ?? .one(login)
+    }
+}

@@ -1,0 +1,184 @@
+import Invariant
+internal import Wire
+
+/// A stored API key: its metadata and its digest. The key itself is not stored.
+///
+///     {"id":"…","user":"…","owner":"alice","name":"siren","prefix":"ntl_Zm9vYmFy","hash":"…",
+///      "scopes":["write"],"write":["alerts/*"],"created_at":1795236826592}
+public struct StoredKey: Equatable, Sendable {
+    /// The longest input of `init(encoded:)`. Two full topic lists need less.
+    public static let encodedBytesMax = 1 << 20
+    /// The total size of one key's topics. The lists of all keys are kept in memory.
+    public static let topicBytesMax = 8192
+    public static let nameCharactersMax = 100
+
+    public let id: Identifier
+    /// The user that the key acts as, and the owner name shown in that user's records.
+    public let user: Identifier
+    public let owner: UserName
+    /// A free-text label that the user chose.
+    public let name: [UInt8]
+    /// The first characters of the key, to tell one's keys apart.
+    public let prefix: [UInt8]
+    public let digest: Digest
+    public let scopes: Scopes
+    /// If `read` and `write` are both nil, the key has no topic lists.
+    public let read: TopicList?
+    public let write: TopicList?
+    /// 0: the key never expires.
+    public let expiresAtMs: UInt64
+    public let createdAtMs: UInt64
+    /// When the key was last used, to the minute; 0 if never.
+    public var lastUsedAtMs: UInt64 = 0
+
+    public init(
+        id: Identifier, user: Identifier, owner: UserName, name: [UInt8], key: [UInt8],
+        scopes: Scopes, read: TopicList?, write: TopicList?, expiresAtMs: UInt64,
+        createdAtMs: UInt64
+    ) {
+        let digest = unsafe APIKey.digest(of: key.span.bytes)
+        invariant(digest != nil, "an API key that is none")
+        self.id = id
+        self.user = user
+        self.owner = owner
+        self.name = name
+        prefix = Array(key.prefix(APIKey.displayPrefixCount))
+        self.digest = digest!
+        self.scopes = scopes
+        self.read = read
+        self.write = write
+        self.expiresAtMs = expiresAtMs
+        self.createdAtMs = createdAtMs
+    }
+
+    /// The topics of an admin's key open tables with the rule `granted`. The topics of any other
+    /// key only restrict what its user may do.
+    public var opensTopics: Bool { user == .admin }
+
+    public func isInForce(atMs nowMs: UInt64) -> Bool { expiresAtMs == 0 || nowMs < expiresAtMs }
+
+    // MARK: As text
+
+    public var encoded: [UInt8] {
+        var output: [UInt8] = []
+        output.append(ascii: #"{"id":""#)
+        id.append(to: &output)
+        output.append(ascii: #"","user":""#)
+        user.append(to: &output)
+        output.append(ascii: #"","owner":""#)
+        owner.append(to: &output)
+        output.append(ascii: #"","hash":""#)
+        var bytes: [UInt8] = []
+        digest.append(to: &bytes)
+        unsafe Base64.append(bytes.span.bytes, .urlSafe, to: &output)
+        output.append(ascii: #"","#)
+        appendMembers(to: &output) { "\($0)" }
+        output.append(ascii: "}")
+        return output
+    }
+
+    /// The JSON shown to the key's user. `secret` adds the key itself, which is shown only once.
+    public func shown(secret: [UInt8]? = nil) -> [UInt8] {
+        var output: [UInt8] = []
+        output.append(ascii: #"{"id":""#)
+        id.append(to: &output)
+        output.append(ascii: #"","#)
+        if let secret {
+            output.append(ascii: #""key":""#)
+            output += secret
+            output.append(ascii: #"","#)
+        }
+        output.append(ascii: #""is_active":true,"#)
+        appendMembers(to: &output) { "\"\(HTTPDate.rfc3339(epochMs: $0))\"" }
+        output.append(ascii: "}")
+        return output
+    }
+
+    private func appendMembers(to output: inout [UInt8], time: (UInt64) -> String) {
+        output.append(ascii: #""name":"#)
+        JSONObject.append(name, to: &output)
+        output.append(ascii: #","key_prefix":""#)
+        output += prefix
+        output.append(ascii: #"","scopes":["#)
+        var isFirst = true
+        for (scope, word) in Self.scopeWords where scopes.contains(scope) {
+            output.append(ascii: isFirst ? "\"" : ",\"")
+            output.append(ascii: word)
+            output.append(ascii: "\"")
+            isFirst = false
+        }
+        output.append(ascii: "]")
+        if let read { JSONObject.append(read.topics, as: #","read":["#, to: &output) }
+        if let write { JSONObject.append(write.topics, as: #","write":["#, to: &output) }
+        output += #","expires_at":\#(expiresAtMs == 0 ? "null" : time(expiresAtMs))"#.utf8
+        output += #","created_at":\#(time(createdAtMs))"#.utf8
+        output += #","last_used_at":\#(lastUsedAtMs == 0 ? "null" : time(lastUsedAtMs))"#.utf8
+    }
+
+    private static let scopeWords: [(Scopes, StaticString)] = [
+        (.read, "read"), (.write, "write"), (.admin, "admin"), (.backend, "backend"),
+    ]
+
+    /// Reads a key. Returns nil if it is incomplete or has a member unknown to this version,
+    /// because that member might restrict the key.
+    public init?(encoded: [UInt8]) {
+        let known = [
+            "id", "user", "owner", "hash", "name", "key_prefix", "scopes", "read", "write",
+            "expires_at", "created_at", "last_used_at",
+        ]
+        guard encoded.count <= Self.encodedBytesMax,
+            let object = JSONObject(encoded, membersMax: 16),
+            object.names.allSatisfy({ known.contains($0) }),
+            let id = object.text("id").flatMap({ unsafe Identifier($0.span.bytes) }),
+            let user = object.text("user").flatMap({ unsafe Identifier($0.span.bytes) }),
+            let owner = object.text("owner").flatMap({ unsafe UserName($0.span.bytes) }),
+            let digest = object.number("hash").flatMap({ unsafe Digest($0.span.bytes) }),
+            let name = object.text("name"), let prefix = object.text("key_prefix"),
+            let scopes = object["scopes"].flatMap(Scopes.init(list:)),
+            let createdAtMs = object.seconds("created_at")
+        else { return nil }
+        read = object["read"].flatMap { TopicList(array: $0) }
+        write = object["write"].flatMap { TopicList(array: $0) }
+        guard (read != nil) == object.has("read"), (write != nil) == object.has("write") else {
+            return nil
+        }
+        self.id = id
+        self.user = user
+        self.owner = owner
+        self.name = name
+        self.prefix = prefix
+        self.digest = digest
+        self.scopes = scopes
+        expiresAtMs = object.seconds("expires_at") ?? 0
+        self.createdAtMs = createdAtMs
+        lastUsedAtMs = object.seconds("last_used_at") ?? 0
+    }
+}
+
+extension Scopes {
+    /// Reads a JSON array of scope names; nil for any other value or an unknown scope.
+    public init?(list: [UInt8]) {
+        guard let words = JSONObject.array(list) else { return nil }
+        self = []
+        for word in words {
+            guard let name = JSONObject.string(word), let one = unsafe Scopes(name: name.span.bytes)
+            else { return nil }
+            insert(one)
+        }
+    }
+}
+
+extension TopicList {
+    /// A JSON array of topics; nil for any other value, or if it has too many.
+    public init?(array: [UInt8]) {
+        guard let words = JSONObject.array(array) else { return nil }
+        self.init()
+        for word in words {
+            guard let topic = JSONObject.string(word), unsafe add(topic.span.bytes) else {
+                return nil
+            }
+        }
+    }
+
+    public var byteCount: Int { topics.reduce(0) { $0 + $1.count } }
+}

@@ -1,0 +1,683 @@
+import Invariant
+public import Keyspace
+
+/// The writer of one shard's journal. It gathers a turn's records into a frame and tells the caller
+/// which file operations to perform. It does no I/O itself.
+///
+/// A turn of the shard:
+///
+/// ```swift
+/// guard case .ready = log.room(for: bytes) else { … }   // before the write is applied
+/// log.append(record)                                    // for every change
+/// while let write = log.pendingWrite { …; log.wrote() } // at the end: one pwrite, rarely two
+/// if let sync = log.beginSync() { … }                   // by policy; then log.synced(sync)
+/// ```
+///
+/// Records go into the open segment. A spare segment is requested in advance (`wantsSegment`) and
+/// used when the open one is full. If a record fits neither (it is large, or the spare is not
+/// ready), `room` tells the caller to extend the open segment first. So every write applied in
+/// memory has room in the journal, and a full disk refuses a write before it is carried out.
+///
+/// Appending allocates nothing: one buffer, which grows to what a turn needs and is given back
+/// after an unusually large one.
+///
+/// Getters are `mutating`, so that the writer is passed by address: see
+/// docs/internals/compiler-workarounds.md.
+@safe
+public struct JournalWriter: ~Copyable {
+    public enum State: UInt8, Sendable {
+        case healthy
+        /// Disk space or a new file could not be allocated. Records that fit the existing space are
+        /// still accepted. The node retries `wantsSegment` and `wantsGrowth` about once a second,
+        /// and the first success makes the journal healthy again.
+        case short
+        /// A write ran out of space although the space was preallocated. It is retried about once a
+        /// second, with the same bytes, in a range that no sync has covered.
+        case writesShort
+        /// A write or a sync failed. The state of the disk is unknown, so nothing is retried.
+        case failed
+    }
+
+    /// The operation that failed.
+    public enum Work: UInt8, Sendable { case segment, growth, write, sync }
+
+    public enum Room: Equatable, Sendable {
+        case ready
+        /// The caller must `allocate` the file to this size, then call `grown` or `failed`.
+        case afterGrowing(Growth)
+        /// The write has to be refused.
+        case refused
+    }
+
+    public struct Growth: Equatable, Sendable {
+        public var file: DiskFile
+        public var bytes: Int
+    }
+
+    @safe
+    public struct Write {
+        public var file: DiskFile
+        public var offset: Int
+        /// Valid until `wrote` is called.
+        public var bytes: UnsafeRawBufferPointer
+    }
+
+    /// A request for a segment: create and allocate the file, write its header, then sync the file
+    /// and its directory.
+    public struct SegmentWish: Equatable, Sendable {
+        public var segment: Segment
+        public var bytes: Int
+        /// The smallest size that is still useful.
+        var bytesMin: Int
+
+        /// Creates the segment, at a smaller size if the disk is short of space. The segment is
+        /// then durable, whatever an earlier attempt left behind. This call blocks.
+        ///
+        /// Syncs are faster in `zeroed` space. In space that is only reserved, each sync that
+        /// reaches a new block also has to update the file system's metadata.
+        public func make(
+            _ disk: any Disk, zeroed isZeroed: Bool = false
+        ) throws(DiskFailure) -> ReadySegment {
+            var bytes = bytes
+            while true {
+                do throws(DiskFailure) {
+                    return try make(disk, bytes, isZeroed)
+                } catch {
+                    guard Shortage.isMeant(by: error.errno), bytes / 2 >= bytesMin
+                    else { throw error }
+                }
+                bytes /= 2
+            }
+        }
+
+        private func make(
+            _ disk: any Disk, _ bytes: Int, _ isZeroed: Bool
+        ) throws(DiskFailure) -> ReadySegment {
+            var segment = segment
+            segment.bytes = UInt32(clamping: bytes)
+            try? disk.remove(segment.path)
+            let file = try disk.create(segment.path)
+            do throws(DiskFailure) {
+                try disk.allocate(file, bytes: bytes)
+                if isZeroed { try writeZeros(disk, file, bytes) }
+                try disk.write(file, segment.header)
+                try disk.sync(file)
+                try disk.syncDirectory(FileNames.journals)
+            } catch {
+                disk.close(file)
+                try? disk.remove(segment.path)
+                throw error
+            }
+            return ReadySegment(segment: segment, bytes: bytes, file: file)
+        }
+
+        /// Writes and syncs one chunk at a time, so that a concurrent sync waits for at most one
+        /// chunk.
+        private func writeZeros(
+            _ disk: any Disk, _ file: DiskFile, _ bytes: Int
+        ) throws(DiskFailure) {
+            let zeros = [UInt8](repeating: 0, count: min(bytes, 256 << 10))
+            var at = 0
+            while at < bytes {
+                let isLast = at + zeros.count > bytes
+                try disk.write(file, isLast ? Array(zeros.prefix(bytes - at)) : zeros, at: at)
+                try disk.sync(file)
+                at += zeros.count
+            }
+        }
+    }
+
+    /// A newly created segment, ready for writing.
+    public struct ReadySegment: Sendable {
+        public var segment: Segment
+        public var bytes: Int
+        public var file: DiskFile
+    }
+
+    /// The files to sync, and the position that is durable once all of them are synced.
+    public struct Sync: Equatable, Sendable {
+        public var position: CommitPosition
+        /// The files are `syncFile(0..<files)`; usually one, two after a rotation.
+        public var files: Int
+        /// The total bytes written when the sync began.
+        var bytes: UInt64
+        var last: UInt32
+    }
+
+    /// A full, synced segment to truncate to its used length and close. If the power fails before
+    /// the truncation is durable, harmless zeros remain.
+    public struct Trim: Equatable, Sendable {
+        public var file: DiskFile
+        public var sequence: UInt32
+        public var bytes: Int
+    }
+
+    /// The size settings of segments.
+    public struct Sizes: Sendable {
+        /// The first segment is small, so that an idle node uses little disk. Each later one
+        /// doubles in size.
+        public var firstBytes = 1 << 20
+        public var bytesMax = 16 << 20
+        /// A segment grows to a multiple of this size. On a full disk, a new segment may be this
+        /// small.
+        public var growthBytes = 256 << 10
+
+        public init() {}
+
+        public init(firstBytes: Int, bytesMax: Int, growthBytes: Int) {
+            self.firstBytes = firstBytes
+            self.bytesMax = bytesMax
+            self.growthBytes = growthBytes
+        }
+    }
+
+    /// The most segments that may be unsynced at once. At this limit, the open segment grows
+    /// instead. A power of two.
+    static let unsyncedMax = 64
+    /// A frame is closed at this size.
+    static let frameBytesTarget = 256 << 10
+    /// A larger buffer is released once it is empty.
+    static let bufferBytesKept = 4 << 20
+
+    private struct Open {
+        var file: DiskFile
+        var sequence: UInt32
+        var allocated: Int
+        /// The bytes used in the file, including those not written yet.
+        var used: Int
+        var written: Int
+        var key: UInt32
+        /// Where its pending bytes begin in the buffer.
+        var pendingAt: Int
+        /// The position of its last change that was written.
+        var lastWritten: CommitPosition
+        /// The last position of the segment's last closed frame.
+        var lastClosed: CommitPosition
+    }
+
+    public let epoch: Epoch
+    public let shard: Int
+    private let sizes: Sizes
+    public private(set) var state = State.healthy
+    /// Why the state is not healthy.
+    public private(set) var failure: DiskFailure?
+    /// The position of the last record that was appended.
+    public private(set) var appended: CommitPosition
+    /// The last position that survives a kill.
+    public private(set) var written: CommitPosition
+    /// The last position that survives a power cut.
+    public private(set) var synced: CommitPosition
+    /// Bytes of all frames written so far. The snapshot policy uses this.
+    public private(set) var bytesWritten: UInt64 = 0
+    private var bytesSynced: UInt64 = 0
+    /// The watermark in the last written frame.
+    private var stated: CommitPosition
+
+    private var buffer: UnsafeMutableRawPointer
+    private var capacity = 64 << 10
+    private var fill = 0
+    /// Where the open frame begins in the buffer; -1 when there is none.
+    private var frameAt = -1
+    private var frameFirst: CommitPosition = 0
+    private var frameWatermark: CommitPosition = 0
+
+    /// Segments with bytes that are not synced, oldest first, and last the open one.
+    private let ring: UnsafeMutablePointer<Open>
+    private var ringFirst = 0
+    private var ringCount = 1
+    /// All segments before this ring index are fully written.
+    private var writing = 0
+    /// All segments before this ring index are synced and wait to be trimmed.
+    private var trimmable = 0
+    private var spare: Open?
+    private var spareAsked: UInt32 = 0
+    private var isSyncing = false
+    private var isRotationWanted = false
+
+    /// Creates a shard's journal for a new epoch. The `firstSegment` must already exist. The first
+    /// change gets position 1, as in a new keyspace.
+    public init(_ first: ReadySegment, sizes: Sizes = Sizes()) {
+        epoch = first.segment.epoch
+        shard = first.segment.shard
+        self.sizes = sizes
+        let position: CommitPosition = 0
+        appended = position
+        written = position
+        synced = position
+        stated = position
+        unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
+        unsafe ring = .allocate(capacity: JournalWriter.unsyncedMax)
+        unsafe ring.initialize(
+            to: JournalWriter.begin(
+                first, position))
+    }
+
+    deinit {
+        unsafe buffer.deallocate()
+        unsafe ring.deallocate()
+    }
+
+    /// The segment that must be created before the writer.
+    public static func firstSegment(
+        _ epoch: Epoch, shard: Int, sizes: Sizes = Sizes()
+    ) -> SegmentWish {
+        SegmentWish(
+            segment: Segment(epoch, shard: shard, sequence: 1), bytes: sizes.firstBytes,
+            bytesMin: sizes.growthBytes)
+    }
+
+    private static func begin(
+        _ ready: ReadySegment, _ position: CommitPosition
+    ) -> Open {
+        Open(
+            file: ready.file, sequence: ready.segment.sequence, allocated: ready.bytes,
+            used: Segment.headerBytes, written: Segment.headerBytes, key: ready.segment.key,
+            pendingAt: 0, lastWritten: position, lastClosed: position)
+    }
+
+    // MARK: Room
+
+    /// Whether the journal has room for records whose `encodedBytes` add up to `bytes`. Called before
+    /// the write is carried out.
+    public mutating func room(for bytes: Int) -> Room {
+        if state.rawValue >= State.writesShort.rawValue { return .refused }
+        let need = aligned(bytes) + 2 * Frame.headBytes
+        let open = unsafe current
+        if unsafe aligned(open.pointee.used) + need <= open.pointee.allocated { return .ready }
+        return roomBeyondOpenSegment(for: need)
+    }
+
+    @inline(never)
+    private mutating func roomBeyondOpenSegment(for need: Int) -> Room {
+        if let spare, Segment.headerBytes + need <= spare.allocated,
+            ringCount < JournalWriter.unsyncedMax
+        {
+            return .ready
+        }
+        if state == .short { return .refused }
+        guard need < Frame.bytesMax else { return .refused }
+        return unsafe .afterGrowing(growth(current.pointee, need))
+    }
+
+    /// Set when appends exceeded the allocated room, as after a write that evicted many records.
+    /// Nothing more is written until the segment has grown. Also set in state `short` if a spare
+    /// exists: growing is then the only way to test for free space.
+    public var wantsGrowth: Growth? {
+        mutating get {
+            if state == .failed { return nil }
+            // An earlier segment that overflowed grows before the open one.
+            for number in writing..<ringCount {
+                let open = unsafe place(number)
+                if unsafe open.pointee.used > open.pointee.allocated {
+                    return unsafe growth(open.pointee, 0)
+                }
+            }
+            return state == .short && spare != nil ? unsafe growth(current.pointee, 0) : nil
+        }
+    }
+
+    private mutating func growth(_ open: Open, _ need: Int) -> Growth {
+        let bytes = aligned(open.used) + need + sizes.growthBytes
+        return Growth(file: open.file, bytes: bytes / sizes.growthBytes * sizes.growthBytes)
+    }
+
+    /// Reports that the requested growth has succeeded.
+    public mutating func grown(_ growth: Growth) {
+        for number in writing..<ringCount {
+            let open = unsafe place(number)
+            guard unsafe open.pointee.file == growth.file else { continue }
+            unsafe open.pointee.allocated = max(open.pointee.allocated, growth.bytes)
+            recover(from: .short)
+        }
+    }
+
+    /// Requests a spare segment once the open one is half full. Returns nil if a spare exists or is
+    /// being created. After `failed`, the request is repeated.
+    public mutating func wantsSegment() -> SegmentWish? {
+        if state == .failed { return nil }
+        let open = unsafe current.pointee
+        guard spare == nil, spareAsked <= open.sequence,
+            open.used > open.allocated / 2 || state == .short || isRotationWanted
+        else { return nil }
+        spareAsked = open.sequence + 1
+        let bytes = min(sizes.bytesMax, sizes.firstBytes << min(30, Int(open.sequence)))
+        return SegmentWish(
+            segment: Segment(epoch, shard: shard, sequence: open.sequence + 1), bytes: bytes,
+            bytesMin: sizes.growthBytes)
+    }
+
+    /// Requests a new segment before the open one is full, so that a snapshot starting there makes
+    /// the open one obsolete. Returns true once the journal is on a fresh segment.
+    public mutating func rotate() -> Bool {
+        if unsafe current.pointee.used == Segment.headerBytes { return true }
+        isRotationWanted = true
+        guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }
+        closeFrame()
+        openNext()
+        return true
+    }
+
+    /// Reports that the spare segment has its header, and that the file and its directory are
+    /// synced.
+    public mutating func segmentReady(_ ready: ReadySegment) {
+        invariant(
+            spare == nil && ready.segment.sequence == openSequence + 1,
+            "a segment came that was not asked for")
+        spare = JournalWriter.begin(ready, appended)
+        recover(from: .short)
+    }
+
+    private mutating func recover(from short: State) {
+        guard state == short else { return }
+        state = .healthy
+        failure = nil
+    }
+
+    // MARK: Appending
+
+    /// Appends a change and returns its position, which equals the one that `Keyspace` assigned.
+    @inline(__always)
+    @discardableResult
+    public mutating func append(_ record: borrowing JournalRecord) -> CommitPosition {
+        let bytes = record.encodedBytes
+        let at = makePlace(bytes)
+        unsafe record.encode(bytes, at: buffer + at)
+        if record.takesPosition { appended += 1 }
+        return appended
+    }
+
+    /// Appends a transaction's end record, which has its own position.
+    @discardableResult
+    public mutating func append(_ end: TransactionEnd) -> CommitPosition {
+        invariant(
+            end.others.count <= Slot.shardsMax,
+            "a transaction has more participants than there can be shards")
+        let at = makePlace(end.encodedBytes)
+        unsafe end.encode(at: buffer + at)
+        appended += 1
+        return appended
+    }
+
+    /// Whether the journal does not yet record the latest sync, and no pending frame will. An idle
+    /// journal then needs `appendWatermark`, a write and a sync. Otherwise damage to its last
+    /// frames would look like a tail torn by a power cut.
+    public var wantsWatermark: Bool {
+        mutating get {
+            if state == .failed { return false }
+            guard synced > stated, frameAt < 0, fill == 0, synced == appended else { return false }
+            return state == .healthy || hasRoomForHead
+        }
+    }
+
+    private var hasRoomForHead: Bool {
+        mutating get {
+            let open = unsafe current.pointee
+            return aligned(open.used) + 2 * Frame.headBytes <= open.allocated
+        }
+    }
+
+    /// Appends a frame that only says how far the journal is synced. Afterwards, check `wantsGrowth`
+    /// and `pendingWrite` as usual.
+    public mutating func appendWatermark() {
+        beginFrame(0)
+    }
+
+    /// Reserves `bytes` in the open frame. Starts a new frame or segment if needed.
+    @inline(__always)
+    private mutating func makePlace(_ bytes: Int) -> Int {
+        if frameAt < 0 || fill - frameAt + bytes > JournalWriter.frameBytesTarget {
+            beginFrame(bytes)
+        } else {
+            let open = unsafe current.pointee
+            if aligned(open.used + bytes) > open.allocated - Frame.headBytes {
+                beginFrame(bytes)
+            }
+        }
+        let at = fill
+        fill += bytes
+        unsafe current.pointee.used += bytes
+        if fill > capacity { grow() }
+        return at
+    }
+
+    @inline(never)
+    private mutating func beginFrame(_ bytes: Int) {
+        closeFrame()
+        let open = unsafe current.pointee
+        // Room for one more head is left at the end of each segment.
+        let end = aligned(open.used + Frame.headBytes + bytes) + Frame.headBytes
+        if spare != nil, ringCount < JournalWriter.unsyncedMax,
+            end > open.allocated || open.used >= sizes.bytesMax
+        {
+            openNext()
+        }
+        openFrame()
+    }
+
+    /// Ends the open segment with a frame marked as last, and switches to the spare.
+    private mutating func openNext() {
+        guard var next = spare else { return }
+        // If appends exceeded the requested room and this frame does not fit, the segment grows
+        // before the write. Without the frame, recovery could not notice that the next segment is
+        // missing.
+        openFrame()
+        closeFrame(isLast: true)
+        let open = unsafe current.pointee
+        next.pendingAt = fill
+        next.lastWritten = open.lastWritten
+        next.lastClosed = open.lastClosed
+        ringCount += 1
+        unsafe current.initialize(to: next)
+        spare = nil
+        isRotationWanted = false
+        passWritten()
+    }
+
+    /// Skips segments that are fully written.
+    private mutating func passWritten() {
+        while writing < ringCount - 1 {
+            let open = unsafe place(writing)
+            if unsafe open.pointee.used > open.pointee.written { break }
+            writing += 1
+        }
+    }
+
+    private mutating func openFrame() {
+        frameAt = fill
+        frameFirst = appended + 1
+        frameWatermark = synced
+        fill += Frame.headBytes
+        unsafe current.pointee.used += Frame.headBytes
+        if fill > capacity { grow() }
+    }
+
+    /// Pads the open frame, and writes its head.
+    private mutating func closeFrame(isLast: Bool = false) {
+        guard frameAt >= 0 else { return }
+        let bytes = fill - frameAt
+        let end = frameAt + aligned(bytes)
+        while end > capacity { grow() }
+        let open = unsafe current
+        unsafe (buffer + fill).initializeMemory(as: UInt8.self, repeating: 0, count: end - fill)
+        unsafe open.pointee.used += end - fill
+        unsafe open.pointee.lastClosed = appended
+        fill = end
+        unsafe Frame.write(
+            bytes, first: frameFirst, watermark: frameWatermark, isLast: isLast,
+            key: open.pointee.key, at: buffer + frameAt)
+        frameAt = -1
+    }
+
+    @inline(never)
+    private mutating func grow() {
+        var larger = capacity
+        while larger < fill + 8 { larger *= 2 }
+        if larger == capacity { larger *= 2 }
+        let old = unsafe buffer
+        unsafe buffer = .allocate(byteCount: larger, alignment: 16)
+        unsafe buffer.copyMemory(from: old, byteCount: capacity)
+        unsafe old.deallocate()
+        capacity = larger
+    }
+
+    private var current: UnsafeMutablePointer<Open> {
+        @inline(__always) mutating get { unsafe place(ringCount &- 1) }
+    }
+
+    @inline(__always)
+    private mutating func place(_ number: Int) -> UnsafeMutablePointer<Open> {
+        unsafe ring + ((ringFirst &+ number) & (JournalWriter.unsyncedMax - 1))
+    }
+
+    // MARK: Writing
+
+    /// The next bytes to write: the whole turn's, unless a segment ended during the turn. Nil if
+    /// there are none, or if their space is not allocated yet.
+    public mutating func pendingWrite() -> Write? {
+        guard fill > 0 else { return nil }
+        if state == .failed { return nil }
+        closeFrame()
+        while true {
+            let open = unsafe place(writing)
+            // Pending bytes wait until their space is allocated.
+            let count = unsafe open.pointee.used - open.pointee.written
+            if count > 0 {
+                guard unsafe open.pointee.used <= open.pointee.allocated else { return nil }
+                return unsafe Write(
+                    file: open.pointee.file, offset: open.pointee.written,
+                    bytes: UnsafeRawBufferPointer(
+                        start: buffer + open.pointee.pendingAt, count: count))
+            }
+            if writing == ringCount - 1 { return nil }
+            writing += 1
+        }
+    }
+
+    /// Reports that the pending write has completed in full.
+    public mutating func wrote() {
+        let open = unsafe place(writing)
+        unsafe bytesWritten += UInt64(open.pointee.used - open.pointee.written)
+        unsafe open.pointee.written = open.pointee.used
+        unsafe open.pointee.lastWritten = open.pointee.lastClosed
+        unsafe written = open.pointee.lastWritten
+        stated = frameWatermark
+        recover(from: .writesShort)
+        // A newly opened segment may have no pending bytes yet.
+        passWritten()
+        let last = unsafe current
+        guard writing == ringCount - 1, unsafe last.pointee.used == last.pointee.written
+        else { return }
+        fill = 0
+        unsafe last.pointee.pendingAt = 0
+        if capacity > JournalWriter.bufferBytesKept {
+            unsafe buffer.deallocate()
+            capacity = 64 << 10
+            unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
+        }
+    }
+
+    // MARK: Syncing
+
+    /// Whether a sync should begin: none is in flight, and there are unsynced bytes or a full
+    /// segment not yet marked as synced.
+    public var wantsSync: Bool {
+        mutating get {
+            if state == .failed { return false }
+            return !isSyncing && (bytesWritten > bytesSynced || trimmable < writing)
+        }
+    }
+
+    /// Begins a sync of all that was written; nil when there is nothing to sync, or one is under
+    /// way.
+    public mutating func beginSync() -> Sync? {
+        guard wantsSync else { return nil }
+        isSyncing = true
+        let last = unsafe place(writing).pointee.sequence
+        return Sync(
+            position: written, files: writing - trimmable + 1, bytes: bytesWritten, last: last)
+    }
+
+    /// A file of the sync just begun. The writer must not change between `beginSync` and this call.
+    public mutating func syncFile(_ number: Int) -> DiskFile {
+        unsafe place(trimmable + number).pointee.file
+    }
+
+    /// Reports that all files of the sync are durable.
+    public mutating func synced(_ sync: Sync) {
+        invariant(isSyncing, "a sync ended that never began")
+        isSyncing = false
+        synced = max(synced, sync.position)
+        bytesSynced = sync.bytes
+        while trimmable < ringCount - 1 {
+            guard unsafe place(trimmable).pointee.sequence < sync.last else { break }
+            trimmable += 1
+        }
+    }
+
+    /// The next full, synced segment to truncate and close. Each is returned once.
+    public mutating func nextTrim() -> Trim? {
+        guard trimmable > 0 else { return nil }
+        let open = unsafe place(0).pointee
+        ringFirst = (ringFirst + 1) % JournalWriter.unsyncedMax
+        ringCount -= 1
+        trimmable -= 1
+        writing -= 1
+        return Trim(file: open.file, sequence: open.sequence, bytes: open.used)
+    }
+
+    /// The length to truncate the open segment to at shutdown, after the last write and sync.
+    public var lastTrim: Trim {
+        mutating get {
+            let open = unsafe current.pointee
+            return Trim(file: open.file, sequence: open.sequence, bytes: open.written)
+        }
+    }
+
+    /// The spare that was never used, to be closed and removed when the run ends.
+    public mutating func takeSpare() -> (file: DiskFile, sequence: UInt32)? {
+        guard let spare else { return nil }
+        self.spare = nil
+        return (spare.file, spare.sequence)
+    }
+
+    /// The sequence number of the open segment. A snapshot that begins now must keep the journal from
+    /// this segment on.
+    public var openSequence: UInt32 { mutating get { unsafe current.pointee.sequence } }
+
+    /// The oldest segment that a current or later sync may use. Only earlier segments may be
+    /// removed once a snapshot covers them, because a removed file cannot be synced.
+    private var unsyncedSequence: UInt32 {
+        mutating get { unsafe place(trimmable).pointee.sequence }
+    }
+
+    /// Whether the journal is ready for a snapshot that began at `segment` and ended at `end`: it is
+    /// synced up to `end`, and no earlier segment is still in use.
+    public mutating func covers(_ end: CommitPosition, from segment: UInt32) -> Bool {
+        synced >= end && unsyncedSequence >= segment
+    }
+
+    // MARK: Failure
+
+    /// Records a disk failure. No part of the failed operation counts as done.
+    public mutating func failed(_ failure: DiskFailure, during work: Work) {
+        guard state != .failed else { return }
+        self.failure = failure
+        switch work {
+        case .segment:
+            spareAsked = 0
+            if state == .healthy { state = .short }
+        case .growth:
+            if state == .healthy { state = .short }
+        case .write: state = Shortage.isMeant(by: failure.errno) ? .writesShort : .failed
+        case .sync: state = .failed
+        }
+    }
+}
+
+/// The two errno values for a lack of space, which may be temporary.
+enum Shortage {
+    static let noSpace: Int32 = 28
+    static let quota: Int32 = 122
+
+    static func isMeant(by errno: Int32) -> Bool { errno == noSpace || errno == quota }
+}

@@ -1,0 +1,142 @@
+public import Keyspace
+
+/// Lists the valid files of a directory. The manifest is replaced atomically. Files that it does
+/// not list are left over from unfinished work.
+///
+/// ```
+///  0  "ntl-man\n"
+///  8  u32  format version
+/// 12  u64 × 2  node
+/// 28  u64  snapshot; 0 is none
+/// 36  u32  epochs
+///     of each: u64 number, u64 salt, u32 shards, and of each shard
+///         u64  position that the snapshot covers
+///         u64  position of the last change; all ones while the epoch runs
+///         u32  first segment; 0 when none is needed
+///     u32  CRC-32C of all before
+/// ```
+public struct Manifest: Hashable, Sendable {
+    public struct Extent: Hashable, Sendable {
+        /// The snapshot has everything up to here.
+        public var start: CommitPosition
+        /// The position of the last change, fixed when the next epoch began; nil while this epoch
+        /// runs.
+        public var end: CommitPosition?
+        /// The segment that has the change after `start`; 0 when none is needed.
+        public var firstSegment: UInt32
+
+        public init(start: CommitPosition, end: CommitPosition?, firstSegment: UInt32) {
+            self.start = start
+            self.end = end
+            self.firstSegment = firstSegment
+        }
+    }
+
+    public struct Run: Hashable, Sendable {
+        public var number: UInt64
+        public var salt: UInt64
+        public var journals: [Extent]
+
+        public init(number: UInt64, salt: UInt64, journals: [Extent]) {
+            self.number = number
+            self.salt = salt
+            self.journals = journals
+        }
+    }
+
+    public var node: NodeID
+    /// The snapshot's number. A newer snapshot is accepted too.
+    public var snapshot: UInt64
+    /// Oldest first; the last is the running one.
+    public var runs: [Run]
+
+    public static let version: UInt32 = 2
+    static let bytesMax = 64 << 20
+    private static let magic: StaticString = "ntl-man\n"
+    private static let running = UInt64.max
+
+    public init(node: NodeID, snapshot: UInt64, runs: [Run]) {
+        self.node = node
+        self.snapshot = snapshot
+        self.runs = runs
+    }
+
+    func epoch(_ run: Run) -> Epoch {
+        Epoch(node: node, number: run.number, salt: run.salt, shards: run.journals.count)
+    }
+
+    public var bytes: [UInt8] {
+        var maker = ByteMaker()
+        maker.put(Manifest.magic)
+        maker.put(Manifest.version)
+        maker.put(node.high)
+        maker.put(node.low)
+        maker.put(snapshot)
+        maker.put(UInt32(runs.count))
+        for run in runs {
+            maker.put(run.number)
+            maker.put(run.salt)
+            maker.put(UInt32(run.journals.count))
+            for journal in run.journals {
+                maker.put(journal.start)
+                maker.put(journal.end ?? Manifest.running)
+                maker.put(journal.firstSegment)
+            }
+        }
+        maker.seal()
+        return maker.bytes
+    }
+
+    public static func read(_ bytes: [UInt8]) throws(Damage) -> Manifest {
+        var taker = ByteTaker(bytes)
+        guard taker.take(magic), let version = taker.take(UInt32.self) else {
+            throw Damage(FileNames.manifest, 0, "this is not a manifest")
+        }
+        guard version == 0 || version == Manifest.version else {
+            throw Damage(FileNames.manifest, version: version, expected: Manifest.version)
+        }
+        guard version > 0, let manifest = body(&taker), taker.takeSeal(), taker.left == 0 else {
+            throw Damage(FileNames.manifest, taker.offset, "its checksum does not match")
+        }
+        return manifest
+    }
+
+    private static func body(_ taker: inout ByteTaker) -> Manifest? {
+        guard let high = taker.take(UInt64.self), let low = taker.take(UInt64.self),
+            let snapshot = taker.take(UInt64.self), let count = taker.take(UInt32.self)
+        else { return nil }
+        var manifest = Manifest(
+            node: NodeID(high: high, low: low), snapshot: snapshot, runs: [])
+        for _ in 0..<count {
+            guard let number = taker.take(UInt64.self), let salt = taker.take(UInt64.self),
+                let shards = taker.take(UInt32.self), shards > 0, shards <= Slot.shardsMax,
+                number > manifest.runs.last?.number ?? 0
+            else { return nil }
+            var run = Run(number: number, salt: salt, journals: [])
+            for _ in 0..<shards {
+                guard let start = taker.take(UInt64.self), let end = taker.take(UInt64.self),
+                    let first = taker.take(UInt32.self)
+                else { return nil }
+                run.journals.append(
+                    Extent(start: start, end: end == running ? nil : end, firstSegment: first))
+            }
+            manifest.runs.append(run)
+        }
+        return manifest
+    }
+
+    /// The manifest after a clean shutdown, with all journals synced up to these positions. If the
+    /// next start finds a shorter journal, that is damage.
+    public func closed(at ends: [CommitPosition]) -> Manifest {
+        var closed = self
+        guard var run = closed.runs.popLast() else { return self }
+        for (shard, end) in zip(run.journals.indices, ends) { run.journals[shard].end = end }
+        closed.runs.append(run)
+        return closed
+    }
+
+    /// Replaces the manifest on disk.
+    public func write(_ disk: any Disk) throws(DiskFailure) {
+        try disk.replace(FileNames.manifest, with: bytes)
+    }
+}

@@ -1,0 +1,139 @@
+public import Keyspace
+
+/// Applies recovered records to a shard's keyspace: whole values, and splices of lists and bytes.
+///
+/// A splice applies only to the value whose stamp it names. That value can be missing for these
+/// reasons:
+///
+/// - The snapshot has a newer value, or found the key deleted. The splice is then obsolete.
+/// - An uncommitted transaction last changed the value. Its records were kept (`passOver`) and are
+///   applied now: a write includes the writes that it builds on, just as when whole values are
+///   journaled.
+/// - The record was evicted.
+/// - Otherwise something is wrong, and the result is `changed`.
+@safe
+public struct Replay {
+    private struct Passed {
+        var record: Incoming
+        var splice: ListSplice?
+        var base: Stamp
+        var key: [UInt8]
+        var value: [UInt8]
+    }
+
+    /// Records of uncommitted transactions, by key hash, in journal order.
+    private var passed: [UInt64: [Passed]] = [:]
+
+    public init() {}
+
+    /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
+    public mutating func passOver(
+        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+        at now: Int64
+    ) {
+        let isSplice = record.kind == .spliced
+        let isUpdate = record.kind == .updated
+        let isShortString = record.isShortString
+        let hasParts = record.valueKind != .json || !isShortString
+        let isExpired = record.isExpired(at: now) && isShortString
+        guard isSplice || isUpdate && hasParts, !isExpired else { return }
+        let one = unsafe Passed(
+            record: Replay.incoming(record, key, owner, contentType),
+            splice: isSplice ? record.splice : nil,
+            base: record.base, key: Array(record.key), value: Array(record.value))
+        passed[key.hash, default: []].append(one)
+    }
+
+    /// Applies a record to the keyspace. `contentType` is this run's number for the record's
+    /// content type.
+    public mutating func take(
+        _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
+        at now: Int64, into keyspace: inout Keyspace
+    ) -> Keyspace.Applied {
+        if record.kind == .evicted {
+            keyspace.forget(key, upTo: record.stamp)
+            return .taken
+        }
+        var incoming = Replay.incoming(record, key, owner, contentType)
+        let isExpired = record.isExpired(at: now)
+        // A later record may extend the expiry of any value but a short string without repeating
+        // the value. So an expired one is still loaded: it is invisible, and the keyspace removes
+        // it later.
+        if isExpired, record.isShortString { incoming.expire() }
+        guard record.kind == .spliced, !incoming.isTombstone else {
+            return keyspace.apply(incoming, at: now, isJournaled: false)
+        }
+        let splice = record.splice
+        var applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
+        if applied == .changed, bringBack(key, to: record.base, at: now, into: &keyspace) {
+            applied = keyspace.apply(incoming, splicing: splice, on: record.base, at: now)
+        }
+        if applied == .changed, isExpired {
+            incoming.expire()
+            return keyspace.apply(incoming, at: now, isJournaled: false)
+        }
+        if applied == .changed, record.isOvertaken || keyspace.evicts { return .stale }
+        return applied
+    }
+
+    private static func incoming(
+        _ record: borrowing JournalRecord, _ key: Key, _ owner: Principal, _ contentType: UInt16
+    ) -> Incoming {
+        unsafe Incoming(
+            key, Value(record.valueKind, record.value, contentType: contentType),
+            version: record.version,
+            stamp: record.stamp, created: record.created, owner: owner,
+            expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
+    }
+
+    /// Applies the kept records that led to the list with this stamp, and returns whether there
+    /// were any. Ignores other records of the list, which an earlier run may have abandoned.
+    private mutating func bringBack(
+        _ key: Key, to stamp: Stamp, at now: Int64, into keyspace: inout Keyspace
+    ) -> Bool {
+        guard let all = passed[key.hash] else { return false }
+        var steps: [Int] = []
+        var wanted = stamp
+        for place in all.indices.reversed() where all[place].record.stamp == wanted {
+            guard all[place].record.key.table == key.table,
+                unsafe all[place].key.elementsEqual(key.bytes)
+            else { continue }
+            steps.append(place)
+            if all[place].splice == nil { break }
+            wanted = all[place].base
+        }
+        for place in steps.reversed() {
+            var record = all[place].record
+            record.key = key
+            unsafe all[place].value.withUnsafeBytes { bytes in
+                if var splice = all[place].splice {
+                    unsafe splice.inserted = unsafe bytes
+                    _ = keyspace.apply(record, splicing: splice, on: all[place].base, at: now)
+                } else {
+                    unsafe record.value.bytes = unsafe bytes
+                    _ = keyspace.apply(record, at: now, isJournaled: false)
+                }
+            }
+        }
+        return !steps.isEmpty
+    }
+}
+
+extension JournalRecord {
+    /// Whether this is a whole string that is journaled again whenever its expiry changes.
+    fileprivate var isShortString: Bool {
+        unsafe kind == .updated && valueKind.isString && value.count < Record.roomyFrom
+    }
+}
+
+extension Incoming {
+    /// Turns an expired record into the tombstone that the keyspace would have left.
+    fileprivate mutating func expire() {
+        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        value = unsafe Value(.json, none)
+        version += 1
+        created = Record.expiry(of: stamp, atMs: expiresAt)
+        expiresAt = 0
+        isTombstone = true
+    }
+}

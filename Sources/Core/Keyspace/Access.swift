@@ -1,0 +1,304 @@
+/// Decides who may read a record and who may change it.
+///
+/// This file is the only place that decides access, for every command of every protocol. A table
+/// has a read rule and a write rule. A caller (`Asker`) has a principal, rights, and perhaps a list
+/// of topics (`Grants`). Together they give an `OwnerSet`: the owners whose records the caller may
+/// access. The set is computed on demand from the current rules. No session, stream or message
+/// stores one.
+
+/// The principal and rights with which a command runs. Created when a credential is checked, and
+/// sent with each command to the key's shard.
+public struct Asker: Hashable, Sendable, BitwiseCopyable {
+    public struct Rights: OptionSet, Hashable, Sendable, BitwiseCopyable {
+        public let rawValue: UInt32
+
+        @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
+
+        // These are computed properties: every request checks some of them, and reading another
+        // module's stored constant costs a call.
+        @inlinable public static var admin: Rights { Rights(rawValue: 1) }
+        /// The credential's topics give access to tables with the rule `granted`. Without this
+        /// right, the topics only restrict what the principal may do.
+        @inlinable public static var opensTopics: Rights { Rights(rawValue: 2) }
+        /// May change ownerless records, and may read them even in tables with no explicit `read`
+        /// rule. Redis clients that have not logged in write such records, often for sessions.
+        @inlinable public static var ownerless: Rights { Rights(rawValue: 4) }
+        /// May write without logging in. A Redis client on this machine has this right. With
+        /// `admin`, it makes `Principal.hiddenAdmin` the owner of new records.
+        @inlinable public static var writesAsNobody: Rights { Rights(rawValue: 8) }
+        /// An API key without the scope `read`, or without `write`. It can still read public
+        /// records.
+        @inlinable public static var readsNothing: Rights { Rights(rawValue: 16) }
+        @inlinable public static var writesNothing: Rights { Rights(rawValue: 32) }
+        /// Marks an admin's credential that may not administer the node.
+        @inlinable public static var plain: Rights { Rights(rawValue: 64) }
+        /// Its writes leave the memory that is kept for the admin.
+        @inlinable public static var sparesReserve: Rights { Rights(rawValue: 128) }
+        /// The node has stored the bytes of a file, and writes its record for the caller.
+        @inlinable public static var writesFiles: Rights { Rights(rawValue: 1 << 15) }
+        /// See `isBackend`.
+        @inlinable public static var backend: Rights { Rights(rawValue: 1 << 16) }
+    }
+
+    public let principal: Principal
+    /// The number of the credential's topic list; 0 if it has none.
+    public let grants: GrantsNumber
+    public let rights: Rights
+
+    @inlinable
+    public init(_ principal: Principal, _ rights: Rights = [], grants: GrantsNumber = 0) {
+        self.principal = principal
+        self.rights =
+            principal == .system && !rights.contains(.plain)
+            ? rights.union([.admin, .ownerless]) : rights
+        self.grants = grants
+    }
+
+    /// A client that has presented no credential.
+    @inlinable public static var nobody: Asker { Asker(.anonymous) }
+    public static let admin = Asker(.system)
+    /// The node, when it writes an internal record that a user has caused.
+    public static let forUser = Asker(.system, .sparesReserve)
+    /// A Redis client on this machine that has not logged in.
+    public static let defaultUser = Asker(.anonymous, [.ownerless, .writesAsNobody])
+
+    /// `Principal.postgres` or `Principal.pusher` at work. No rule binds it, and a record that it
+    /// puts becomes its own.
+    public static func node(_ part: Principal) -> Asker {
+        Asker(part, [.admin, .ownerless, .backend, .sparesReserve])
+    }
+
+    @inlinable public var isSignedIn: Bool { principal != .anonymous }
+    /// The owner of the records that a Redis client creates.
+    @inlinable public var author: Principal {
+        isAdmin && rights.contains(.writesAsNobody) ? .hiddenAdmin : principal
+    }
+    @inlinable public var isAdmin: Bool { rights.contains(.admin) }
+    /// Whether the caller may change the node's tables, users and connections. An admin's
+    /// credential with a topic list is limited to those topics.
+    @inlinable public var mayAdminister: Bool { isAdmin && grants == 0 }
+
+    /// Whether the caller is signed in but may not administer the node.
+    @inlinable public var isOrdinaryUser: Bool { isSignedIn && !mayAdminister }
+
+    /// The admin, or a Redis client on this machine without a login. No limit for users binds them.
+    @inlinable public var isTrusted: Bool { mayAdminister || rights.contains(.writesAsNobody) }
+
+    /// The caller is an application's backend, which writes for many people. It is no admin: its
+    /// topic lists and the tables' rules decide what it may do.
+    @inlinable public var isBackend: Bool { rights.contains(.backend) }
+
+    /// Whether only the node's own limits bind the caller, and no quota, rate or share of one user.
+    @inlinable public var hasNoUserLimits: Bool { isTrusted || isBackend }
+
+    /// A copy of this caller with additional rights.
+    @inlinable public func adding(_ more: Rights) -> Asker {
+        Asker(principal, rights.union(more), grants: grants)
+    }
+}
+
+/// Identifies a list of topics. Equal lists share one number.
+public typealias GrantsNumber = UInt32
+
+/// Who may read a table's records. The first case is the default.
+public enum ReadRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
+    /// Everybody may read, even without a token.
+    case open
+    /// Everybody who is signed in.
+    case authenticated
+    /// Each user may read only their own records.
+    case owner
+    /// Clients whose token names the key.
+    case granted
+    case admin
+    /// What `owner` means in the table `files`: the keys in the user's folder, or those that the
+    /// token opens.
+    case folder
+    /// The table `pusher`: see `TableRules.channelRule`.
+    case channels
+
+    /// The rules that an admin can choose.
+    public static var allCases: [ReadRule] { [.open, .authenticated, .owner, .granted, .admin] }
+}
+
+/// Who may create a table's records and change them.
+public enum WriteRule: UInt8, Sendable, BitwiseCopyable, CaseIterable {
+    /// Everybody who is signed in may create a record; only its owner may change it.
+    case owner
+    /// Everybody who is signed in may change every record that has an owner.
+    case authenticated
+    /// Clients whose token names the key.
+    case granted
+    case admin
+    /// The rule of the table `files`. Like `ReadRule.folder`, but without `writesFiles` a client
+    /// can only delete.
+    case folder
+    /// The table `pusher`: like `granted`, and backends too.
+    case channels
+
+    /// The rules that an admin can choose.
+    public static var allCases: [WriteRule] { [.owner, .authenticated, .granted, .admin] }
+}
+
+/// A table's rules for reading and writing.
+public struct TableRules: Hashable, Sendable, BitwiseCopyable {
+    public var read: ReadRule
+    public var write: WriteRule
+    /// The admin set `read` explicitly for this table, so it also covers what `unlisted` hides.
+    public var isReadSet: Bool
+    /// With `ReadRule.channels`: the rule that the admin has set. It opens only public channels.
+    public var channelRule: ReadRule?
+
+    /// The read rule as the admin knows it.
+    public var shownRead: ReadRule { channelRule ?? read }
+
+    @inlinable
+    public init(read: ReadRule = .open, write: WriteRule = .owner, isReadSet: Bool = false) {
+        self.read = read
+        self.write = write
+        self.isReadSet = isReadSet
+    }
+
+    /// The rules of a user's private space. No table rule opens that space to other users.
+    public static let ofOwnSpace = TableRules(read: .owner, write: .owner, isReadSet: true)
+
+    /// The owners whose records the caller may read.
+    @inlinable @inline(__always)
+    public func reading(_ asker: Asker) -> OwnerSet {
+        if read == .open { return OwnerSet.owned.union(unlisted(asker)) }
+        return readingClosed(asker)
+    }
+
+    /// Which of the records that are hidden without an explicit `read` rule the caller may read.
+    @inlinable @inline(__always)
+    func unlisted(_ asker: Asker) -> OwnerSet {
+        guard isReadSet || asker.rights.contains(.ownerless) else { return .nothing }
+        return isReadSet || asker.isAdmin ? OwnerSet.ownerless.union(.hiddenAdmin) : .ownerless
+    }
+
+    /// Whether every record that the caller can read in the table is public. Only such lists are
+    /// compressed.
+    public func showsOnlyPublic(to asker: Asker) -> Bool {
+        read == .open && reading(asker) == reading(.nobody) && (isReadSet || !asker.isBackend)
+    }
+
+    @inlinable
+    func readingClosed(_ asker: Asker) -> OwnerSet {
+        if read == .channels { return readingChannels(asker) }
+        guard asker.isSignedIn, !asker.rights.contains(.readsNothing) else { return .nothing }
+        let reach: OwnerSet
+        switch read {
+        case .open: return OwnerSet.owned.union(unlisted(asker))
+        case .authenticated: reach = OwnerSet.owned.union(unlisted(asker))
+        case .owner: reach = asker.isAdmin ? .all : .own
+        case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
+        case .admin, .channels: reach = asker.isAdmin ? .all : .nothing
+        case .folder: reach = asker.folders
+        }
+        return reach.narrowed(by: asker)
+    }
+
+    @inline(never) @usableFromInline
+    func readingChannels(_ asker: Asker) -> OwnerSet {
+        let mayRead = !asker.rights.contains(.readsNothing)
+        let hearsAll = mayRead && (asker.isAdmin || asker.isBackend && channelRule != .admin)
+        if hearsAll, asker.grants == 0 { return .all }
+        if channelRule == .open { return [.all, .onlyNamed, .orPublicChannels] }
+        if hearsAll { return [.all, .onlyNamed] }
+        let reach = TableRules(read: channelRule ?? .admin, isReadSet: true).reading(asker)
+        if reach == .nothing || asker.opensTopics { return reach }
+        return asker.grants == 0 ? reach.union([.onlyNamed, .orPublicChannels]) : .nothing
+    }
+
+    /// The owners whose records the caller may change. `.nothing` also forbids creating records.
+    @inlinable
+    public func writing(_ asker: Asker) -> OwnerSet {
+        guard asker.isSignedIn else {
+            return write == .owner && asker.rights.contains(.writesAsNobody) ? .ownerless : .nothing
+        }
+        if asker.rights.contains(.writesNothing) { return .nothing }
+        // The right to read a record does not include the right to change it.
+        let ownerless: OwnerSet = asker.rights.contains(.ownerless) ? .ownerless : .nothing
+        let reach: OwnerSet
+        switch write {
+        case .owner: reach = asker.isAdmin ? .all : OwnerSet.own.union(ownerless)
+        case .authenticated: reach = OwnerSet.owned.union(.hiddenAdmin).union(ownerless)
+        case .granted: reach = asker.isAdmin || asker.opensTopics ? .all : .nothing
+        case .admin: reach = asker.isAdmin ? .all : .nothing
+        case .channels: reach = asker.mayUsePrivateChannels ? .all : .nothing
+        case .folder:
+            reach = asker.folders.union(
+                asker.rights.contains(.writesFiles) ? [] : [.onlyNamed, .onlyDeletes])
+        }
+        return reach.narrowed(by: asker)
+    }
+}
+
+extension Asker {
+    @inlinable var opensTopics: Bool { grants != 0 && rights.contains(.opensTopics) }
+
+    /// Within its topic lists, if it has any.
+    @inlinable public var mayUsePrivateChannels: Bool { isAdmin || isBackend || opensTopics }
+
+    @inlinable var folders: OwnerSet {
+        isAdmin || opensTopics ? .all : [.all, .onlyNamed, .inFolder]
+    }
+}
+
+/// The owners whose records a caller may access in a table.
+public struct OwnerSet: OptionSet, Hashable, Sendable, BitwiseCopyable {
+    public let rawValue: UInt8
+
+    @inlinable public init(rawValue: UInt8) { self.rawValue = rawValue }
+
+    @inlinable public static var nothing: OwnerSet { OwnerSet([]) }
+    @inlinable public static var own: OwnerSet { OwnerSet(rawValue: 1) }
+    /// Records that nobody owns.
+    @inlinable public static var ownerless: OwnerSet { OwnerSet(rawValue: 2) }
+    @inlinable public static var others: OwnerSet { OwnerSet(rawValue: 4) }
+    /// Limits access to the keys that the credential's topics match. The calling code checks each
+    /// key.
+    @inlinable public static var onlyNamed: OwnerSet { OwnerSet(rawValue: 8) }
+    /// The owners that are `isHidden`.
+    @inlinable public static var hiddenAdmin: OwnerSet { OwnerSet(rawValue: 16) }
+    /// With `onlyNamed`, in the table `files`: only the keys in the user's folder; only deletions.
+    @inlinable public static var inFolder: OwnerSet { OwnerSet(rawValue: 32) }
+    @inlinable public static var onlyDeletes: OwnerSet { OwnerSet(rawValue: 64) }
+    /// With `onlyNamed`, in the table `pusher`: also the keys of public channels.
+    @inlinable public static var orPublicChannels: OwnerSet { OwnerSet(rawValue: 128) }
+
+    @inlinable public static var owned: OwnerSet { OwnerSet(rawValue: 5) }
+    @inlinable public static var all: OwnerSet { OwnerSet(rawValue: 23) }
+
+    @inlinable func narrowed(by asker: Asker) -> OwnerSet {
+        self == .nothing || asker.grants == 0 ? self : union(.onlyNamed)
+    }
+
+    /// Whether the client may access a record of this owner. `isNamed` says whether the
+    /// credential's topics match the key, and is evaluated only if needed.
+    @inlinable @inline(__always)
+    public func covers(
+        recordOf owner: Principal, for asker: Asker, isNamed: @autoclosure () -> Bool
+    ) -> Bool {
+        if self == .all { return true }
+        let whose: OwnerSet =
+            if owner == .anonymous {
+                .ownerless
+            } else if owner.isHidden {
+                .hiddenAdmin
+            } else {
+                owner == asker.principal ? .own : .others
+            }
+        if contains(whose) { return admits(isNamed: isNamed()) }
+        // This has no bit of its own, because nodes of different versions compare their sets.
+        return asker.isBackend && owner.isPartOfNode && contains(.others)
+            && !asker.rights.contains(.readsNothing) && (asker.grants == 0 || isNamed())
+    }
+
+    /// Whether the client may learn if a record exists. `isNamed`: whether the credential names the
+    /// key, or a key that may be in the requested part of the table.
+    @inlinable @inline(__always)
+    public func admits(isNamed: @autoclosure () -> Bool) -> Bool {
+        self != .nothing && (!contains(.onlyNamed) || isNamed())
+    }
+}

@@ -1,0 +1,99 @@
+import Invariant
+
+/// Removes expired fields from hashes.
+///
+/// As with a whole record, every replica and every replay comes to the same result by itself. So
+/// the removal is not journaled, and the record keeps its stamp. Its version grows by one for each
+/// field, however many steps the removal takes.
+extension Keyspace {
+    public var hasExpiringFields: Bool { mutating get { nextFieldEndMs != .max } }
+
+    /// The hash record whose key hashes to `keyHash`, if it is visible and has an expiring field.
+    public mutating func expiringHash(_ keyHash: UInt64, at now: Int64) -> Record? {
+        let ref = findExpiringHash(keyHash)
+        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
+    }
+
+    /// The hash of a key that may have expired fields. The same hash is returned until
+    /// `scheduleFields` is called for it.
+    public mutating func nextDueFields(at now: Int64) -> UInt64? {
+        nextFieldEndMs <= now ? unsafe fieldSchedule.pointee.first?.hash : nil
+    }
+
+    /// Schedules a key for its earliest field, but not before `notBeforeMs`.
+    public mutating func scheduleFields(_ keyHash: UInt64, notBeforeMs: Int64, at now: Int64) {
+        let fieldSchedule = unsafe fieldSchedule
+        if let record = expiringHash(keyHash, at: now) {
+            let dueMs = max(notBeforeMs, unsafe Members(record.value).earliestEndMs)
+            unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
+        } else {
+            unsafe fieldSchedule.pointee.remove(keyHash)
+        }
+        measureSchedule()
+    }
+
+    /// Removes fields that the caller has found expired; `removals` names each of them once. The key's
+    /// bytes must not lie in the arena. False: there was no memory for the smaller hash.
+    public mutating func expireFields(
+        _ key: Key, _ removals: borrowing MemberEdits, at now: Int64
+    ) -> Bool {
+        begin(expecting: 0)
+        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        invariant(ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
+        var head = records[ref].head
+        head.version = min(head.version + UInt64(removals.count), Record.versionMax)
+        let made = unsafe change(removals.bytes, head, key, over: ref, records[ref])
+        guard made.ref != 0 else { return false }
+        if made.isEmpty {
+            let tombstone = bury(
+                made.ref, key.hash, version: head.version, stamp: head.stamp, at: now)
+            note(.expired, tombstone, version: head.version, stamp: head.stamp, journaled: false)
+            return true
+        }
+        note(
+            .updated, records[made.ref], version: head.version, stamp: head.stamp, journaled: false)
+        var splice = ListSplice.none
+        unsafe splice.inserted = removals.bytes
+        spliced = SplicedChange(position: 0, base: head.stamp, splice: splice)
+        return true
+    }
+
+    /// Called after every write of a hash.
+    @inline(never)
+    mutating func scheduleEarliestField(of ref: Ref, _ keyHash: UInt64) {
+        let fieldSchedule = unsafe fieldSchedule
+        let dueMs = unsafe Members(records[ref].value).earliestEndMs
+        guard dueMs != 0 else { return }
+        if let known = unsafe fieldSchedule.pointee.dueMs(of: keyHash) {
+            if known <= dueMs { return }
+        } else {
+            // A deleted or overwritten hash leaves a stale entry. Check several entries per
+            // insertion, so that stale ones are removed faster than they are added.
+            for _ in 0..<3 {
+                guard let other = unsafe fieldSchedule.pointee.nextInRotation() else { break }
+                if findExpiringHash(other.hash) == 0 {
+                    unsafe fieldSchedule.pointee.remove(other.hash)
+                }
+            }
+        }
+        unsafe fieldSchedule.pointee.set(keyHash, dueMs: dueMs)
+        measureSchedule()
+    }
+
+    private mutating func findExpiringHash(_ keyHash: UInt64) -> Ref {
+        index.find(hash: keyHash) { $0.hasExpiringFields }
+    }
+
+    private mutating func measureSchedule() {
+        nextFieldEndMs = unsafe fieldSchedule.pointee.first?.dueMs ?? .max
+        nextTaskMs = min(nextFieldEndMs, sweepDueMs)
+        scheduleBytes = unsafe fieldSchedule.pointee.count * FieldSchedule.entryBytes
+    }
+}
+
+extension Record {
+    /// Each node expires fields by its own clock, so equal stamps do not imply equal fields.
+    public var hasExpiringFields: Bool {
+        unsafe !isTombstone && kind == .hash && Members(value).earliestEndMs != 0
+    }
+}

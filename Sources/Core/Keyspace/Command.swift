@@ -1,0 +1,250 @@
+/// The identity behind a command: the interned number of a name, or a built-in value. 24 bits.
+public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
+    public var rawValue: UInt32
+
+    @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
+
+    /// No user. This is the owner of ownerless records.
+    @inlinable public static var anonymous: Principal { Principal(rawValue: 0) }
+    /// The node itself and its admin. May overwrite any record; the record keeps its owner.
+    @inlinable public static var system: Principal { Principal(rawValue: 1) }
+    /// Owns what the admin creates over RESP. It has the highest number that a record can store.
+    @inlinable public static var hiddenAdmin: Principal { Principal(rawValue: 0xFF_FFFF) }
+    /// `node:postgres` and `node:pusher`: parts of the node that write as backends. No token can
+    /// name them. Until a table has a `read` rule, only the admin and backends read what they own.
+    @inlinable public static var postgres: Principal { Principal(rawValue: 0xFF_FFFE) }
+    @inlinable public static var pusher: Principal { Principal(rawValue: 0xFF_FFFD) }
+    /// Names are numbered from here.
+    public static let firstNamed: UInt32 = 2
+    public static let principalsMax = 1 << 24 - 3
+
+    /// Whether it is one of the three owners whose records need a `read` rule to be public.
+    @inlinable public var isHidden: Bool { rawValue >= Principal.pusher.rawValue }
+    /// Whether it is `postgres` or `pusher`.
+    @inlinable public var isPartOfNode: Bool { self == .postgres || self == .pusher }
+
+    /// Identifies the user in `FairShares`, beside addresses. No client has an address that begins
+    /// with 0xFF: those are for multicast.
+    public var shareNumber: UInt64 { 0xFF << 56 | UInt64(rawValue) }
+}
+
+/// Names a record: its table, its key and their hash.
+///
+/// The caller owns the bytes and must keep them valid during the call. The hash comes from
+/// `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
+@safe
+public struct Key {
+    public var table: TableNumber
+    public var hash: UInt64
+    public var bytes: UnsafeRawBufferPointer
+
+    /// A key has 1 to 1024 bytes (docs/reference/differences-from-redis.md).
+    public static let bytesMax = 1024
+
+    @inlinable @inline(__always)
+    public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash) {
+        self.table = table
+        self.hash = unsafe hashing.hash(table, bytes)
+        unsafe self.bytes = unsafe bytes
+    }
+
+    /// A key whose hash was already computed (on the shard where the request arrived).
+    @inlinable @inline(__always)
+    public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, hash: UInt64) {
+        self.table = table
+        self.hash = hash
+        unsafe self.bytes = unsafe bytes
+    }
+}
+
+/// A value to be stored. Its bytes are the caller's and must not lie in the arena.
+@safe
+public struct Value {
+    public var kind: ValueKind
+    /// The number of the content type of a `.bytes` value.
+    public var contentType: UInt16
+    public var bytes: UnsafeRawBufferPointer
+
+    @inlinable
+    public init(_ kind: ValueKind, _ bytes: UnsafeRawBufferPointer, contentType: UInt16 = 0) {
+        self.kind = kind
+        self.contentType = contentType
+        unsafe self.bytes = unsafe bytes
+    }
+
+    @inlinable public static var none: Value {
+        unsafe Value(.json, UnsafeRawBufferPointer(start: nil, count: 0))
+    }
+}
+
+/// How a write changes a record's expiry.
+public enum Expiry: Equatable, Sendable, BitwiseCopyable {
+    /// The record never expires, and loses any expiry that it had.
+    case never
+    /// The record keeps its expiry.
+    case keep
+    /// The record expires at this time, in milliseconds since 1970. A time in the past is allowed:
+    /// the record is written and expires at once.
+    case at(Int64)
+}
+
+/// The precondition of a write.
+public enum Condition: Equatable, Sendable, BitwiseCopyable {
+    case none
+    /// There is no record (`If-None-Match: *`, NX).
+    case absent
+    /// The record exists (`If-Match: *`, XX).
+    case present
+    /// The record exists with this version (`If-Match: "3"`).
+    case version(UInt64)
+    /// The record exists with this version and stamp (`If-Match` with our ETag).
+    case exactly(UInt64, Stamp)
+}
+
+/// A request to the shard that owns a key. It is plain data, independent of the protocol.
+///
+/// PATCH, INCR, APPEND and their like are a `get` and a `put` in the same turn of the shard:
+/// nothing runs between the two calls.
+@safe
+public struct Command {
+    public enum Kind: UInt8, Sendable {
+        /// Reads a record.
+        case get
+        /// Creates or overwrites a record.
+        case put
+        /// Deletes a record.
+        case delete
+        /// Changes a record's expiry and keeps its value.
+        case expire
+        /// Marks a record as used without reading it (TOUCH).
+        case touch
+        /// Changes part of a list or of a byte value, depending on `value.kind`; see `ListSplice`.
+        case splice
+        /// Counts a table's records and returns the count in `Reply.number`. The key's bytes are
+        /// ignored.
+        case count
+    }
+
+    public var kind: Kind
+    public var key: Key
+    /// The owner of a record that the command creates.
+    public var principal: Principal
+    /// The owners whose records the command may change, from `TableRules.writing`.
+    public var reach: OwnerSet
+    public var value: Value
+    public var expiry: Expiry
+    public var condition: Condition
+    /// The command completes an earlier write. Refusing it would lose data, so quotas do not apply.
+    public var isSequel = false
+    public var splice = ListSplice.none
+
+    @inlinable
+    public init(
+        _ kind: Kind, _ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil,
+        value: Value = .none, expiry: Expiry = .never, condition: Condition = .none
+    ) {
+        self.kind = kind
+        self.key = key
+        self.principal = principal
+        self.reach = reach ?? TableRules().writing(Asker(principal, [.ownerless, .writesAsNobody]))
+        self.value = value
+        self.expiry = expiry
+        self.condition = condition
+    }
+}
+
+/// The number of a journaled change in its shard's sequence. A write's reply and its event are sent
+/// only once the journal reports that position as safe. 0 precedes all positions.
+public typealias CommitPosition = UInt64
+
+/// A shard's result for a command, as plain data.
+@safe
+public struct Reply {
+    public enum Status: UInt8, Sendable {
+        /// The result is in `record`, or in `number` for `count`.
+        case found
+        /// There is no such record.
+        case missing
+        /// The record is new (201).
+        case created
+        /// The record has a new version (200).
+        case updated
+        /// The record is gone; `record` is its tombstone when it left one.
+        case deleted
+        /// Another principal owns the record.
+        case notOwner
+        /// The condition failed. `record` is the current record, if any.
+        case conditionFailed
+        /// The memory limit is reached and nothing may or could be evicted (507, `-OOM`).
+        case outOfMemory
+        /// The write would exceed the quota of the record's owner (507, `-OOM`).
+        case overQuota
+        /// The key or the value is longer than can be stored.
+        case tooLarge
+        /// The change would make a list or a string longer than can be stored.
+        case grownTooLarge
+        /// The journal cannot accept the write, so it was not applied. The shard sets this status,
+        /// not the keyspace.
+        case unwritable
+    }
+
+    /// The reply to a write that the journal cannot accept.
+    public static var unwritable: Reply { Reply(.unwritable) }
+
+    public var status: Status
+    /// Valid until the next call that changes the keyspace.
+    public var record: Record?
+    /// For a write: its position in the journal.
+    public var position: CommitPosition
+    public var number: Int
+
+    @inlinable
+    public init(
+        _ status: Status, _ record: Record? = nil, position: CommitPosition = 0, number: Int = 0
+    ) {
+        self.status = status
+        self.record = record
+        self.position = position
+        self.number = number
+    }
+}
+
+/// A change to a record. Changes are journaled, replicated and published to subscribers.
+///
+/// Changes are results, not commands: applying one by its stamp, once or twice, gives the same
+/// record.
+@safe
+public struct Change {
+    public enum Kind: UInt8, Sendable, BitwiseCopyable {
+        case updated, deleted, expired, evicted
+    }
+
+    public var kind: Kind
+    public var table: TableNumber
+    public var version: UInt64
+    public var stamp: Stamp
+    /// 0 for an expiry: it follows from the record's absolute time and is not journaled.
+    public var position: CommitPosition
+    /// Holds the key and, for an update, the whole record. Valid until the next call that changes
+    /// the keyspace.
+    public var record: Record
+
+    /// Whether the key had no record before. An update without a position only removes expired fields.
+    @inlinable @inline(__always)
+    public var isCreation: Bool {
+        kind == .updated && record.created == record.stamp && position > 0
+    }
+
+    @inlinable
+    public init(
+        kind: Kind, table: TableNumber, version: UInt64, stamp: Stamp, position: CommitPosition,
+        record: Record
+    ) {
+        self.kind = kind
+        self.table = table
+        self.version = version
+        self.stamp = stamp
+        self.position = position
+        self.record = record
+    }
+}

@@ -1,0 +1,445 @@
+import Invariant
+
+/// What happens to a write when the memory limit is reached.
+public enum Eviction: UInt8, Sendable {
+    /// The write is refused; reads still work.
+    case none
+    /// The least recently used records are evicted.
+    case lru
+}
+
+/// The kernel refused a shard's address space reservation. `description` gives the remedy.
+public struct ReservationRefused: Error, CustomStringConvertible {
+    public let bytes: Int
+    public let errno: Int32
+
+    public var description: String {
+        "cannot reserve \(bytes >> 20) MiB of address space for a shard (errno \(errno)); "
+            + "raise the limit on address space (ulimit -v)"
+    }
+}
+
+/// Stores one shard's records of all tables, within a memory limit. It supports lookup by key and
+/// listing in key order. Records have owners, versions, stamps and expiries.
+///
+/// It does no I/O, reads no clock and draws no randomness: time (milliseconds since 1970) and a
+/// seed are arguments, so a test or a simulation can drive it through a year in a second. It is
+/// owned by one thread and has no locks.
+///
+/// Each modifying call first releases the memory that the previous call left readable. So a
+/// `Record` is valid only until the next modifying call. A call's changes are in
+/// `change(0..<changeCount)` afterwards. Work that could pile up (expired records, garbage,
+/// tombstones) is done in bounded steps: a few with every write, the rest in `tend`, which the
+/// shard's loop calls once a turn.
+///
+/// GET and overwriting PUT allocate nothing.
+@safe
+public struct Keyspace: ~Copyable {
+    public struct Settings: Sendable {
+        /// Secret and random, the same for all shards of a node: keys are hashed with it.
+        public var seed: UInt64
+        /// Distinguishes this node's stamps from others'.
+        public var origin: UInt8 = 0
+        /// The shard's total memory limit; 0 is no limit.
+        public var memoryBytesMax = 0
+        public var eviction = Eviction.none
+        /// The per-owner quota, shared by all shards of a node; nil if there is none.
+        public var quota: Quota?
+        /// Tables with a smaller number are the node's own (accounts, rules). Their records are
+        /// never evicted, and some memory is reserved for them.
+        public var ownTables: TableNumber = 0
+        /// A power of two, at least 4 KiB. Small ones are for tests: they make the cleaner work.
+        public var segmentBytes = 256 << 10
+        /// The address space for records, a multiple of the segment size. The index and listings
+        /// reserve 50% more. A `Ref` can address at most 32 GiB.
+        public var addressBytes = 32 << 30
+        /// The most tombstones that are kept. With short keys, 16 Ki of them take about 1.3 MiB.
+        public var tombstonesMax = 16_384
+        /// The most memory that they take, with their keys. No quota counts it.
+        public var tombstoneBytesMax = Int.max
+        /// How long a tombstone is kept. It must outlast a node's time offline, or that node could
+        /// bring back deleted records.
+        public var tombstoneLifeMs: Int64 = 24 * 3_600_000
+
+        public init(seed: UInt64) { self.seed = seed }
+    }
+
+    /// A value's length is kept in 32 bits; Redis has the same limit for a string.
+    public static let valueBytesMax = 512 << 20
+    /// The most records that one call may evict or expire: about two milliseconds of work.
+    public static let removalsPerCallMax = 2048
+    /// The most bytes of dead large records that one `tend` call returns to the kernel.
+    static let givenBackPerCallMax = 2 << 20
+    /// The most bytes that cleaning moves in one call, unless memory pressure forces more.
+    static let cleaningPerCallMax = 256 << 10
+    /// The most bytes that cleaning moves under memory pressure before a write is refused.
+    static let forcedCleaningMax = 8 << 20
+    /// Pages an insertion may need: a split of the index, and a block on each level of a listing.
+    static let pagesPerInsertion = 4 + Listing.pagesForInsertion
+
+    struct TableState {
+        var listing = Listing()
+        var count = 0
+        /// Records with an expiry, and the sum of their expiry times in seconds since 1970.
+        var expiring = 0
+        var endsSum: Int64 = 0
+        /// The table's records are never evicted.
+        var isKept = false
+    }
+
+    var settings: Settings
+    public let hashing: KeyHash
+    let records: RecordSpace
+    var pages: Pages
+    var arena: Arena
+    var index: Index
+    var wheel = ExpiryWheel()
+    var tombstones: Tombstones
+    var tombstoneLifeMs: Int64
+    /// The maximum length of a value after a write. The limit is lower in a cluster.
+    var writtenBytesMax = Keyspace.valueBytesMax
+    public internal(set) var clock: HybridClock
+    /// The position of the last journaled change.
+    public internal(set) var position: CommitPosition = 0
+    var tables: UnsafeMutablePointer<TableState>
+    var tablesCapacity = 8
+    private let changes: UnsafeMutablePointer<Change>
+    public private(set) var changeCount = 0
+    /// The most recent splice. Its bytes are valid as long as those of the command.
+    public internal(set) var spliced = SplicedChange.none
+    /// The hashes of strings that became roomy by a splice in a journal of an earlier version.
+    /// Their next expiry is journaled with the value. See `spliceBytes`.
+    var grownInOldJournal = Set<UInt64>()
+    /// Live records of all tables.
+    public internal(set) var count = 0
+    /// Cleared tables that still have records to remove, in stamp order.
+    var clearings: [Clearing] = []
+    /// Whether a clearing is in progress. Every lookup checks this.
+    var isClearing = false
+    /// The bytes that the cleaner should move next. Writes and deletions increase this number.
+    var cleaningDebt = 0
+    /// The cleaner found no segment worth emptying, or none to move records to.
+    var isCleanerStuck = false
+    /// Records are being bulk loaded and are not in the listings yet; see `beginLoading`.
+    var isLoading = false
+    /// Existing records are being restored. They must all fit, so the memory limit refuses nothing.
+    var isRestoring = false
+    /// Startup loaded more than the memory limit, and the shard may still be above the limit.
+    var isOverfull = false
+    /// While this is set, a write to one of the node's own tables leaves half of their reserve.
+    public var sparesReserve = false
+    /// The client whose request runs, for the quota.
+    public var writer = Asker.nobody
+    /// The entries from which the listings are built after loading.
+    var arrivals = Arrivals(most: 0)
+    /// The bytes reserved for those listings.
+    var promisedBytes = 0
+    /// The age of records is measured by this counter; see `evictOne`.
+    var recency: UInt8 = 0
+    var bytesSinceRecency = 0
+    var tracksRecency: Bool
+    var random: UInt64
+    /// The scratch buffer for editing small collections.
+    var members = MemberBuffer()
+    /// Behind a pointer, so that a copy of the keyspace retains nothing of it.
+    let fieldSchedule: UnsafeMutablePointer<FieldSchedule>
+    var scheduleBytes = 0
+    /// When `nextDueFields` next returns a hash; `.max` is never.
+    public internal(set) var nextFieldEndMs = Int64.max
+    /// The earlier of `nextFieldEndMs` and `sweepDueMs`, so that a turn compares only one time.
+    public internal(set) var nextTaskMs = Int64.max
+    let logNotes: UnsafeMutablePointer<LogNotes>
+    private let region: Region
+
+    /// Creates an empty keyspace. Throws if the kernel refuses the address space.
+    public static func make(_ settings: Settings) throws(ReservationRefused) -> Keyspace {
+        let layout = Layout(settings)
+        guard let base = unsafe Region.reserve(layout.total)
+        else { throw ReservationRefused(bytes: layout.total, errno: currentErrno()) }
+        let notes = unsafe base + layout.notes
+        guard unsafe Region.open(notes, layout.total - layout.notes) else {
+            let errno = currentErrno()
+            _ = unsafe Region(owning: base, bytes: layout.total)
+            throw ReservationRefused(bytes: layout.total, errno: errno)
+        }
+        return unsafe Keyspace(settings, layout, base)
+    }
+
+    /// The offsets of the keyspace's parts in the reserved address space.
+    private struct Layout {
+        let segments: Int
+        let pages: Int
+        let pagesMax: Int
+        let notes: Int
+        let table: Int
+        let total: Int
+
+        init(_ settings: Settings) {
+            invariant(
+                settings.segmentBytes >= 4096 && settings.segmentBytes.nonzeroBitCount == 1,
+                "a segment's size is not a power of two from 4 KiB on")
+            invariant(settings.addressBytes <= 32 << 30, "a Ref can't name so much memory")
+            segments = settings.addressBytes / settings.segmentBytes
+            pages = segments * settings.segmentBytes
+            pagesMax = pages / 2 / Pages.pageBytes
+            notes = pages + pagesMax * Pages.pageBytes
+            table = notes + (pagesMax + 4095) & ~4095
+            total = table + (Arena.tableBytes(segments) + 4095) & ~4095
+        }
+    }
+
+    private init(_ settings: Settings, _ layout: Layout, _ base: UnsafeMutableRawPointer) {
+        self.settings = settings
+        unsafe region = Region(owning: base, bytes: layout.total)
+        hashing = KeyHash(seed: settings.seed)
+        records = unsafe RecordSpace(base)
+        pages = unsafe Pages(
+            base: base + layout.pages, pagesMax: layout.pagesMax, notes: base + layout.notes)
+        arena = unsafe Arena(
+            base: base, segmentBytes: settings.segmentBytes, segmentsMax: layout.segments,
+            table: base + layout.table)
+        index = Index(pages: &pages, records: records, hashing: hashing)
+        tombstones = Tombstones(
+            entriesMax: settings.tombstonesMax, bytesMax: settings.tombstoneBytesMax)
+        tombstoneLifeMs = settings.tombstoneLifeMs
+        clock = HybridClock(origin: settings.origin)
+        unsafe tables = .allocate(capacity: tablesCapacity)
+        unsafe tables.initialize(repeating: TableState(), count: tablesCapacity)
+        unsafe changes = .allocate(capacity: Keyspace.removalsPerCallMax + 2)
+        unsafe fieldSchedule = .allocate(capacity: 1)
+        unsafe fieldSchedule.initialize(to: FieldSchedule())
+        unsafe logNotes = .allocate(capacity: 1)
+        unsafe logNotes.initialize(to: LogNotes())
+        tracksRecency = settings.eviction == .lru
+        random = settings.seed | 1
+    }
+
+    deinit {
+        unsafe tables.deallocate()
+        unsafe changes.deallocate()
+        unsafe fieldSchedule.deinitialize(count: 1).deallocate()
+        unsafe logNotes.deinitialize(count: 1).deallocate()
+    }
+
+    // MARK: Reading
+
+    /// Returns the key's record, if it exists and has not expired.
+    ///
+    /// Here and below, read-only methods on the request path are `mutating`, because a non-mutating
+    /// call copies the whole keyspace (docs/internals/compiler-workarounds.md).
+    public mutating func get(_ key: Key, at now: Int64) -> Record? {
+        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        guard ref != 0 else { return nil }
+        let record = records[ref]
+        guard isVisible(record, at: now) else { return nil }
+        if tracksRecency { record.touch(recency) }
+        return record
+    }
+
+    /// The record whose key has this hash.
+    public mutating func record(withHash hash: UInt64, at now: Int64) -> Record? {
+        let ref = index.find(hash: hash) { !$0.isTombstone }
+        return ref != 0 && isVisible(records[ref], at: now) ? records[ref] : nil
+    }
+
+    /// The state of a key. It remains available after a deletion, as long as the tombstone is kept.
+    public struct Trace {
+        /// Differs after every change of the key, including deletion and expiry.
+        public var number: UInt64
+        public var owner: Principal
+        public var isThere: Bool
+    }
+
+    public mutating func trace(of key: Key, at now: Int64) -> Trace? {
+        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        guard ref != 0 else { return nil }
+        let record = records[ref]
+        let isThere = isVisible(record, at: now)
+        return Trace(
+            number: isThere ? record.revision : ~record.stamp.rawValue, owner: record.owner,
+            isThere: isThere)
+    }
+
+    /// Like `get(_:at:)`, with the result of `fetch` as `near`. The keyspace must not have changed
+    /// since that `fetch`.
+    public mutating func get(_ key: Key, near: FetchedRecord, at now: Int64) -> Record? {
+        let ref = near.ref
+        guard ref != 0, unsafe records[ref].isNamed(key.table, key.bytes) else {
+            return get(key, at: now)
+        }
+        let record = records[ref]
+        guard isVisible(record, at: now) else { return nil }
+        if tracksRecency { record.touch(recency) }
+        return record
+    }
+
+    /// Prefetches the index bucket of this hash.
+    ///
+    /// For a pipeline, call this for all hashes, then `fetch` for all hashes, then run the
+    /// commands. The cache misses of many records then overlap.
+    public mutating func prepare(_ hash: UInt64) { index.fetchBucket(hash) }
+
+    /// Prefetches the record that most likely has this hash.
+    @discardableResult
+    public mutating func fetch(_ hash: UInt64) -> FetchedRecord {
+        FetchedRecord(ref: index.fetchRecord(hash))
+    }
+
+    /// The number of live records in a table. Expired records count until they are removed.
+    public mutating func count(of table: TableNumber) -> Int {
+        Int(table) < tablesCapacity ? unsafe tables[Int(table)].count : 0
+    }
+
+    /// How many of a table's records have an expiry, and the sum of their expiry times in seconds
+    /// since 1970. Each time is capped at the year 36,000.
+    public func ends(of table: TableNumber) -> (count: Int, secondsSum: Int64) {
+        guard Int(table) < tablesCapacity else { return (0, 0) }
+        return unsafe (tables[Int(table)].expiring, tables[Int(table)].endsSum)
+    }
+
+    static let endsSecondsMax: Int64 = 1 << 40
+
+    /// Whether a table is internal to the node, such as the table of accounts. The parts of logs
+    /// are users' data, and may not take the reserve.
+    @inline(__always)
+    func isOwn(_ table: TableNumber) -> Bool {
+        table < settings.ownTables && table != LogParts.table
+    }
+
+    /// The shard's resident memory: segments, pages and all other parts, whether in use, garbage or
+    /// kept for reuse.
+    public var memoryBytes: Int { arena.residentBytes + otherBytes }
+
+    /// The part of `memoryBytes` that may be on the heap.
+    public var heapBytes: Int { otherBytes - pages.residentBytes }
+
+    /// Bytes of live records, headers included.
+    public var liveBytes: Int { arena.live }
+
+    /// Whether records are evicted at the memory limit.
+    public var evicts: Bool { settings.eviction == .lru }
+
+    /// The number of remembered deletions, including those of keys that were recreated since.
+    public var tombstoneEntries: Int { tombstones.count }
+
+    var otherBytes: Int {
+        pages.residentBytes + index.directoryBytes + ExpiryWheel.bytes + tombstones.bytes
+            + tablesCapacity * MemoryLayout<TableState>.stride + promisedBytes + scheduleBytes
+    }
+
+    /// The changes of the last modifying call, in order. Valid until the next such call.
+    public mutating func change(_ number: Int) -> Change {
+        invariant(number < changeCount, "a change that didn't happen was asked for")
+        return unsafe changes[number]
+    }
+
+    // MARK: The entry point for protocols
+
+    /// Carries out a command now.
+    public mutating func run(_ command: borrowing Command, at now: Int64) -> Reply {
+        // Reset here, not in each command. A command that is refused early would otherwise leave
+        // the previous call's changes, and they would be journaled twice.
+        forgetChanges()
+        if let quota = settings.quota, exceeds(quota, command, at: now) { return Reply(.overQuota) }
+        switch command.kind {
+        case .get:
+            guard let record = get(command.key, at: now) else { return Reply(.missing) }
+            return Reply(.found, record)
+        case .put: return put(command, at: now)
+        case .delete: return delete(command, at: now)
+        case .expire: return expire(command, at: now)
+        case .splice:
+            switch command.value.kind {
+            case .hash, .set, .sortedSet: return edit(command, at: now)
+            case .bytes: return spliceBytes(command, at: now)
+            case .json, .list: return splice(command, at: now)
+            case .log: return editLog(command, at: now)
+            }
+        case .touch:
+            guard let record = get(command.key, at: now) else { return Reply(.missing) }
+            return Reply(.found, record)
+        case .count: return Reply(.found, number: count(of: command.key.table))
+        }
+    }
+
+    // MARK: For the other parts
+
+    @inline(__always)
+    func isVisible(_ record: Record, at now: Int64) -> Bool {
+        let flags = record.read(4, UInt16.self)
+        if isClearing, clearings.place(of: record) != nil { return false }
+        if flags & (Record.Flag.tombstone | Record.Flag.expires) == 0 { return true }
+        if flags & Record.Flag.tombstone != 0 { return false }
+        let end = record.expiresAt
+        return end > now || end == 0
+    }
+
+    /// Schedules the expiry of a live record.
+    mutating func awaitEnd(of ref: Ref) {
+        wheel.link(ref, records)
+        let state = unsafe tables + Int(records[ref].table)
+        unsafe state.pointee.expiring += 1
+        unsafe state.pointee.endsSum &+= min(
+            records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+    }
+
+    /// Undoes `awaitEnd`. The record must not have changed since.
+    mutating func dropEnd(of ref: Ref) {
+        wheel.unlink(ref, records)
+        if isClearing, clearings.place(of: records[ref]) != nil { return }
+        let state = unsafe tables + Int(records[ref].table)
+        unsafe state.pointee.expiring -= 1
+        unsafe state.pointee.endsSum &-= min(
+            records[ref].expiresAt / 1000, Keyspace.endsSecondsMax)
+    }
+
+    mutating func forgetChanges() { changeCount = 0 }
+
+    /// Reserves a position for a journal entry that changes no record.
+    public mutating func passPosition() -> CommitPosition {
+        position += 1
+        return position
+    }
+
+    /// Records a change. A journaled change gets the next position.
+    @discardableResult
+    mutating func note(
+        _ kind: Change.Kind, _ record: Record, version: UInt64, stamp: Stamp, journaled: Bool = true
+    ) -> CommitPosition {
+        invariant(
+            changeCount < Keyspace.removalsPerCallMax + 2, "one call made more changes than may be")
+        if journaled { position += 1 }
+        let change = Change(
+            kind: kind, table: record.table, version: version, stamp: stamp,
+            position: journaled ? position : 0, record: record)
+        unsafe (changes + changeCount).initialize(to: change)
+        changeCount += 1
+        return position
+    }
+
+    /// Ensures that `tables` has an entry for this table.
+    @inline(__always)
+    mutating func open(_ table: TableNumber) {
+        if Int(table) >= tablesCapacity { growTables(toHold: table) }
+    }
+
+    @inline(never)
+    private mutating func growTables(toHold table: TableNumber) {
+        invariant(Int(table) < Tables.tablesMax, "a table number nobody gave out")
+        var capacity = tablesCapacity
+        while capacity <= Int(table) { capacity *= 2 }
+        let larger = UnsafeMutablePointer<TableState>.allocate(capacity: capacity)
+        unsafe larger.initialize(repeating: TableState(), count: capacity)
+        unsafe larger.update(from: tables, count: tablesCapacity)
+        unsafe tables.deallocate()
+        unsafe tables = unsafe larger
+        tablesCapacity = capacity
+    }
+}
+
+/// A record prefetched before its command runs. Valid until the next change.
+public struct FetchedRecord: BitwiseCopyable, Sendable {
+    let ref: Ref
+
+    public static let none = FetchedRecord(ref: 0)
+}

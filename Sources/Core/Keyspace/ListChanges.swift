@@ -1,0 +1,259 @@
+import Glibc
+import Invariant
+
+/// A change to part of a value: it replaces a range of bytes. In a list, the old and the new bytes
+/// are whole elements.
+@safe
+public struct ListSplice {
+    public var place: Int
+    public var removed: Int
+    /// The new bytes, which must not lie in the arena. List elements are encoded by
+    /// `ListForm.write`.
+    public var inserted: UnsafeRawBufferPointer
+    /// The change in the list's element count; negative if the list shrinks.
+    public var countChange: Int
+
+    @inlinable
+    public init(
+        place: Int, removed: Int, inserted: UnsafeRawBufferPointer, countChange: Int
+    ) {
+        self.place = place
+        self.removed = removed
+        unsafe self.inserted = unsafe inserted
+        self.countChange = countChange
+    }
+
+    @inlinable public static var none: ListSplice {
+        unsafe ListSplice(
+            place: 0, removed: 0, inserted: UnsafeRawBufferPointer(start: nil, count: 0),
+            countChange: 0)
+    }
+}
+
+/// The splice that produced the change at a position, if it changed part of a list. It is enough to
+/// update a copy of the old list.
+@safe
+public struct SplicedChange {
+    /// The change's position; 0 is none.
+    public var position: CommitPosition
+    /// The stamp of the list that was changed.
+    public var base: Stamp
+    /// The inserted bytes point into the command's memory.
+    public var splice: ListSplice
+
+    static var none: SplicedChange {
+        SplicedChange(position: 0, base: Stamp(rawValue: 0), splice: .none)
+    }
+}
+
+/// Lists are changed in place where that is possible.
+extension Keyspace {
+    /// Applies `command.splice` to the key's list. Creates a missing list, and deletes a list that
+    /// loses its last element. The caller has checked that the key holds no other kind of value.
+    mutating func splice(_ command: borrowing Command, at now: Int64) -> Reply {
+        let splice = command.splice
+        let keyCount = unsafe command.key.bytes.count
+        guard keyCount > 0, keyCount <= Key.bytesMax else { return Reply(.tooLarge) }
+        let before = get(command.key, at: now).map { unsafe ListForm($0.value) }
+        let inserted = unsafe splice.inserted.count
+        let used = (before?.used ?? 0) - splice.removed + inserted
+        let count = (before?.count ?? 0) + splice.countChange
+        if count == 0 { return delete(command, at: now) }
+        guard used <= writtenBytesMax / 2 else { return Reply(.grownTooLarge) }
+
+        begin(expecting: Record.fixedBytes + 32 + keyCount + 2 * used)
+        let ref = liveOrTombstone(command.key, at: now)
+        let live = ref == 0 || records[ref].isTombstone ? nil : records[ref]
+        if let refusal = refusal(command, live) { return refusal }
+        // The list may have been evicted since the caller measured it.
+        let usedNow = live.map { unsafe $0.kind == .list ? ListForm($0.value).used : -1 } ?? 0
+        guard splice.place + splice.removed <= usedNow else { return Reply(.outOfMemory) }
+        let old = ref == 0 ? nil : records[ref]
+        var head = Record.Head()
+        head.kind = .list
+        head.version = min((old?.version ?? 0) + 1, Record.versionMax)
+        head.owner = command.principal
+        if let live { head.owner = live.owner }
+        head.table = command.key.table
+        head.expiresAt = live?.expiresAt ?? 0
+        head.stamp = clock.next(at: now)
+        head.created = live?.created ?? head.stamp
+        let base = live?.stamp
+        guard let record = make(splice, head, command.key, over: ref, live)
+        else { return Reply(.outOfMemory) }
+        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        if let base {
+            spliced = SplicedChange(position: position, base: base, splice: splice)
+        }
+        return Reply(base == nil ? .created : .updated, record, position: position)
+    }
+
+    /// Updates a list or byte value by a splice, ignoring `incoming.value`. Returns `changed` if
+    /// the current value's stamp is not `base`.
+    public mutating func apply(
+        _ incoming: borrowing Incoming, splicing splice: ListSplice, on base: Stamp, at now: Int64,
+        isJournaled: Bool = false
+    ) -> Applied {
+        let key = incoming.key
+        let before = get(key, at: now)?.valueCount ?? 0
+        let kind = incoming.value.kind
+        let isOfBytes = kind.isString
+        let inserted = unsafe splice.inserted.count
+        let room =
+            switch kind {
+            case .bytes, .json: roomExpected(splice, before: before)
+            case .list: unsafe Record.fixedBytes + 32 + key.bytes.count + 2 * (before + inserted)
+            case .log: roomForLogEdit(splice)
+            default: roomForEdits(inserted, before: before)
+            }
+        begin(expecting: room)
+        clock.restore(incoming.stamp)
+        var ref = unsafe index.find(key.hash, key.table, key.bytes)
+        if ref != 0, records[ref].stamp >= incoming.stamp { return .stale }
+        guard ref != 0, !records[ref].isTombstone, records[ref].stamp == base,
+            records[ref].kind == kind
+        else { return .changed }
+        if records[ref].expiresAt != incoming.expiresAt {
+            ref = end(ref, of: key, at: incoming.expiresAt)
+            guard ref != 0 else { return .outOfMemory }
+        }
+        if kind == .log {
+            return applyLogEdit(incoming, splice, over: ref, isJournaled: isJournaled)
+        }
+        if kind.hasMembers {
+            return unsafe applyEdits(incoming, splice.inserted, over: ref, isJournaled: isJournaled)
+        }
+        let live = records[ref]
+        let fits =
+            isOfBytes
+            ? splice.place + splice.removed <= live.valueCount
+            : unsafe ListForm(live.value).fits(splice)
+        guard fits else { return .changed }
+        var head = live.head
+        let wasRoomy = head.isRoomy(live.valueCount)
+        head.stamp = incoming.stamp
+        head.version = min(incoming.version, Record.versionMax)
+        let made =
+            isOfBytes
+            ? makeBytes(splice, head, key, over: ref, live)
+            : make(splice, head, key, over: ref, live)
+        guard let record = made else { return .outOfMemory }
+        if isOfBytes, !wasRoomy, head.isRoomy(record.valueCount) {
+            grownInOldJournal.insert(key.hash)
+        }
+        note(.updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
+        return .taken
+    }
+
+    /// Applies the splice, in place or in a new block. Returns the list, or nil if memory is short.
+    private mutating func make(
+        _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
+    ) -> Record? {
+        if let live {
+            invariant(live.kind == .list, "a splice into something that is no list")
+            if live.has(Record.Flag.created), shift(live, splice) {
+                live.renew(head.stamp, head.version, recency)
+                age(unsafe splice.inserted.count + Record.fixedBytes)
+                return live
+            }
+        }
+        return rebuild(splice, head, key, over: ref, live)
+    }
+
+    /// Applies the splice in place by moving the shorter side. Returns false if the block is too
+    /// small, or would be mostly empty.
+    private func shift(_ record: Record, _ splice: ListSplice) -> Bool {
+        let form = unsafe ListForm(record.value)
+        let inserted = unsafe splice.inserted.count
+        let growth = inserted - splice.removed
+        let used = form.used + growth
+        let capacity = record.valueCount
+        let spareMax = 1024
+        if capacity > spareMax, used < capacity / 4 { return false }
+        let head = splice.place
+        let tail = form.used - splice.place - splice.removed
+        let fitsFront = form.front - growth >= ListForm.headBytes
+        let fitsBack = form.front + used <= capacity
+        let start = unsafe UnsafeMutableRawPointer(
+            mutating: record.value.baseAddress.unsafelyUnwrapped)
+        var front = form.front
+        if fitsFront, head <= tail {
+            front -= growth
+            unsafe memmove(start + front, start + form.front, head)
+        } else if fitsBack, tail <= head {
+            let from = form.front + head + splice.removed
+            unsafe memmove(start + from + growth, start + from, tail)
+        } else {
+            // All elements must move. That pays off only if enough spare room remains afterwards.
+            let spare = capacity - ListForm.headBytes - used
+            guard spare >= max(used / 4, 1) else { return false }
+            front = ListForm.headBytes + spare / 2
+            let from = form.front + head + splice.removed
+            let to = front + head + inserted
+            // Order the two moves so that neither overwrites the other's source.
+            if to > from {
+                unsafe memmove(start + to, start + from, tail)
+                unsafe memmove(start + front, start + form.front, head)
+            } else {
+                unsafe memmove(start + front, start + form.front, head)
+                unsafe memmove(start + to, start + from, tail)
+            }
+        }
+        if let bytes = unsafe splice.inserted.baseAddress {
+            unsafe memcpy(start + front + head, bytes, inserted)
+        }
+        unsafe ListForm.writeHead(
+            count: form.count + splice.countChange, front: front, used: used, to: start)
+        return true
+    }
+
+    /// Rewrites the list, with spare room at the end that grows.
+    private mutating func rebuild(
+        _ splice: ListSplice, _ head: Record.Head, _ key: Key, over ref: Ref, _ live: Record?
+    ) -> Record? {
+        let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let form = unsafe ListForm(live?.value ?? empty)
+        let inserted = unsafe splice.inserted.count
+        let used = form.used - splice.removed + inserted
+        let spare = ListForm.spare(used)
+        let capacity = ListForm.headBytes + used + spare
+        let growsAtFront = splice.place == 0 && form.used > splice.removed
+        let front = ListForm.headBytes + (growsAtFront ? spare : 0)
+        let new: Ref
+        if isLarge(head, keyBytes: unsafe key.bytes.count, valueBytes: capacity) {
+            new = unsafe storeLarge(
+                head, key.hash, key.bytes, valueBytes: capacity, over: ref
+            ) { unsafe form.lay(splice, front: front, to: $0) }
+        } else {
+            let room = UnsafeMutableRawBufferPointer.allocate(byteCount: capacity, alignment: 8)
+            defer { unsafe room.deallocate() }
+            let start = unsafe room.baseAddress.unsafelyUnwrapped
+            unsafe memset(start, 0, front)
+            unsafe memset(start + front + used, 0, capacity - front - used)
+            unsafe form.lay(splice, front: front, to: start)
+            new = unsafe store(head, key.hash, key.bytes, UnsafeRawBufferPointer(room), over: ref)
+        }
+        return new == 0 ? nil : records[new]
+    }
+}
+
+extension ListForm {
+    /// Copies the list to `start` with the splice applied. Its elements begin at offset `front`.
+    fileprivate func lay(
+        _ splice: ListSplice, front newFront: Int, to start: UnsafeMutableRawPointer
+    ) {
+        let tail = used - splice.place - splice.removed
+        var at = newFront
+        func put(_ bytes: UnsafeRawPointer?, _ count: Int) {
+            guard count > 0, let bytes = unsafe bytes else { return }
+            unsafe memcpy(start + at, bytes, count)
+            at += count
+        }
+        let old = unsafe value.baseAddress.map { unsafe $0 + front }
+        unsafe put(old, splice.place)
+        unsafe put(splice.inserted.baseAddress, splice.inserted.count)
+        unsafe put(old.map { unsafe $0 + splice.place + splice.removed }, tail)
+        unsafe ListForm.writeHead(
+            count: count + splice.countChange, front: newFront, used: at - newFront, to: start)
+    }
+}

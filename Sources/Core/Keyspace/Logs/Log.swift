@@ -1,0 +1,159 @@
+/// What a log keeps at most. 0 is no limit.
+public struct LogRetention: Equatable, Sendable, BitwiseCopyable {
+    public var count: Int
+    /// The newest entry stays, even if it alone is longer.
+    public var bytes: Int
+    public var ageMs: Int64
+
+    public init(count: Int = 0, bytes: Int = 0, ageMs: Int64 = 0) {
+        self.count = count
+        self.bytes = bytes
+        self.ageMs = ageMs
+    }
+}
+
+/// The numbers in the head of a log. The order of the fields is a file format, and each has 64
+/// bits: an edit names the words that it changes.
+struct LogState: BitwiseCopyable {
+    var count = 0
+    var bytes = 0
+    var addedCount: UInt64 = 0
+    private var endStamp = Stamp(rawValue: 0)
+    private var endOrdinal: UInt64 = 0
+    var lastID = LogID.zero
+    private var startStamp = Stamp(rawValue: 0)
+    private var startOrdinal: UInt64 = 0
+    var deletedIDMax = LogID.zero
+    var retention = LogRetention()
+    var idleMs: Int64 = 0
+    var status: UInt64 = 0
+    /// Bit 0: closed. Bits 16 to 31: the tag of the parts.
+    private var flags: UInt64 = 0
+    private var partsID = Stamp(rawValue: 0)
+    /// Where the oldest entry is. If `firstPage` is `tailPage`, it is in the tail.
+    var firstPage: UInt64 = 1
+    var firstPageStamp = Stamp(rawValue: 0)
+    var firstPlace = 0
+    /// The number that the tail gets when it is sealed.
+    var tailPage: UInt64 = 1
+    var lastPageStamp = Stamp(rawValue: 0)
+
+    static var words: Int { 23 }
+
+    var end: LogOffset {
+        get { LogOffset(stamp: endStamp, ordinal: UInt32(truncatingIfNeeded: endOrdinal)) }
+        set { (endStamp, endOrdinal) = (newValue.stamp, UInt64(newValue.ordinal)) }
+    }
+
+    var start: LogOffset {
+        get { LogOffset(stamp: startStamp, ordinal: UInt32(truncatingIfNeeded: startOrdinal)) }
+        set { (startStamp, startOrdinal) = (newValue.stamp, UInt64(newValue.ordinal)) }
+    }
+
+    var isClosed: Bool { flags & 1 != 0 }
+    mutating func close() { flags |= 1 }
+
+    var parts: LogParts {
+        get { LogParts(tag: UInt16(truncatingIfNeeded: flags >> 16), id: partsID) }
+        set { (flags, partsID) = (flags & 0xFFFF | UInt64(newValue.tag) << 16, newValue.id) }
+    }
+}
+
+/// A view of the head of a log: the value under its key. It is valid until the keyspace changes.
+///
+/// ```
+///   0  u8   6, the kind of value; u8 0
+///   2  u16  length of the content type
+///   4  u16  length of the note; u16 0
+///   8  u32  length of the tail
+///  12       `LogState`
+/// 196       content type, note, tail, spare room
+/// ```
+///
+/// The tail holds the newest entries. Older ones are in pages; see `LogParts`.
+@safe public struct Log {
+    let value: UnsafeRawBufferPointer
+
+    static var stateAt: Int { 12 }
+    static var fixedBytes: Int { stateAt + 8 * LogState.words }
+    public static var contentTypeBytesMax: Int { 1024 }
+    public static var noteBytesMax: Int { 2048 }
+
+    public init(_ value: UnsafeRawBufferPointer) { unsafe self.value = value }
+    public init(_ record: Record) { unsafe value = record.value }
+
+    @inline(__always) var state: LogState {
+        unsafe value.loadUnaligned(fromByteOffset: Self.stateAt, as: LogState.self)
+    }
+
+    /// The number of entries, and the sum of their lengths.
+    public var count: Int { state.count }
+    public var bytes: Int { state.bytes }
+    /// The offset before the oldest entry.
+    public var start: LogOffset { state.start }
+    /// The offset after the newest entry.
+    public var end: LogOffset { state.end }
+    public var lastID: LogID { state.lastID }
+    /// How many entries were ever appended.
+    public var addedCount: UInt64 { state.addedCount }
+    public var deletedIDMax: LogID { state.deletedIDMax }
+    public var isClosed: Bool { state.isClosed }
+    public var retention: LogRetention { state.retention }
+    /// The log expires when nobody has used it for so long; 0 is never.
+    public var idleMs: Int64 { state.idleMs }
+    /// `status` and `note` belong to the protocol that made the log.
+    public var status: UInt64 { state.status }
+    public var note: UnsafeRawBufferPointer { unsafe part(noteAt, length(at: 4)) }
+    public var contentType: UnsafeRawBufferPointer { unsafe part(Self.fixedBytes, length(at: 2)) }
+
+    public var firstPage: UInt64 { state.firstPage }
+    public var parts: LogParts? { hasParts ? state.parts : nil }
+    /// Whether hidden records belong to the log. Such a log cannot move to another key.
+    public var hasParts: Bool { state.parts.id.rawValue != 0 }
+
+    /// Whether a read should renew the sliding expiry. A write sets it a little too late, so that
+    /// most reads need not.
+    public func needsRenewal(_ expiresAt: Int64, at now: Int64) -> Bool {
+        idleMs > 0 && expiresAt - now < idleMs
+    }
+
+    static func expiry(idleMs: Int64, at now: Int64) -> Int64 {
+        now + min(idleMs, Stamp.millisecondsMax) + min(idleMs / 20, 60_000)
+    }
+
+    /// About how much memory the pages take.
+    public var pageBytes: Int {
+        state.firstPage == state.tailPage ? 0 : max(0, bytes + 16 * count - tailBytes)
+    }
+
+    /// A copy of the head that keeps entries of any age.
+    public var withoutAgeLimit: [UInt8] {
+        var (head, changed) = (unsafe Array(value), state)
+        changed.retention.ageMs = 0
+        unsafe head.withUnsafeMutableBytes {
+            unsafe $0.storeBytes(of: changed, toByteOffset: Self.stateAt, as: LogState.self)
+        }
+        return head
+    }
+
+    var noteAt: Int { Self.fixedBytes + length(at: 2) }
+    var tailAt: Int { noteAt + length(at: 4) }
+    var tailBytes: Int { Int(unsafe value.loadUnaligned(fromByteOffset: 8, as: UInt32.self)) }
+    var tail: UnsafeRawBufferPointer { unsafe part(tailAt, tailBytes) }
+    var usedBytes: Int { tailAt + tailBytes }
+
+    private func length(at place: Int) -> Int {
+        Int(unsafe value.loadUnaligned(fromByteOffset: place, as: UInt16.self))
+    }
+
+    private func part(_ start: Int, _ count: Int) -> UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(rebasing: value[start..<start + count])
+    }
+
+    /// Writes the first `stateAt` bytes of a head.
+    static func writeLengths(type: Int, note: Int, tail: Int, to start: UnsafeMutableRawPointer) {
+        let first = UInt64(ValueKind.log.rawValue) | UInt64(type) << 16 | UInt64(note) << 32
+        unsafe start.storeBytes(of: first, as: UInt64.self)
+        unsafe start.storeBytes(of: UInt32(tail), toByteOffset: 8, as: UInt32.self)
+    }
+}

@@ -1,0 +1,190 @@
+/// Where a reader of a log begins.
+public enum LogPlace: Equatable, Sendable {
+    case start, end
+    case after(LogOffset)
+    /// Before the last entries. Finding the place walks over them.
+    case last(Int)
+    /// Before the first entry with this id or a greater one.
+    case from(LogID)
+    /// After the last entry with this id or a smaller one.
+    case through(LogID)
+    /// Before the first entry of this time or a later one.
+    case since(ms: Int64)
+}
+
+/// A place between two entries of a log. It is valid until the keyspace changes; a reader that
+/// continues later keeps only `offset`.
+@safe public struct LogCursor {
+    public enum State: Sendable {
+        case ready
+        /// The log has no such offset: its entry was trimmed or lost, or belongs to another log.
+        case gone
+        /// The offset is beyond the log's end. In a cluster its entry may still arrive.
+        case ahead
+        /// A page has not reached this node.
+        case missing
+        /// The cursor has skipped `holesLeft` deleted entries.
+        case paused
+    }
+
+    /// A reader passes this many deleted entries in a fraction of a millisecond.
+    public static var holesPerStep: Int { 10_000 }
+
+    public internal(set) var state = State.ready
+    /// The offset of this place. `previous` does not update it.
+    public internal(set) var offset: LogOffset
+    public var holesLeft = Int.max
+    /// The reader wants no entry beyond this id, so a deleted one there ends the search.
+    public var boundID: LogID?
+    let log: Log
+    var page: LogPage
+    var place: Int
+
+    /// The place of the oldest entry in this page that is not trimmed.
+    var lowest: Int { page.number == log.state.firstPage ? log.state.firstPlace : 0 }
+
+    fileprivate mutating func stop(_ state: State) -> LogEntry? {
+        self.state = state
+        return nil
+    }
+
+    fileprivate mutating func skipHole() {
+        holesLeft -= 1
+        if holesLeft <= 0 { state = .paused }
+    }
+}
+
+/// Reading logs. Nothing here allocates.
+extension Keyspace {
+    public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
+        var cursor = LogCursor(offset: log.end, log: log, page: log.tailPage, place: log.tailBytes)
+        switch place {
+        case .end, .after(log.end): break
+        case .start, .after(log.start), .last(log.count...):
+            cursor.offset = log.start
+            guard let first = page(log.state.firstPage, of: log) else {
+                cursor.state = .missing
+                break
+            }
+            (cursor.page, cursor.place) = (first, log.state.firstPlace)
+        case .after(let offset):
+            if offset > log.start, offset < log.end { search(&cursor) { $0.offset <= offset } }
+            if cursor.state == .ready, cursor.offset != offset {
+                cursor.state = offset > log.end ? .ahead : .gone
+            }
+            cursor.offset = offset
+        case .last(let count):
+            cursor.holesLeft = LogCursor.holesPerStep
+            for _ in 0..<max(0, count) { _ = previous(&cursor) }
+            if cursor.state == .paused { cursor.state = .ready }
+            cursor.holesLeft = .max
+            var before = cursor
+            cursor.offset = stepBack(&before)?.offset ?? log.start
+            cursor.state = before.state
+        case .from(let id): search(&cursor) { $0.id < id }
+        case .since(let ms): search(&cursor) { $0.timeMs < ms }
+        case .through(let id): search(&cursor) { $0.id <= id }
+        }
+        return cursor
+    }
+
+    /// The next entry; nil at the end, or if the cursor's state is not `ready`.
+    public mutating func next(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = step(&cursor) {
+            if !entry.isHole { return entry }
+            if let bound = cursor.boundID, entry.id >= bound { break }
+            cursor.skipHole()
+        }
+        return nil
+    }
+
+    public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
+        while let entry = stepBack(&cursor) {
+            if !entry.isHole { return entry }
+            if let bound = cursor.boundID, entry.id <= bound { break }
+            cursor.skipHole()
+        }
+        return nil
+    }
+
+    /// How many entries follow an offset. Counting walks over them, so it stops after about a
+    /// millisecond, at 100,000. nil: a page has not reached this node.
+    public mutating func count(in log: Log, after offset: LogOffset) -> Int? {
+        if offset <= log.start { return log.count }
+        var cursor = seek(log, .end)
+        cursor.holesLeft = LogCursor.holesPerStep
+        var count = 0
+        while count < 100_000, let entry = previous(&cursor), entry.offset > offset { count += 1 }
+        return cursor.state == .missing ? nil : count
+    }
+
+    /// The next entries in the form that `LogWrite.copied` takes: at least one, if there is one up to
+    /// `last`, and no more once `bytesMax` is reached.
+    public mutating func copyLog(
+        _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
+    ) -> [UInt8] {
+        var copy: [UInt8] = []
+        while copy.count < bytesMax, cursor.offset < last, let entry = step(&cursor) {
+            unsafe copy.append(
+                contentsOf: cursor.page.entries[cursor.place - entry.size..<cursor.place])
+        }
+        return copy
+    }
+
+    /// Passes the next entry or hole.
+    mutating func step(_ cursor: inout LogCursor) -> LogEntry? {
+        guard cursor.state == .ready else { return nil }
+        while cursor.place == cursor.page.count {
+            guard cursor.page.number < cursor.log.state.tailPage else { return nil }
+            guard let next = page(cursor.page.number + 1, of: cursor.log) else {
+                return cursor.stop(.missing)
+            }
+            (cursor.page, cursor.place) = (next, 0)
+        }
+        let entry = cursor.page.entry(at: cursor.place)
+        cursor.place += entry.size
+        cursor.offset = entry.offset
+        return entry
+    }
+
+    mutating func stepBack(_ cursor: inout LogCursor) -> LogEntry? {
+        guard cursor.state == .ready else { return nil }
+        while cursor.place == cursor.lowest {
+            guard cursor.page.number > cursor.log.state.firstPage else { return nil }
+            guard let before = page(cursor.page.number - 1, cursor.page.previous, of: cursor.log)
+            else { return cursor.stop(.missing) }
+            (cursor.page, cursor.place) = (before, before.count)
+        }
+        let entry = cursor.page.entry(before: cursor.place)
+        cursor.place -= entry.size
+        return entry
+    }
+
+    /// Moves a cursor from the end back to the place after the last entry that `isBefore`.
+    private mutating func search(_ cursor: inout LogCursor, _ isBefore: (LogEntry) -> Bool) {
+        let log = cursor.log
+        let first = log.state.firstPage
+        func isTooLate(_ page: LogPage) -> Bool {
+            page.number > first && (page.count == 0 || !isBefore(page.entry(at: 0)))
+        }
+        while isTooLate(cursor.page) {
+            let late = cursor.page
+            if late.farNumber > first, let far = page(late.farNumber, late.far, of: log),
+                isTooLate(far)
+            {
+                cursor.page = far
+            } else if let before = page(late.number - 1, late.previous, of: log) {
+                cursor.page = before
+            } else {
+                return cursor.state = .missing
+            }
+        }
+        cursor.place = cursor.page.count
+        while cursor.place > cursor.lowest {
+            let entry = cursor.page.entry(before: cursor.place)
+            if isBefore(entry) { return cursor.offset = entry.offset }
+            cursor.place -= entry.size
+        }
+        cursor.offset = log.start
+    }
+}

@@ -1,0 +1,202 @@
+import Glibc
+
+/// A change to the head of a log, as the journal and the cluster carry it in a splice.
+///
+/// ```
+/// place        1 + the place in the tail of an entry that becomes a hole; 0: none
+/// removed      bytes that leave the front of the tail
+/// countChange  1 + the length of a new note; 0: the note stays
+/// inserted     u32 with a bit for each word of `LogState` that changes, these words, the note,
+///              the entries that join the tail. Empty: only the expiry has changed
+/// ```
+///
+/// An edit is a result and not a command, so applying it needs no page and no clock.
+@safe struct LogEdit {
+    private let splice: ListSplice
+    private var mask: UInt32 = 0
+    private var note: UnsafeRawBufferPointer
+    private var entries: UnsafeRawBufferPointer
+
+    /// The most bytes before the entries.
+    static var headBytesMax: Int { 4 + 8 * LogState.words + Log.noteBytesMax }
+
+    /// nil: the splice does not fit the log.
+    init?(_ splice: ListSplice, of log: Log) {
+        self.splice = splice
+        let bytes = unsafe splice.inserted
+        if bytes.count >= 4 { mask = unsafe bytes.loadUnaligned(as: UInt32.self) }
+        let noteAt = unsafe bytes.isEmpty ? 0 : 4 + 8 * mask.nonzeroBitCount
+        let entriesAt = noteAt + max(0, splice.countChange - 1)
+        guard entriesAt <= bytes.count, mask >> LogState.words == 0,
+            splice.countChange <= Log.noteBytesMax + 1,
+            max(splice.place, splice.removed) <= log.tailBytes
+        else { return nil }
+        unsafe note = UnsafeRawBufferPointer(rebasing: bytes[noteAt..<entriesAt])
+        unsafe entries = UnsafeRawBufferPointer(rebasing: bytes[entriesAt...])
+    }
+
+    /// Writes the changed words and the note so that they end at `end`. Returns their length.
+    static func writeHead(
+        from old: LogState, to new: LogState, note: UnsafeRawBufferPointer?,
+        before end: UnsafeMutableRawPointer
+    ) -> Int {
+        var place = unsafe end - (note?.count ?? 0)
+        if let note = unsafe note { unsafe place.fill(from: note) }
+        var mask: UInt32 = 0
+        unsafe withUnsafeBytes(of: old) { old in
+            unsafe withUnsafeBytes(of: new) { new in
+                for word in (0..<LogState.words).reversed() {
+                    let value = unsafe new.load(fromByteOffset: 8 * word, as: UInt64.self)
+                    guard unsafe value != old.load(fromByteOffset: 8 * word, as: UInt64.self)
+                    else { continue }
+                    mask |= 1 << UInt32(word)
+                    unsafe place -= 8
+                    unsafe place.storeBytes(of: value, as: UInt64.self)
+                }
+            }
+        }
+        unsafe (place - 4).storeBytes(of: mask, as: UInt32.self)
+        return unsafe end - place + 4
+    }
+
+    private func noteBytes(after log: Log) -> Int {
+        unsafe splice.countChange > 0 ? note.count : log.note.count
+    }
+
+    /// The length of all entries of the log, which is word 1 of its state.
+    func bytes(after log: Log) -> Int {
+        guard mask & 2 != 0 else { return log.bytes }
+        return unsafe splice.inserted.loadUnaligned(
+            fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
+    }
+
+    func usedBytes(after log: Log) -> Int {
+        unsafe log.noteAt + noteBytes(after: log) + log.tailBytes - splice.removed + entries.count
+    }
+
+    /// Writes the changed head to `start`, which may be where it is.
+    func write(_ log: Log, to start: UnsafeMutableRawPointer) {
+        let old = unsafe log.value.baseAddress.unsafelyUnwrapped
+        let (noteAt, noteBytes) = (log.noteAt, noteBytes(after: log))
+        let (kept, keptAt) = (log.tailBytes - splice.removed, log.tailAt + splice.removed)
+        let tail = unsafe start + noteAt + noteBytes
+        if unsafe old != UnsafeRawPointer(start) {
+            unsafe memcpy(
+                start, old, log.tailAt - log.note.count + (splice.countChange > 0 ? 0 : noteBytes))
+        }
+        if unsafe old + keptAt != UnsafeRawPointer(tail) {
+            unsafe memmove(tail, old + keptAt, kept)
+        }
+        if splice.place > splice.removed {
+            let flags = unsafe tail + (splice.place - 1 - splice.removed)
+            unsafe flags.storeBytes(
+                of: flags.load(as: UInt8.self) | LogEntry.Flag.hole, as: UInt8.self)
+        }
+        unsafe (start + noteAt).fill(from: note)
+        unsafe (tail + kept).fill(from: entries)
+        unsafe Log.writeLengths(
+            type: noteAt - Log.fixedBytes, note: noteBytes, tail: kept + entries.count, to: start)
+        var (left, place) = (mask, 4)
+        while left != 0 {
+            unsafe start.storeBytes(
+                of: splice.inserted.loadUnaligned(fromByteOffset: place, as: UInt64.self),
+                toByteOffset: Log.stateAt + 8 * left.trailingZeroBitCount, as: UInt64.self)
+            (left, place) = (left & (left - 1), place + 8)
+        }
+    }
+}
+
+extension UnsafeMutableRawPointer {
+    func fill(from bytes: UnsafeRawBufferPointer) {
+        guard let start = bytes.baseAddress else { return }
+        unsafe copyMemory(from: start, byteCount: bytes.count)
+    }
+}
+
+/// The head of a log is changed in place while its block has room.
+extension Keyspace {
+    /// Applies an edit that `plan` has made.
+    @inline(never)
+    mutating func editLog(_ command: borrowing Command, at now: Int64) -> Reply {
+        begin(expecting: roomForLogEdit(command.splice))
+        let ref = liveOrTombstone(command.key, at: now)
+        // Making room for a page may have evicted the head.
+        guard ref != 0, case let live = records[ref], live.kind == .log,
+            let edit = LogEdit(command.splice, of: Log(live))
+        else { return Reply(.outOfMemory) }
+        var head = live.head
+        let base = head.stamp
+        head.version = min(head.version + 1, Record.versionMax)
+        head.stamp = clock.next(at: now)
+        head.expiresAt = expiry(command.expiry, live)
+        guard let record = make(edit, head, command.key, over: ref)
+        else { return Reply(.outOfMemory) }
+        let position = note(.updated, record, version: head.version, stamp: head.stamp)
+        unsafe logNotes.pointee.before.position = position
+        spliced = SplicedChange(position: position, base: base, splice: command.splice)
+        return Reply(.updated, record, position: position)
+    }
+
+    func roomForLogEdit(_ splice: ListSplice) -> Int {
+        unsafe 2 * (LogPlan.pageBytes + splice.inserted.count)
+    }
+
+    /// Applies an edit from the journal or from another node.
+    mutating func applyLogEdit(
+        _ incoming: borrowing Incoming, _ splice: ListSplice, over ref: Ref, isJournaled: Bool
+    ) -> Applied {
+        guard let edit = LogEdit(splice, of: Log(records[ref])) else { return .changed }
+        var head = records[ref].head
+        head.stamp = incoming.stamp
+        head.version = min(incoming.version, Record.versionMax)
+        guard let record = make(edit, head, incoming.key, over: ref) else { return .outOfMemory }
+        unsafe logNotes.pointee.before.position = note(
+            .updated, record, version: head.version, stamp: head.stamp, journaled: isJournaled)
+        return .taken
+    }
+
+    private mutating func make(
+        _ edit: LogEdit, _ head: Record.Head, _ key: Key, over ref: Ref
+    ) -> Record? {
+        let live = records[ref]
+        let log = Log(live)
+        remember(log)
+        let used = edit.usedBytes(after: log)
+        // A long log will soon fill its room again. A short one gives it back.
+        let wanted = max(used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
+        let keepsExpiry = head.expiresAt == live.expiresAt
+        if used <= live.valueCount, live.valueCount <= 2 * wanted,
+            keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry
+        {
+            if !keepsExpiry { _ = end(ref, of: key, at: head.expiresAt) }
+            age(max(0, used - log.usedBytes) + Record.fixedBytes)
+            unsafe edit.write(log, to: .init(mutating: live.value.baseAddress.unsafelyUnwrapped))
+            live.renew(head.stamp, head.version, recency)
+            return live
+        }
+        let room = min(wanted, max(used + used / 8, log.tailAt + LogPlan.pageBytes))
+        let new = unsafe storeFilled(head, key.hash, key.bytes, valueBytes: room, over: ref) {
+            unsafe edit.write(log, to: $0)
+        }
+        return new == 0 ? nil : records[new]
+    }
+
+    /// Remembers a log that is about to change, for `log(before:)`.
+    mutating func remember(_ log: Log?) {
+        unsafe logNotes.pointee.before = (0, log?.end ?? .zero, log?.isClosed ?? false)
+    }
+
+    /// Brackets a put of a whole log. `log(before:)` could not tell it from a change of expiry.
+    public mutating func setCopyingLog(_ isCopying: Bool) {
+        unsafe logNotes.pointee.isCopying = isCopying
+    }
+
+    /// The end of a log before the last change, which has updated it, and whether it was closed.
+    public mutating func log(before change: Change) -> (end: LogOffset, wasClosed: Bool) {
+        let before = unsafe logNotes.pointee.before
+        if before.position == change.position { return (before.end, before.wasClosed) }
+        let log = Log(change.record)
+        let isCopy = unsafe logNotes.pointee.isCopying
+        return change.isCreation || isCopy ? (.zero, false) : (log.end, log.isClosed)
+    }
+}

@@ -1,0 +1,253 @@
+/// Names the hidden records of one log. They lie in one table of the node's own.
+///
+/// ```
+/// 'a' {tag} id                 the anchor: its value says under which key the head is
+/// 'p' {tag} id number stamp    a page: entries that no longer fit into the head
+/// 's' {tag} id name            a side record, such as a consumer group
+/// ```
+///
+/// The tag is two bytes that put the records into the slot of the head. The id is the stamp of the
+/// write that made the anchor. The stamp of a page is that of the append that sealed it, so two
+/// sides of a partition never give one name to different pages. Numbers have 64 bits, highest first.
+public struct LogParts: Hashable, Sendable, BitwiseCopyable {
+    public enum Kind: UInt8, Sendable {
+        case anchor = 0x61
+        case page = 0x70
+        case side = 0x73
+    }
+
+    let tag: UInt16
+    public let id: Stamp
+
+    @inlinable public static var table: TableNumber { 7 }
+    static var prefixBytes: Int { 13 }
+    static var pageKeyBytes: Int { prefixBytes + 16 }
+    public static var sideNameBytesMax: Int { Key.bytesMax - prefixBytes }
+
+    /// The parts that a record with this key belongs to.
+    public init(ofKey key: UnsafeRawBufferPointer) {
+        tag = unsafe key.loadUnaligned(fromByteOffset: 2, as: UInt16.self).bigEndian
+        id = unsafe Stamp(rawValue: key.loadUnaligned(fromByteOffset: 5, as: UInt64.self).bigEndian)
+    }
+
+    init(tag: UInt16, id: Stamp) {
+        self.tag = tag
+        self.id = id
+    }
+
+    public func hash(into hasher: inout Hasher) { hasher.combine(id.rawValue) }
+
+    /// The tag whose CRC16 gives this slot. Four checksums do, and each has one tag, which is found
+    /// by running the checksum backwards. A tag cannot contain the closing brace.
+    public static func tag(forCRC slot: UInt16) -> UInt16 {
+        var tag: UInt16 = 0
+        for high: UInt16 in 0..<4 {
+            tag = slot & 16_383 | high << 14
+            for _ in 0..<16 { tag = tag & 1 == 0 ? tag >> 1 : (tag ^ 0x1021) >> 1 | 0x8000 }
+            if tag >> 8 != 0x7D, tag & 0xFF != 0x7D { break }
+        }
+        return tag
+    }
+
+    /// Calls `body` with the key that ends in `rest`.
+    public func withKey<Answer>(
+        _ kind: Kind, _ rest: UnsafeRawBufferPointer = unsafe .init(start: nil, count: 0),
+        _ body: (UnsafeRawBufferPointer) -> Answer
+    ) -> Answer {
+        unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
+            unsafe key[0] = kind.rawValue
+            unsafe key[1] = UInt8(ascii: "{")
+            unsafe key.storeBytes(of: tag.bigEndian, toByteOffset: 2, as: UInt16.self)
+            unsafe key[4] = UInt8(ascii: "}")
+            unsafe key.storeBytes(of: id.rawValue.bigEndian, toByteOffset: 5, as: UInt64.self)
+            unsafe UnsafeMutableRawBufferPointer(rebasing: key[Self.prefixBytes...])
+                .copyMemory(from: rest)
+            return unsafe body(
+                UnsafeRawBufferPointer(rebasing: key[..<(Self.prefixBytes + rest.count)]))
+        }
+    }
+
+    func withKey<Answer>(
+        ofPage number: UInt64, _ stamp: Stamp, _ body: (UnsafeRawBufferPointer) -> Answer
+    ) -> Answer {
+        unsafe withUnsafeBytes(of: (number.bigEndian, stamp.rawValue.bigEndian)) {
+            unsafe withKey(.page, $0, body)
+        }
+    }
+
+    static func pageNumber(ofKey key: UnsafeRawBufferPointer) -> UInt64 {
+        unsafe key.loadUnaligned(fromByteOffset: prefixBytes, as: UInt64.self).bigEndian
+    }
+}
+
+/// A page of a log, or its tail.
+///
+/// The value of a page is two stamps and its entries. The stamps name the page before it, and the
+/// page whose number is its own without the lowest set bit. So a search from the head reaches any
+/// page in a few dozen steps, and only pages of the head's own history.
+@safe struct LogPage {
+    var number: UInt64
+    var stamp = Stamp(rawValue: 0)
+    var previous: Stamp
+    /// 0: there is no such link.
+    var far = Stamp(rawValue: 0)
+    var entries: UnsafeRawBufferPointer
+
+    static var headBytes: Int { 16 }
+
+    var farNumber: UInt64 { number & (number - 1) }
+    var count: Int { unsafe entries.count }
+
+    func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries, at: place) }
+    func entry(before place: Int) -> LogEntry { unsafe LogEntry(in: entries, before: place) }
+}
+
+extension Log {
+    var tailPage: LogPage {
+        unsafe LogPage(number: state.tailPage, previous: state.lastPageStamp, entries: tail)
+    }
+}
+
+/// What a keyspace remembers about its logs.
+@safe struct LogNotes {
+    /// In a draft: the keyspace that has the parts which the draft has not borrowed.
+    var lender: UnsafeMutablePointer<Keyspace>? = nil
+    /// The log as it was before the change at `position`.
+    var before = (position: CommitPosition(0), end: LogOffset.zero, wasClosed: false)
+    /// A whole log is being put at a key, so all its entries are new there.
+    var isCopying = false
+    /// The parts of logs whose heads have just gone. Those beyond `endedMax` are found by a scan.
+    var ended: [LogParts] = []
+    /// When to look for parts that must go, in milliseconds since 1970.
+    var sweepDueMs = Int64.max
+    /// All members of the cluster have every write up to this stamp.
+    var horizon = Stamp(rawValue: 0)
+
+    static var endedMax: Int { 4096 }
+}
+
+/// Finding the parts of logs.
+extension Keyspace {
+    /// The record or the tombstone of a part.
+    mutating func lastPart(_ key: UnsafeRawBufferPointer) -> Record? {
+        let name = unsafe Key(LogParts.table, key, hashing)
+        return unsafe lastVersion(of: name)
+            ?? logNotes.pointee.lender?.pointee.lastVersion(of: name)
+    }
+
+    public mutating func anchor(of parts: LogParts) -> Record? {
+        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0) }
+        return record?.isTombstone == false ? record : nil
+    }
+
+    public mutating func side(_ name: UnsafeRawBufferPointer, of log: Log) -> Record? {
+        guard name.count <= LogParts.sideNameBytesMax else { return nil }
+        let record = unsafe log.parts?.withKey(.side, name) { unsafe lastPart($0) }
+        return record?.isTombstone == false ? record : nil
+    }
+
+    mutating func page(_ number: UInt64, _ stamp: Stamp, of log: Log) -> LogPage? {
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) { unsafe lastPart($0) }
+        guard let record, !record.isTombstone else { return nil }
+        let value = unsafe record.value
+        return unsafe LogPage(
+            number: number, stamp: stamp,
+            previous: Stamp(rawValue: value.loadUnaligned(as: UInt64.self)),
+            far: Stamp(rawValue: value.loadUnaligned(fromByteOffset: 8, as: UInt64.self)),
+            entries: UnsafeRawBufferPointer(rebasing: value[LogPage.headBytes...]))
+    }
+
+    /// A page between the log's first page and its tail. nil: this node lacks a page on the way.
+    mutating func page(_ number: UInt64, of log: Log) -> LogPage? {
+        var found = log.tailPage
+        if number < found.number, number == log.state.firstPage {
+            return page(number, log.state.firstPageStamp, of: log)
+        }
+        while found.number > number {
+            let isFar = found.far.rawValue != 0 && found.farNumber >= number
+            guard
+                let next = page(
+                    isFar ? found.farNumber : found.number - 1, isFar ? found.far : found.previous,
+                    of: log)
+            else { return nil }
+            found = next
+        }
+        return found
+    }
+
+    /// Whether every write up to this stamp has arrived, so that what is absent will never come.
+    public mutating func isSettled(_ stamp: Stamp) -> Bool {
+        if let lender = unsafe logNotes.pointee.lender {
+            return unsafe lender.pointee.isSettled(stamp)
+        }
+        return unsafe clock.origin == 0 || stamp <= logNotes.pointee.horizon
+    }
+
+    /// Whether a page is gone for good. One side of a partition may have deleted it, while the
+    /// other side wrote the head that has won.
+    mutating func isLost(page number: UInt64, _ stamp: Stamp, of log: Log) -> Bool {
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) { unsafe lastPart($0) }
+        return record?.isTombstone ?? isSettled(stamp)
+    }
+
+    /// Makes a draft read the parts of logs from the keyspace that it stands for.
+    public mutating func readParts(from lender: UnsafeMutablePointer<Keyspace>?) {
+        unsafe logNotes.pointee.lender = lender
+    }
+
+    /// Copies a part into this draft before it is changed. False: the draft is full.
+    public mutating func borrowPart(_ key: Key, at now: Int64) -> Bool {
+        guard let lender = unsafe logNotes.pointee.lender, lastVersion(of: key) == nil else {
+            return true
+        }
+        return unsafe borrow(key, from: &lender.pointee, at: now)
+    }
+
+    // MARK: Parts that must go
+
+    /// When the owner of the keyspace should next look for parts that must go; `.max` is never.
+    public var sweepDueMs: Int64 {
+        mutating get { unsafe logNotes.pointee.sweepDueMs }
+        set {
+            unsafe logNotes.pointee.sweepDueMs = newValue
+            nextTaskMs = min(newValue, nextFieldEndMs)
+        }
+    }
+
+    @inline(never)
+    mutating func noteEnd(of log: Log) {
+        // Without the variable, here and below, Swift 6.3 crashes when it builds for ThreadSanitizer.
+        let notes = unsafe logNotes
+        guard let parts = log.parts, unsafe notes.pointee.ended.count < LogNotes.endedMax
+        else { return }
+        unsafe notes.pointee.ended.append(parts)
+        sweepDueMs = 0
+    }
+
+    /// The parts of a log whose head was deleted, expired or evicted.
+    public mutating func nextEndedLog() -> LogParts? {
+        let notes = unsafe logNotes
+        return unsafe notes.pointee.ended.popLast()
+    }
+
+    public var hasEndedLogs: Bool { mutating get { unsafe !logNotes.pointee.ended.isEmpty } }
+
+    /// The oldest part that a log no longer needs. A log that has ended has no `firstPage`, and
+    /// needs none. The anchor comes last, so that a restart finds the rest.
+    public mutating func needlessPart(of parts: LogParts, before firstPage: UInt64?) -> Record? {
+        if let page = firstPart(.page, of: parts),
+            unsafe LogParts.pageNumber(ofKey: page.key) < firstPage ?? .max
+        {
+            return page
+        }
+        return firstPage == nil ? firstPart(.side, of: parts) ?? firstPart(.anchor, of: parts) : nil
+    }
+
+    public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
+        unsafe parts.withKey(kind) { prefix in
+            var found = unsafe list(
+                LogParts.table, prefix: prefix, after: .init(start: nil, count: 0), steps: 1)
+            return next(&found, at: .min)
+        }
+    }
+}

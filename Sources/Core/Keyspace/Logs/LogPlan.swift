@@ -1,0 +1,467 @@
+/// The commands that carry out one write to a log: its new pages, and then its head. A page counts
+/// only once the head names it, so the write is atomic without a transaction.
+///
+/// A plan is used again and again, and keeps its memory.
+@safe public struct LogPlan: ~Copyable {
+    /// The tail is sealed beyond this length. With its key and headers a page then has at most
+    /// 16 KiB, so that pages fill a segment of the arena without a long rest.
+    static var pageBytes: Int { 16 << 10 - 104 }
+    /// A strong write sends the whole head, so its tail is kept short.
+    static var draftPageBytes: Int { 4 << 10 - 104 }
+    /// What one write may trim, with 128 bytes added for each entry: about a millisecond of work.
+    static var trimmedBytesMax: Int { 4 << 20 }
+
+    /// nil: the write changes nothing.
+    public internal(set) var head: Command?
+    public internal(set) var owner = Principal.anonymous
+    /// The log gets its first parts, so the caller must write their anchor before all else.
+    public internal(set) var newParts: LogParts?
+    public internal(set) var pageCount = 0
+    /// The log no longer needs some of its pages.
+    public internal(set) var freesPages = false
+    /// About how many bytes the commands write, and how many the owner has more afterwards.
+    public internal(set) var writtenBytes = 0
+    public internal(set) var growthBytes = 0
+
+    /// The edit of the head. The new entries begin at `entriesAt`, and all else is put before them.
+    var edit = Room()
+    /// For each page: u32 length of the value, u32 1 + place of a hole or 0, key, value.
+    var pages = Room()
+
+    static var entriesAt: Int { LogEdit.headBytesMax + Log.stateAt + Log.contentTypeBytesMax }
+
+    public init() {}
+
+    /// The command for the page at `place`, which begins at 0 and moves to the next page.
+    public mutating func page(at place: inout Int, _ hashing: KeyHash) -> Command {
+        let start = unsafe pages.base + place
+        let count = unsafe Int(start.loadUnaligned(as: UInt32.self))
+        let hole = unsafe Int(start.loadUnaligned(fromByteOffset: 4, as: UInt32.self))
+        let key = unsafe UnsafeRawBufferPointer(start: start + 8, count: LogParts.pageKeyBytes)
+        let value = unsafe UnsafeRawBufferPointer(start: start + 8 + key.count, count: count)
+        place += 8 + key.count + count
+        var command = unsafe Command(
+            hole == 0 ? .put : .splice, Key(LogParts.table, key, hashing), by: owner, reach: .all,
+            value: Value(.bytes, value))
+        command.isSequel = true
+        if hole > 0 {
+            command.splice = unsafe ListSplice(
+                place: hole - 1, removed: 1, inserted: value, countChange: 0)
+        }
+        return command
+    }
+
+    /// Adds a page, and returns the room for its value.
+    mutating func addPage(
+        _ number: UInt64, _ stamp: Stamp, of parts: LogParts, bytes: Int, hole: Int = 0
+    ) -> UnsafeMutableRawPointer {
+        let start = unsafe pages.extend(by: 8 + LogParts.pageKeyBytes + bytes)
+        unsafe start.storeBytes(of: UInt64(bytes) | UInt64(hole) << 32, as: UInt64.self)
+        unsafe parts.withKey(ofPage: number, stamp) { unsafe (start + 8).fill(from: $0) }
+        pageCount += 1
+        return unsafe start + 8 + LogParts.pageKeyBytes
+    }
+
+    /// Frees the memory that a long entry has taken.
+    public mutating func end() {
+        edit.empty()
+        pages.empty()
+    }
+
+    /// Bytes that grow at their end.
+    @safe struct Room: ~Copyable {
+        private static var keptBytes: Int { 64 << 10 }
+        private(set) var base = UnsafeMutableRawPointer.allocate(byteCount: 1, alignment: 8)
+        private var capacity = 0
+        var count = 0
+
+        deinit { unsafe base.deallocate() }
+
+        mutating func extend(by bytes: Int) -> UnsafeMutableRawPointer {
+            if count + bytes > capacity { move(to: max(count + bytes, 2 * capacity)) }
+            count += bytes
+            return unsafe base + (count - bytes)
+        }
+
+        mutating func empty() {
+            count = 0
+            if capacity > Self.keptBytes { move(to: Self.keptBytes) }
+        }
+
+        private mutating func move(to bytes: Int) {
+            let moved = UnsafeMutableRawPointer.allocate(byteCount: bytes, alignment: 8)
+            unsafe moved.copyMemory(from: base, byteCount: count)
+            unsafe base.deallocate()
+            unsafe base = moved
+            capacity = bytes
+        }
+    }
+}
+
+/// A log while a write is planned. Its tail is the stored tail, followed by the new entries.
+@safe private struct Planned {
+    let log: Log?
+    var state: LogState
+    var stored = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    var fresh = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The bytes at the front of the tail that leave it.
+    var cut = 0
+    var reply = LogReply(.done)
+
+    var tailBytes: Int { unsafe stored.count + fresh.count }
+    var adds: Bool { unsafe !fresh.isEmpty }
+
+    func entry(inTailAt place: Int) -> LogEntry {
+        unsafe place < stored.count
+            ? LogEntry(in: stored, at: place) : LogEntry(in: fresh, at: place - stored.count)
+    }
+
+    mutating func count(_ entry: LogEntry, _ sign: Int) {
+        guard !entry.isHole else { return }
+        // After a partition, a page may have a hole that the head knows nothing of.
+        state.count = max(0, state.count + sign)
+        state.bytes = unsafe max(0, state.bytes + sign * entry.bytes.count)
+        if sign < 0 { reply.removed += 1 }
+    }
+
+    func mustGo(_ entry: LogEntry, _ trim: LogTrim?, at now: Int64) -> Bool {
+        let kept = state.retention
+        if kept.count > 0 && state.count > kept.count
+            || kept.bytes > 0 && state.bytes > kept.bytes && state.count > 1
+            || kept.ageMs > 0 && now - entry.timeMs >= kept.ageMs
+        {
+            return true
+        }
+        guard let trim, reply.removed < trim.limit ?? .max else { return false }
+        return state.count > trim.count ?? .max || state.bytes > trim.bytes ?? .max
+            || entry.id < trim.before ?? .zero
+    }
+}
+
+/// Planning a write to a log. It changes no record.
+extension Keyspace {
+    /// `crcOfParts` is the CRC16 that puts a part into the slot of the key.
+    public mutating func plan(
+        _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>,
+        into plan: inout LogPlan, at now: Int64, crcOfParts: () -> UInt16
+    ) -> LogReply {
+        (plan.head, plan.newParts, plan.pageCount, plan.freesPages) = (nil, nil, 0, false)
+        plan.end()
+        let live = get(write.key, at: now)
+        let adds = unsafe entries.count + write.copied.count > 0
+        if let status = refusal(write, live, adds: adds) { return LogReply(status, live) }
+        let log = live.map { Log($0) }
+        var planned = unsafe Planned(log: log, state: log?.state ?? LogState())
+        if let log {
+            unsafe planned.stored = log.tail
+        } else {
+            (planned.state.start, planned.state.end) = (write.start, write.start)
+        }
+        if let status = unsafe add(write.copied, entries, to: &planned, &plan, at: now)
+            ?? set(write, in: &planned)
+        {
+            return LogReply(status, live)
+        }
+        var hole: (cursor: LogCursor, offset: LogOffset)?
+        if let id = write.deleted, let log {
+            var cursor = seek(log, .from(id))
+            if let entry = step(&cursor), entry.id == id, !entry.isHole {
+                planned.count(entry, -1)
+                planned.state.deletedIDMax = max(id, planned.state.deletedIDMax)
+                cursor.place -= entry.size
+                hole = (cursor, entry.offset)
+            }
+            if cursor.state == .missing { return LogReply(.missingPage, live) }
+        }
+        if !trim(&planned, write.trim, hole: hole?.offset, at: now), !adds, write.trim != nil {
+            return LogReply(.missingPage, live)
+        }
+        let isSealed = adds && planned.tailBytes - planned.cut > pageBytes
+        if planned.state.parts.id.rawValue == 0,
+            isSealed || write.needsParts || planned.state.retention.ageMs > 0
+        {
+            planned.state.parts = LogParts(
+                tag: LogParts.tag(forCRC: crcOfParts()), id: nextStamp(at: now))
+            plan.newParts = planned.state.parts
+        }
+        if isSealed { seal(&planned, &plan, at: now) }
+        var holeInTail = 0
+        if let (cursor, offset) = hole, offset > planned.state.start {
+            let (page, place) = (cursor.page, cursor.place)
+            if page.number == cursor.log.state.tailPage {
+                holeInTail = place + 1
+            } else {
+                unsafe plan.addPage(
+                    page.number, page.stamp, of: planned.state.parts, bytes: 1,
+                    hole: LogPage.headBytes + place + 1
+                ).storeBytes(of: page.entries[place] | LogEntry.Flag.hole, as: UInt8.self)
+            }
+        }
+        finish(write, &planned, holeInTail: holeInTail, live, &plan, at: now)
+        (planned.reply.end, planned.reply.lastID) = (planned.state.end, planned.state.lastID)
+        (planned.reply.record, planned.reply.isCreated) = (live, live == nil)
+        return planned.reply
+    }
+
+    /// When the log's retention, or the loss of its first page, next asks for a write.
+    public mutating func trimDueMs(of log: Log) -> Int64 {
+        let (state, kept) = (log.state, log.retention)
+        var cursor = seek(log, .start)
+        guard let entry = step(&cursor) else {
+            return cursor.state == .missing
+                && isLost(page: state.firstPage, state.firstPageStamp, of: log) ? 0 : .max
+        }
+        if unsafe Planned(log: log, state: state).mustGo(entry, nil, at: entry.timeMs) { return 0 }
+        return kept.ageMs > 0 ? entry.timeMs + min(kept.ageMs, Stamp.millisecondsMax) : .max
+    }
+
+    private var pageBytes: Int {
+        mutating get {
+            unsafe logNotes.pointee.lender == nil ? LogPlan.pageBytes : LogPlan.draftPageBytes
+        }
+    }
+
+    /// The stamp that the first command of the plan will take.
+    private mutating func nextStamp(at now: Int64) -> Stamp {
+        var copy = clock
+        return copy.next(at: now)
+    }
+
+    private mutating func refusal(_ write: LogWrite, _ live: Record?, adds: Bool)
+        -> LogReply.Status?
+    {
+        guard unsafe (1...Key.bytesMax).contains(write.key.bytes.count),
+            unsafe write.contentType.count <= Log.contentTypeBytesMax,
+            unsafe write.note?.count ?? 0 <= Log.noteBytesMax
+        else { return .refused(.tooLarge) }
+        if let refusal = refusal(write.command, live) { return .refused(refusal.status) }
+        guard let live else { return write.creates ? nil : .refused(.missing) }
+        guard live.kind == .log else { return .wrongKind }
+        return adds && Log(live).isClosed ? .closed : nil
+    }
+
+    private mutating func add(
+        _ copied: UnsafeRawBufferPointer, _ entries: UnsafeBufferPointer<NewLogEntry>,
+        to planned: inout Planned, _ plan: inout LogPlan, at now: Int64
+    ) -> LogReply.Status? {
+        unsafe (plan.edit.extend(by: LogPlan.entriesAt + copied.count) + LogPlan.entriesAt).fill(
+            from: copied)
+        var place = 0
+        while place < copied.count {
+            let entry = unsafe LogEntry(in: copied, at: place)
+            guard entry.offset > planned.state.end, entry.id > planned.state.lastID else {
+                return .idTooSmall
+            }
+            planned.count(entry, 1)
+            (planned.state.end, planned.state.lastID) = (entry.offset, entry.id)
+            planned.state.addedCount &+= 1
+            place += entry.size
+        }
+        // The entries of a fork have the stamps of another shard.
+        clock.restore(planned.state.end.stamp)
+        var offset = LogOffset(stamp: nextStamp(at: now))
+        for place in 0..<entries.count {
+            let entry = unsafe entries[place]
+            let count = unsafe entry.bytes.count
+            guard count < writtenBytesMax else { return .refused(.tooLarge) }
+            guard
+                let id = entry.id(
+                    after: planned.state.lastID, atMs: UInt64(offset.stamp.milliseconds))
+            else { return planned.state.lastID == .max ? .idsExhausted : .idTooSmall }
+            let most = count + LogEntry.overheadBytesMax
+            let size = unsafe LogEntry.write(entry, offset, id, to: plan.edit.extend(by: most))
+            plan.edit.count -= most - size
+            planned.state.count += 1
+            planned.state.bytes += count
+            planned.state.addedCount &+= 1
+            (planned.state.end, planned.state.lastID) = (offset, id)
+            offset.ordinal += 1
+        }
+        unsafe planned.fresh = UnsafeRawBufferPointer(
+            start: plan.edit.base + LogPlan.entriesAt, count: plan.edit.count - LogPlan.entriesAt)
+        return nil
+    }
+
+    private mutating func set(_ write: LogWrite, in planned: inout Planned) -> LogReply
+        .Status?
+    {
+        if let id = write.lastID {
+            // Searches rely on ids that grow, those of holes included.
+            if unsafe !planned.fresh.isEmpty {
+                guard id >= planned.state.lastID else { return .idTooSmall }
+            } else if let log = planned.log {
+                var cursor = seek(log, .end)
+                guard id >= stepBack(&cursor)?.id ?? .zero else { return .idTooSmall }
+                guard cursor.state == .ready else { return .missingPage }
+            }
+            planned.state.lastID = id
+        }
+        if let count = write.addedCount { planned.state.addedCount = count }
+        if let id = write.deletedIDMax { planned.state.deletedIDMax = id }
+        if let retention = write.retention { planned.state.retention = retention }
+        if let idleMs = write.idleMs { planned.state.idleMs = idleMs }
+        if let status = write.status { planned.state.status = status }
+        if write.closes { planned.state.close() }
+        return nil
+    }
+
+    /// Moves the start past the entries that must go, and past holes. False: a page is missing.
+    private mutating func trim(
+        _ planned: inout Planned, _ trim: LogTrim?, hole: LogOffset?, at now: Int64
+    ) -> Bool {
+        let isInTail = { (state: LogState) in state.firstPage == state.tailPage }
+        defer { if isInTail(planned.state) { planned.cut = planned.state.firstPlace } }
+        guard trim != nil || planned.state.retention != LogRetention() || !planned.adds
+        else { return true }
+        var page: LogPage?
+        if let log = planned.log, !isInTail(planned.state) {
+            page = self.page(planned.state.firstPage, of: log)
+            guard page != nil else { return dropLostPages(of: log, &planned) }
+        }
+        var work = 0
+        while page != nil || planned.state.firstPlace < planned.tailBytes {
+            let place = planned.state.firstPlace
+            let entry = page?.entry(at: place) ?? planned.entry(inTailAt: place)
+            let isHole = entry.isHole || entry.offset == hole
+            guard isHole || planned.mustGo(entry, trim, at: now) else { return true }
+            guard work < LogPlan.trimmedBytesMax else {
+                planned.reply.isTrimUnfinished = true
+                return true
+            }
+            if let ended = page, let log = planned.log, place + entry.size == ended.count {
+                guard let next = self.page(ended.number + 1, of: log) else { return false }
+                (planned.state.firstPage, planned.state.firstPageStamp) = (next.number, next.stamp)
+                planned.state.firstPlace = 0
+                page = isInTail(planned.state) ? nil : next
+            } else {
+                planned.state.firstPlace += entry.size
+            }
+            if !isHole { planned.count(entry, -1) }
+            planned.state.start = entry.offset
+            work += min(entry.size, LogPlan.pageBytes) + 128
+        }
+        (planned.state.count, planned.state.bytes) = (0, 0)
+        return true
+    }
+
+    /// Makes a log whose oldest pages are lost begin after them. False: they may still arrive.
+    private mutating func dropLostPages(of log: Log, _ planned: inout Planned) -> Bool {
+        let old = log.state
+        guard unsafe planned.fresh.isEmpty, planned.reply.removed == 0,
+            isLost(page: old.firstPage, old.firstPageStamp, of: log)
+        else { return false }
+        var cursor = seek(log, .end)
+        var (count, bytes, oldest) = (0, 0, old.end)
+        while let entry = stepBack(&cursor) {
+            if !entry.isHole { (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count) }
+            // No entry has this offset, so every earlier reader gets `gone`.
+            oldest = .max
+            oldest.stamp.rawValue = entry.offset.stamp.rawValue - 1
+        }
+        guard isLost(page: cursor.page.number - 1, cursor.page.previous, of: log) else {
+            return false
+        }
+        (planned.state.count, planned.state.bytes, planned.state.start) = (count, bytes, oldest)
+        (planned.state.firstPage, planned.state.firstPageStamp) = (
+            cursor.page.number, cursor.page.stamp
+        )
+        planned.state.firstPlace = 0
+        return true
+    }
+
+    /// Moves entries from the tail into new pages, until at most a page is left.
+    private mutating func seal(_ planned: inout Planned, _ plan: inout LogPlan, at now: Int64) {
+        let (stamp, storedBytes) = (nextStamp(at: now), unsafe planned.stored.count)
+        let firstNew = planned.state.tailPage
+        if planned.state.firstPage == firstNew {
+            (planned.state.firstPageStamp, planned.state.firstPlace) = (stamp, 0)
+        }
+        while planned.tailBytes - planned.cut > pageBytes {
+            let (start, number) = (planned.cut, planned.state.tailPage)
+            var end = storedBytes - start <= pageBytes ? max(start, storedBytes) : start
+            repeat {
+                let size = planned.entry(inTailAt: end).size
+                if end > start, end + size - start > pageBytes { break }
+                end += size
+            } while end < planned.tailBytes
+            let farNumber = number & (number - 1)
+            var far = farNumber >= firstNew ? stamp : Stamp(rawValue: 0)
+            if farNumber < firstNew, farNumber >= planned.state.firstPage, let log = planned.log {
+                far = page(farNumber, of: log)?.stamp ?? far
+            }
+            var room = unsafe plan.addPage(
+                number, stamp, of: planned.state.parts, bytes: LogPage.headBytes + end - start)
+            unsafe room.storeBytes(
+                of: (planned.state.lastPageStamp, far), as: (Stamp, Stamp).self)
+            unsafe room += LogPage.headBytes
+            let middle = min(max(start, storedBytes), end)
+            if start < middle {
+                unsafe room.fill(from: .init(rebasing: planned.stored[start..<middle]))
+            }
+            if middle < end {
+                unsafe (room + (middle - start)).fill(
+                    from: .init(rebasing: planned.fresh[middle - storedBytes..<end - storedBytes]))
+            }
+            (planned.cut, planned.state.tailPage, planned.state.lastPageStamp) = (
+                end, number + 1, stamp
+            )
+        }
+    }
+
+    /// Makes the command for the head: a whole value for a new log, else an edit.
+    private mutating func finish(
+        _ write: LogWrite, _ planned: inout Planned, holeInTail: Int, _ live: Record?,
+        _ plan: inout LogPlan, at now: Int64
+    ) {
+        let storedBytes = unsafe planned.stored.count
+        if planned.state.firstPage == planned.state.tailPage {
+            // Trimmed entries leave the tail once they are half of it, so that few bytes move.
+            if planned.cut < storedBytes, planned.cut < planned.tailBytes / 2 { planned.cut = 0 }
+            planned.state.firstPlace -= planned.cut
+        }
+        let skipped = max(0, planned.cut - storedBytes)
+        let entries = unsafe plan.edit.base + LogPlan.entriesAt + skipped
+        let entryBytes = unsafe planned.fresh.count - skipped
+        var command = write.command
+        (command.isSequel, command.condition) = (true, .none)
+        let idleMs = planned.state.idleMs
+        if idleMs > 0, command.expiry == .keep, write.renews,
+            write.idleMs != nil || (live?.expiresAt ?? 0) - now < idleMs
+        {
+            command.expiry = .at(Log.expiry(idleMs: idleMs, at: now))
+        }
+        var bytes: UnsafeRawBufferPointer
+        if let log = planned.log {
+            let note = unsafe write.note.flatMap { unsafe $0.elementsEqual(log.note) ? nil : $0 }
+            let count = unsafe LogEdit.writeHead(
+                from: log.state, to: planned.state, note: note, before: entries)
+            guard unsafe count > 4 || note != nil || command.expiry != .keep else { return }
+            unsafe bytes = UnsafeRawBufferPointer(start: entries - count, count: count + entryBytes)
+            command.kind = .splice
+            command.value.kind = .log
+            command.splice = unsafe ListSplice(
+                place: holeInTail, removed: planned.cut - skipped, inserted: bytes,
+                countChange: (note?.count ?? -1) + 1)
+            plan.freesPages = planned.state.firstPage > log.state.firstPage
+        } else {
+            let (type, note) = unsafe (write.contentType, write.note ?? .init(start: nil, count: 0))
+            let start = unsafe entries - note.count - type.count - Log.fixedBytes
+            unsafe Log.writeLengths(type: type.count, note: note.count, tail: entryBytes, to: start)
+            unsafe start.storeBytes(of: planned.state, toByteOffset: Log.stateAt, as: LogState.self)
+            unsafe (start + Log.fixedBytes).fill(from: type)
+            unsafe (entries - note.count).fill(from: note)
+            unsafe bytes = UnsafeRawBufferPointer(start: start, count: entries - start + entryBytes)
+            command.value = unsafe Value(.log, bytes)
+        }
+        plan.head = command
+        plan.owner = live?.owner ?? command.principal
+        plan.writtenBytes = bytes.count + plan.pages.count
+        // An append that retention makes room for is allowed at the quota, too.
+        plan.growthBytes =
+            unsafe live == nil
+            ? plan.writtenBytes + write.key.bytes.count
+            : planned.fresh.isEmpty
+                || planned.reply.removed > 0 && planned.state.bytes <= planned.log?.bytes ?? 0
+                ? 0 : planned.fresh.count
+    }
+}

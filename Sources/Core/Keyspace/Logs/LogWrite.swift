@@ -1,0 +1,92 @@
+/// A trim that is done once. Each limit that is given must hold afterwards.
+public struct LogTrim: Sendable {
+    public var count: Int?
+    public var bytes: Int?
+    /// Entries with a smaller id go.
+    public var before: LogID?
+    /// The most entries that go.
+    public var limit: Int?
+
+    public init(count: Int? = nil, bytes: Int? = nil, before: LogID? = nil, limit: Int? = nil) {
+        self.count = count
+        self.bytes = bytes
+        self.before = before
+        self.limit = limit
+    }
+}
+
+/// One write to a log, without its new entries. What is nil stays as it is.
+@safe public struct LogWrite {
+    /// The key, who writes, the condition and the expiry.
+    var command: Command
+    public var creates = true
+    /// `contentType` and `start` count only when the log is created. A fork of a trimmed log begins
+    /// at the start of its source.
+    public var contentType = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var start = LogOffset.zero
+    public var note: UnsafeRawBufferPointer? = nil
+    public var idleMs: Int64?
+    public var retention: LogRetention?
+    public var trim: LogTrim?
+    public var closes = false
+    public var status: UInt64?
+    /// These three are set after the entries are appended.
+    public var lastID: LogID?
+    public var addedCount: UInt64?
+    public var deletedIDMax: LogID?
+    /// Entries of another log, from `copyLog`. They keep their offsets and ids.
+    public var copied = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The id of an entry to delete.
+    public var deleted: LogID?
+    /// The log is about to get a side record.
+    public var needsParts = false
+    /// Whether the write counts as a use, which renews a sliding expiry.
+    public var renews = true
+
+    public init(_ key: Key, by principal: Principal = .anonymous, reach: OwnerSet? = nil) {
+        command = Command(.put, key, by: principal, reach: reach, expiry: .keep)
+    }
+
+    public var key: Key { command.key }
+
+    public var expiry: Expiry {
+        get { command.expiry }
+        set { command.expiry = newValue }
+    }
+}
+
+/// The result of a write to a log.
+@safe public struct LogReply {
+    public enum Status: Equatable, Sendable {
+        case done
+        /// The key holds another kind of value.
+        case wrongKind
+        case closed
+        /// An id is not greater than the last one, or a copied entry is not beyond the end.
+        case idTooSmall
+        case idsExhausted
+        /// A page has not reached this node.
+        case missingPage
+        case refused(Reply.Status)
+    }
+
+    public var status: Status
+    /// 0: nothing has changed.
+    public var position: CommitPosition = 0
+    public var isCreated = false
+    /// The head, if there is one. Valid until the keyspace changes.
+    public var record: Record?
+    public var end = LogOffset.zero
+    public var lastID = LogID.zero
+    /// How many entries were trimmed or deleted.
+    public var removed = 0
+    /// More entries must go than one write may trim.
+    public var isTrimUnfinished = false
+
+    public init(_ status: Status, _ record: Record? = nil) {
+        self.status = status
+        self.record = record
+        guard let record, record.kind == .log else { return }
+        (end, lastID) = (Log(record).end, Log(record).lastID)
+    }
+}

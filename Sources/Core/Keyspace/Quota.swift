@@ -1,0 +1,169 @@
+import CBytes
+import Invariant
+
+/// The per-user limits on keys and bytes, and each user's current usage.
+///
+/// A user's records are spread over all shards, so their keyspaces share the counters and add to
+/// them atomically. A check and its write are two steps: each other shard may pass one write in
+/// between. The counters are not stored. They follow from the records, also from those that are
+/// loaded or come from another node.
+@safe public struct Quota: @unchecked Sendable {
+    public struct Amount: Equatable, Sendable {
+        public var keys: Int
+        /// The size of keys and values. A collection counts with the room that it keeps for growth.
+        public var bytes: Int
+
+        public init(keys: Int, bytes: Int) {
+            self.keys = keys
+            self.bytes = bytes
+        }
+    }
+
+    /// The limits, each owner's usage, and each owner's mark as a backend. Copying a keyspace copies
+    /// only this pointer.
+    private let counters: UnsafeMutablePointer<Int>
+    private static let ownersMax = 1 << 24
+    private static let addressBytes = 24 * ownersMax
+
+    /// `Int.max` means no limit. Each owner takes 16 bytes, which become resident on first use.
+    public init(_ limit: Amount) {
+        let memory = unsafe Region.reserve(Self.addressBytes)
+        let isOpen = unsafe memory.map { unsafe Region.open($0, Self.addressBytes) } ?? false
+        invariant(isOpen, "no address space for the counters of quotas")
+        unsafe counters = memory!.bindMemory(to: Int.self, capacity: Self.addressBytes / 8)
+        unsafe counters[0] = limit.keys
+        unsafe counters[1] = limit.bytes
+    }
+
+    /// Frees the counters, once no keyspace uses them.
+    public func destroy() {
+        _ = unsafe Region(owning: UnsafeMutableRawPointer(counters), bytes: Self.addressBytes)
+    }
+
+    public var limit: Amount { unsafe Amount(keys: counters[0], bytes: counters[1]) }
+
+    /// Returns nil for the admin and for ownerless records, which have no quota.
+    public func used(by owner: Principal) -> Amount? {
+        guard let place = unsafe place(of: owner) else { return nil }
+        return unsafe Amount(
+            keys: keyspace_counter_load(place), bytes: keyspace_counter_load(place + 1))
+    }
+
+    /// Whether an owner may grow by `more`. An owner who is over a limit may still shrink.
+    public func allows(_ more: Amount, for owner: Principal, by writer: Asker = .nobody) -> Bool {
+        // An application's token can make an admin of a named user.
+        if writer.isAdmin || writer.isBackend, writer.principal == owner { return true }
+        guard let used = used(by: owner) else { return true }
+        // Users may write to a backend's records. A user with the backend's name is still a user.
+        if writer.principal != owner, isBackend(owner) { return true }
+        return (more.keys <= 0 || used.keys + more.keys <= limit.keys)
+            && (more.bytes <= 0 || used.bytes + more.bytes <= limit.bytes)
+    }
+
+    public func isBackend(_ owner: Principal) -> Bool {
+        unsafe mark(of: owner).map { unsafe keyspace_counter_load($0) != 0 } ?? false
+    }
+
+    public func markBackend(_ owner: Principal) {
+        if let mark = unsafe mark(of: owner) { unsafe keyspace_counter_add(mark, 1) }
+    }
+
+    private func mark(of owner: Principal) -> UnsafeMutablePointer<Int>? {
+        guard unsafe place(of: owner) != nil else { return nil }
+        return unsafe counters + 2 * Self.ownersMax + Int(owner.rawValue)
+    }
+
+    @inline(never)
+    func add(_ record: Record) {
+        count(
+            Amount(keys: 1, bytes: record.keyCount + record.valueCount), for: record.owner, record)
+    }
+
+    @inline(never)
+    func remove(_ record: Record) {
+        count(
+            Amount(keys: -1, bytes: -record.keyCount - record.valueCount), for: record.owner, record
+        )
+    }
+
+    /// Accounts for a new value over a record or a tombstone. This is one step, so that no other
+    /// shard sees free quota in between.
+    @inline(never)
+    func replace(_ old: Record, owner: Principal, valueBytes: Int) {
+        if !old.isTombstone, old.owner == owner {
+            return count(Amount(keys: 0, bytes: valueBytes - old.valueCount), for: owner, old)
+        }
+        if !old.isTombstone { remove(old) }
+        count(Amount(keys: 1, bytes: old.keyCount + valueBytes), for: owner, old)
+    }
+
+    /// The parts of a log count with their bytes, but not as keys.
+    private func count(_ more: Amount, for owner: Principal, _ record: Record) {
+        guard let place = unsafe place(of: owner) else { return }
+        if more.keys != 0, record.table != LogParts.table {
+            unsafe keyspace_counter_add(place, more.keys)
+        }
+        if more.bytes != 0 { unsafe keyspace_counter_add(place + 1, more.bytes) }
+    }
+
+    private func place(of owner: Principal) -> UnsafeMutablePointer<Int>? {
+        guard owner.rawValue >= Principal.firstNamed, !owner.isHidden else { return nil }
+        return unsafe counters + 2 * Int(owner.rawValue)
+    }
+}
+
+extension Keyspace {
+    public var quota: Quota? { settings.quota }
+
+    /// Whether a command would take the record's owner over the quota.
+    @inline(never)
+    mutating func exceeds(_ quota: Quota, _ command: borrowing Command, at now: Int64) -> Bool {
+        let kind = command.kind
+        guard kind == .put || kind == .splice, !command.isSequel else {
+            return false
+        }
+        let live = get(command.key, at: now)
+        // Other refusals take priority, so that another user cannot learn the owner's usage.
+        guard refusal(command, live) == nil else { return false }
+        var more = Quota.Amount(keys: 0, bytes: 0)
+        if kind == .put {
+            more.bytes = unsafe command.value.bytes.count - (live?.valueCount ?? 0)
+        } else {
+            more.bytes = Self.growth(command.splice, command.value.kind)
+            if more.bytes <= 0 { return false }
+        }
+        if live == nil {
+            more.keys = command.key.table == LogParts.table ? 0 : 1
+            more.bytes += unsafe command.key.bytes.count
+        }
+        var owner = command.principal
+        if let live, !owner.isPartOfNode { owner = live.owner }
+        return !quota.allows(more, for: owner, by: writer)
+    }
+
+    /// The bytes that a splice may add. Every written member counts as new.
+    private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
+        guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
+        var (place, bytes) = (0, 0)
+        while let edit = unsafe MemberEdits.edit(splice.inserted, kind, at: &place) {
+            if !edit.isRemoval { bytes += unsafe edit.bytes.count }
+        }
+        return bytes
+    }
+
+    /// Stops the process if the counters differ from these records. Valid only if no other keyspace
+    /// shares the quota.
+    func audit(_ quota: Quota, _ alive: Set<Ref>) {
+        var owned: [Principal: Quota.Amount] = [:]
+        for ref in alive {
+            let record = records[ref]
+            var amount = owned[record.owner] ?? Quota.Amount(keys: 0, bytes: 0)
+            if record.table != LogParts.table { amount.keys += 1 }
+            amount.bytes += record.keyCount + record.valueCount
+            owned[record.owner] = amount
+        }
+        for (owner, amount) in owned {
+            invariant(quota.used(by: owner) ?? amount == amount, "an owner's quota is miscounted")
+        }
+    }
+}

@@ -1,0 +1,105 @@
+/// Reading many records: a table in key order, or a whole shard for a snapshot.
+extension Keyspace {
+    /// A cursor over part of a table. It is valid until the keyspace changes. To continue in a
+    /// later turn, a reader must remember the last key instead.
+    @safe
+    public struct Page {
+        public let table: TableNumber
+        let prefix: UnsafeRawBufferPointer
+        var block: UInt32
+        var place: Int
+        /// How many more records this page may examine, visible or not. The limit keeps a table
+        /// full of expired records from stalling the shard.
+        public internal(set) var stepsLeft: Int
+        /// The last record examined. The next page continues after its key.
+        public internal(set) var last: Record?
+        /// Whether the listing has ended, as opposed to running out of steps.
+        public internal(set) var isAtEnd = false
+    }
+
+    /// Begins to list the keys with a prefix that come after a key (empty: from the first). The
+    /// bytes have to stay valid as long as the page is used.
+    public func list(
+        _ table: TableNumber, prefix: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
+        steps: Int
+    ) -> Page {
+        var page = unsafe Page(
+            table: table, prefix: prefix, block: 0, place: 0, stepsLeft: steps, last: nil)
+        guard Int(table) < tablesCapacity else {
+            page.isAtEnd = true
+            return page
+        }
+        let listing = unsafe tables[Int(table)].listing
+        let isPast = unsafe after.count > 0 && !Keyspace.comes(after, before: prefix)
+        let place = unsafe listing.seek(isPast ? after : prefix, past: isPast, records, pages)
+        page.block = place.block
+        page.place = place.place
+        page.isAtEnd = place.block == 0
+        return page
+    }
+
+    /// The next visible record of the page; nil when the page has no step left or is at its end.
+    public func next(_ page: inout Page, at now: Int64) -> Record? {
+        while !page.isAtEnd, page.stepsLeft > 0 {
+            let (ref, isLast) = Listing.entry(page.block, page.place, pages)
+            let record = records[ref]
+            guard unsafe record.key.starts(with: page.prefix) else {
+                page.isAtEnd = true
+                return nil
+            }
+            page.stepsLeft -= 1
+            page.last = record
+            page.place += 1
+            if isLast {
+                let next = unsafe tables[Int(page.table)].listing.seek(
+                    record.key, past: true, records, pages)
+                page.block = next.block
+                page.place = next.place
+                page.isAtEnd = next.block == 0
+            }
+            if isVisible(record, at: now) { return record }
+        }
+        return nil
+    }
+
+    /// A random record of a table, chosen about uniformly. It may have expired.
+    public mutating func pick(from table: TableNumber, _ random: UInt64) -> Record? {
+        guard Int(table) < tablesCapacity else { return nil }
+        let ref = unsafe tables[Int(table)].listing.pick(random, pages)
+        return ref == 0 ? nil : records[ref]
+    }
+
+    /// Visits a few hundred records, including tombstones, and advances `cursor`, which starts at
+    /// 0. Returns false at the end.
+    ///
+    /// Between two steps anything may change. A record that is there during the whole walk is
+    /// visited at least once; order and duplicates do not matter, because the highest stamp wins
+    /// when the journal is replayed on top. `withCleared` includes the records that a clearing has
+    /// still to remove.
+    public func walk(_ cursor: inout UInt64, withCleared: Bool = false, _ visit: (Record) -> Void)
+        -> Bool
+    {
+        let records = records
+        guard isClearing, !withCleared else { return index.walk(&cursor) { visit(records[$0]) } }
+        let clearings = clearings
+        return index.walk(&cursor) { ref in
+            let record = records[ref]
+            if record.isTombstone || clearings.place(of: record) == nil { visit(record) }
+        }
+    }
+
+    private static func comes(
+        _ one: UnsafeRawBufferPointer, before other: UnsafeRawBufferPointer
+    ) -> Bool {
+        unsafe one.lexicographicallyPrecedes(other)
+    }
+}
+
+extension Keyspace {
+    /// The version of a deleted key, as long as its tombstone is kept.
+    public mutating func tombstoneVersion(of key: Key) -> UInt64? {
+        let ref = unsafe index.find(key.hash, key.table, key.bytes)
+        guard ref != 0, records[ref].isTombstone else { return nil }
+        return records[ref].version
+    }
+}

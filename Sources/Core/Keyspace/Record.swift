@@ -1,0 +1,390 @@
+import CBytes
+import Glibc
+
+/// The type of a value. The first three are stored in two bits of the record. The others are
+/// collections and logs, which store their kind in the value's first byte.
+public enum ValueKind: UInt8, Sendable {
+    /// JSON text as it was sent.
+    case json = 0
+    /// Bytes with an interned content type.
+    case bytes = 1
+    /// A list, encoded as `ListForm` describes.
+    case list = 2
+    /// A hash, a set and a sorted set, which `Members` reads.
+    case hash = 3
+    case set = 4
+    case sortedSet = 5
+    /// The head of a log, which `Log` reads.
+    case log = 6
+
+    /// Whether it is text or bytes: what Redis calls a string.
+    @inlinable public var isString: Bool { rawValue < ValueKind.list.rawValue }
+
+    /// Whether the value is a hash, a set or a sorted set.
+    @inlinable public var hasMembers: Bool { rawValue &- ValueKind.hash.rawValue < 3 }
+}
+
+/// Identifies a record of a shard by its offset in the arena, in units of eight bytes. Zero means
+/// no record.
+typealias Ref = UInt32
+
+/// An in-place view of one record in its shard's arena: a single pointer.
+///
+/// It is valid until the next call that changes the keyspace (a write, `tend`, a removal): that
+/// call may move records. A caller that needs the bytes longer copies them; replies do, so the
+/// arena never has to pin anything.
+///
+/// ```
+///  0  value length     u32
+///  4  key length       11 bits, flags 5 bits
+///  6  value kind       2 bits, upper 6 bits of the version
+///  7  recency          u8, see `Keyspace.evictOne`
+///  8  stamp            u64
+/// 16  version          lower 32 bits
+/// 20  owner            u24
+/// 23  table            u24
+/// 26  content type     u16, only of bytes
+///     expiry           i64 ms, u32 next, u32 previous in the wheel: only with an expiry
+///     creation stamp   u64, only when it differs from the stamp
+///     key, value
+/// ```
+///
+/// Every record has 26 bytes of header; optional fields take space only where they are used.
+/// Nothing is aligned, so all access is by unaligned loads, which cost the same on the machines we
+/// serve.
+@safe
+public struct Record: Equatable {
+    @usableFromInline let base: UnsafeMutableRawPointer
+
+    @inlinable @inline(__always)
+    init(at base: UnsafeMutableRawPointer) {
+        unsafe self.base = unsafe base
+    }
+
+    /// The value's bytes, as they were written.
+    @inlinable public var value: UnsafeRawBufferPointer {
+        @inline(__always) get {
+            unsafe UnsafeRawBufferPointer(
+                start: base + (keyOffset &+ keyCount), count: valueCount)
+        }
+    }
+
+    /// The key's bytes.
+    @inlinable public var key: UnsafeRawBufferPointer {
+        @inline(__always) get {
+            unsafe UnsafeRawBufferPointer(start: base + keyOffset, count: keyCount)
+        }
+    }
+
+    @inlinable public var valueCount: Int { Int(read(0, UInt32.self)) }
+    @inlinable public var keyCount: Int { Int(read(4, UInt16.self) & 0x7FF) }
+
+    /// The order of this write among all writes anywhere.
+    @inlinable public var stamp: Stamp { Stamp(rawValue: read(8, UInt64.self)) }
+
+    /// A number that differs after every change of the value. The stamp alone is not enough,
+    /// because a field's expiry does not change it.
+    @inlinable public var revision: UInt64 {
+        stamp.rawValue &+ (kind == .hash ? version &* 0x9E37_79B9 : 0)
+    }
+
+    /// When the record was written, in milliseconds since 1970, by the hybrid logical clock.
+    @inlinable public var timestamp: Int64 { stamp.milliseconds }
+
+    /// 1, 2, 3… for each key. Stays at its maximum (2^38 - 1) should it ever get there.
+    @inlinable public var version: UInt64 {
+        UInt64(read(16, UInt32.self)) | UInt64(read(6, UInt8.self) >> 2) << 32
+    }
+
+    /// The interned number of the owner's name.
+    @inlinable public var owner: Principal {
+        Principal(rawValue: read(20, UInt32.self) & 0xFF_FFFF)
+    }
+
+    @inlinable public var table: TableNumber { read(22, UInt32.self) >> 8 }
+
+    @inlinable public var kind: ValueKind {
+        @inline(__always) get {
+            let kind = read(6, UInt8.self) & 3
+            return ValueKind(rawValue: kind < Record.membersKind ? kind : membersKind) ?? .json
+        }
+    }
+
+    /// The collection's kind: hash, set or sorted set.
+    @inlinable var membersKind: UInt8 { read(keyOffset + keyCount, UInt8.self) & 15 }
+
+    /// The interned content type of bytes; 0 for the other kinds.
+    @inlinable public var contentType: UInt16 {
+        read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue
+            ? read(Record.fixedBytes, UInt16.self) : 0
+    }
+
+    /// When the record stops being visible, in milliseconds since 1970; 0 is never. A long value
+    /// may have the field even without an expiry.
+    @inlinable public var expiresAt: Int64 {
+        has(Flag.expires) ? read(expiryOffset, Int64.self) : 0
+    }
+
+    /// The stamp of the write that created the key. Ownership dates from that write.
+    @inlinable public var created: Stamp {
+        @inline(__always) get {
+            guard has(Flag.created) else { return stamp }
+            return Stamp(rawValue: read(expiryOffset + (has(Flag.expires) ? 16 : 0), UInt64.self))
+        }
+    }
+
+    /// Whether the record marks a deleted key. It has no value, but keeps the key's version.
+    @inlinable public var isTombstone: Bool { has(Flag.tombstone) }
+
+    /// For the tombstone of a record that has expired: when that was. The tombstone has the record's
+    /// stamp, so this time is stored in place of the creation stamp.
+    public var expiry: Stamp? { isTombstone && created > stamp ? created : nil }
+
+    /// The `expiry` of a record with this stamp and `expiresAt`.
+    public static func expiry(of stamp: Stamp, atMs expiresAt: Int64) -> Stamp {
+        Stamp(milliseconds: max(expiresAt, stamp.milliseconds + 1), counter: 0, origin: 0)
+    }
+
+    // MARK: Layout
+
+    @usableFromInline enum Flag {
+        @usableFromInline static let dead: UInt16 = 1 << 11
+        @usableFromInline static let tombstone: UInt16 = 1 << 12
+        @usableFromInline static let expires: UInt16 = 1 << 13
+        @usableFromInline static let created: UInt16 = 1 << 14
+    }
+
+    @usableFromInline static let fixedBytes = 26
+    /// The fourth kind: a collection of members. With the tombstone flag it marks a filler instead:
+    /// the space left over where a record shrank.
+    @usableFromInline static let membersKind: UInt8 = 3
+    /// From this size on, a record's header always has room for an expiry and a creation stamp. So
+    /// a new expiry neither rewrites the value nor journals it.
+    public static let roomyFrom = 2048
+    /// 38 bits hold the version.
+    public static let versionMax: UInt64 = 1 << 38 - 1
+
+    @inlinable @inline(__always)
+    func read<T: BitwiseCopyable>(_ offset: Int, _ type: T.Type) -> T {
+        unsafe base.loadUnaligned(fromByteOffset: offset, as: type)
+    }
+
+    @inlinable @inline(__always)
+    func has(_ flag: UInt16) -> Bool { read(4, UInt16.self) & flag != 0 }
+
+    @inlinable @inline(__always)
+    var expiryOffset: Int {
+        Record.fixedBytes + (read(6, UInt8.self) & 3 == ValueKind.bytes.rawValue ? 2 : 0)
+    }
+
+    @inlinable @inline(__always)
+    var keyOffset: Int {
+        let flags = read(4, UInt16.self)
+        let expiry = Int(flags >> 13 & 1) << 4
+        let created = Int(flags >> 14 & 1) << 3
+        return expiryOffset + expiry + created
+    }
+
+    @inlinable
+    public static func == (one: Record, other: Record) -> Bool {
+        unsafe one.base == other.base
+    }
+}
+
+extension Record {
+    /// A record's metadata: everything except its key and value.
+    struct Head {
+        var kind = ValueKind.json
+        var contentType: UInt16 = 0
+        var stamp = Stamp(rawValue: 0)
+        var created = Stamp(rawValue: 0)
+        var version: UInt64 = 0
+        var owner = Principal.anonymous
+        var table: TableNumber = 0
+        var expiresAt: Int64 = 0
+        var isTombstone = false
+
+        /// The block's size in the arena for a key and a value of these lengths.
+        @inline(__always)
+        func blockBytes(_ keyCount: Int, _ valueCount: Int) -> Int {
+            let isRoomy = isRoomy(valueCount)
+            return Record.rounded(
+                Record.fixedBytes + (kind == .bytes ? 2 : 0) + (expiresAt != 0 || isRoomy ? 16 : 0)
+                    + (created != stamp || isRoomy ? 8 : 0) + keyCount + valueCount)
+        }
+
+        @inline(__always)
+        func isRoomy(_ valueCount: Int) -> Bool { valueCount >= Record.roomyFrom }
+    }
+
+    @inline(__always)
+    static func rounded(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
+
+    var head: Head {
+        Head(
+            kind: kind, contentType: contentType, stamp: stamp, created: created,
+            version: version, owner: owner, table: table, expiresAt: expiresAt,
+            isTombstone: isTombstone)
+    }
+
+    /// The distance in bytes to the next block of the segment, for records and fillers alike.
+    @inline(__always)
+    public var blockBytes: Int {
+        if read(6, UInt8.self) & 3 == Record.membersKind, isTombstone { return valueCount }
+        return Record.rounded(keyOffset + keyCount + valueCount)
+    }
+
+    @inline(__always) var isDead: Bool { has(Flag.dead) }
+
+    @inline(__always)
+    func write<T: BitwiseCopyable>(_ offset: Int, _ value: T) {
+        unsafe base.storeBytes(of: value, toByteOffset: offset, as: T.self)
+    }
+
+    /// Writes a whole record here. The key and the value may lie in this very block: a record that
+    /// shrinks, or only changes its expiry, is rewritten over itself. To write the value later,
+    /// pass its length as `valueBytes`.
+    @inline(always)
+    func write(
+        _ head: Head, recency: UInt8, key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer,
+        valueBytes: Int? = nil
+    ) {
+        let isRoomy = head.isRoomy(valueBytes ?? value.count)
+        let hasExpiry = head.expiresAt != 0 || isRoomy
+        let hasCreated = head.created != head.stamp || isRoomy
+        var flags = UInt16(truncatingIfNeeded: key.count)
+        if head.isTombstone { flags |= Flag.tombstone }
+        if hasExpiry { flags |= Flag.expires }
+        if hasCreated { flags |= Flag.created }
+        let expiryAt = Record.fixedBytes + (head.kind == .bytes ? 2 : 0)
+        let createdAt = expiryAt + (hasExpiry ? 16 : 0)
+        let keyAt = createdAt + (hasCreated ? 8 : 0)
+        let valueAt = keyAt &+ key.count
+
+        // Order the moves of key and value so that neither overwrites the other.
+        if let start = key.baseAddress, let from = value.baseAddress {
+            if unsafe UnsafeRawPointer(base) + keyAt > start {
+                unsafe memmove(base + valueAt, from, value.count)
+                unsafe nt_move(base + keyAt, start, key.count)
+            } else {
+                unsafe nt_move(base + keyAt, start, key.count)
+                unsafe memmove(base + valueAt, from, value.count)
+            }
+        } else if let start = key.baseAddress {
+            unsafe nt_move(base + keyAt, start, key.count)
+        }
+        write(0, UInt32(truncatingIfNeeded: value.count))
+        write(4, flags)
+        let kind = min(head.kind.rawValue, Record.membersKind)
+        write(6, kind | UInt8(truncatingIfNeeded: head.version >> 32) << 2)
+        write(7, recency)
+        write(8, head.stamp.rawValue)
+        write(16, UInt32(truncatingIfNeeded: head.version))
+        write(20, head.owner.rawValue & 0xFF_FFFF | head.table << 24)
+        write(24, UInt16(truncatingIfNeeded: head.table >> 8))
+        if head.kind == .bytes { write(Record.fixedBytes, head.contentType) }
+        if hasExpiry {
+            write(expiryAt, head.expiresAt)
+            write(expiryAt + 8, UInt64(0))
+        }
+        if hasCreated { write(createdAt, head.created.rawValue) }
+    }
+
+    /// Makes room for a value in a record that was written without one.
+    func leaveRoom(_ valueBytes: Int) -> UnsafeMutableRawPointer {
+        write(0, UInt32(truncatingIfNeeded: valueBytes))
+        return unsafe UnsafeMutableRawPointer(
+            mutating: value.baseAddress.unsafelyUnwrapped)
+    }
+
+    /// Gives a record that was changed in place another stamp and version. The record must already
+    /// store a creation stamp; otherwise the new stamp would count as its creation.
+    func renew(_ stamp: Stamp, _ version: UInt64, _ recency: UInt8) {
+        write(6, read(6, UInt8.self) & 3 | UInt8(truncatingIfNeeded: version >> 32) << 2)
+        write(7, recency)
+        write(8, stamp.rawValue)
+        write(16, UInt32(truncatingIfNeeded: version))
+    }
+
+    /// Whether the header has fields for both an expiry and a creation stamp.
+    var hasRoomForExpiry: Bool { has(Flag.expires) && has(Flag.created) }
+
+    /// Changes the expiry. The record must have an expiry field and must not be linked into the
+    /// wheel.
+    func setExpiry(_ time: Int64) { write(expiryOffset, time) }
+
+    /// The used part of the value. The rest is spare room that need not be persisted.
+    @inlinable public var written: UnsafeRawBufferPointer {
+        @inline(__always) get {
+            let value = unsafe value
+            guard read(6, UInt8.self) & 3 == Record.membersKind else { return unsafe value }
+            return unsafe UnsafeRawBufferPointer(rebasing: value[..<membersBytes])
+        }
+    }
+
+    @usableFromInline var membersBytes: Int {
+        membersKind == ValueKind.log.rawValue
+            ? Log(self).usedBytes : unsafe Members(value).usedBytes
+    }
+
+    /// Marks this block as unused space.
+    func writeFiller(_ bytes: Int) {
+        write(0, UInt32(truncatingIfNeeded: bytes))
+        write(4, Flag.dead | Flag.tombstone)
+        write(6, Record.membersKind)
+        write(7, UInt8(0))
+    }
+
+    func markDead() { write(4, read(4, UInt16.self) | Flag.dead) }
+
+    @inline(__always) var recency: UInt8 { read(7, UInt8.self) }
+
+    @inline(__always)
+    func touch(_ recency: UInt8) {
+        if self.recency != recency { write(7, recency) }
+    }
+
+    // The wheel's links are stored after the expiry.
+    var wheelNext: Ref {
+        get { read(expiryOffset + 8, Ref.self) }
+        nonmutating set { write(expiryOffset + 8, newValue) }
+    }
+    var wheelPrevious: Ref {
+        get { read(expiryOffset + 12, Ref.self) }
+        nonmutating set { write(expiryOffset + 12, newValue) }
+    }
+
+    /// Orders keys by their bytes; negative when this record's key comes before `other`.
+    @inline(__always)
+    func compareKey(with other: UnsafeRawBufferPointer) -> Int {
+        let mine = unsafe key
+        let shared = min(mine.count, other.count)
+        if shared > 0, let left = mine.baseAddress, let right = other.baseAddress {
+            let order = unsafe memcmp(left, right, shared)
+            if order != 0 { return Int(order) }
+        }
+        return mine.count - other.count
+    }
+
+    @inline(__always)
+    func isNamed(_ table: TableNumber, _ other: UnsafeRawBufferPointer) -> Bool {
+        guard self.table == table, keyCount == other.count, let start = other.baseAddress
+        else { return false }
+        return unsafe nt_same(base + keyOffset, start, other.count)
+    }
+}
+
+/// Turns a `Ref` into the record it names.
+@safe
+struct RecordSpace {
+    let base: UnsafeMutableRawPointer
+
+    init(_ base: UnsafeMutableRawPointer) {
+        unsafe self.base = unsafe base
+    }
+
+    @inline(__always)
+    subscript(_ ref: Ref) -> Record {
+        unsafe Record(at: base + Int(ref) << 3)
+    }
+}

@@ -1,0 +1,143 @@
+/// `needletail backup [URL|DIR] DEST`.
+public struct BackupRequest: Sendable, Equatable {
+    public enum Source: Sendable, Equatable {
+        case node(NodeURL)
+        case directory(String)
+    }
+
+    public var source: Source
+    /// `-` is stdout.
+    public var destination: String
+    /// Logs in as the admin. Without it, `token` is signed.
+    public var password: Secret?
+    public var token: TokenRequest
+}
+
+/// Parses the arguments of `backup` and `restore`.
+enum BackupCommand {
+    static let usage = "needletail backup [URL|DIR] DEST [--dir PATH]"
+    static let restoreUsage = "needletail restore SRC DIR|URL"
+
+    static let help = """
+        Usage: \(usage)
+
+        Writes all tables, accounts and rules to the file DEST, or to stdout if DEST is -.
+        URL is a running node, on loopback or with https://. DIR is the directory of a stopped node.
+        Without either, it finds the node as `needletail status` does, such as the systemd service.
+        Exit codes: 0 complete and verified, 3 complete except for the contents of some files,
+        1 any other failure, 64 usage error.
+
+          needletail backup monday.backup
+          needletail backup https://db.example.com:6660 monday.backup
+
+        It logs in with ADMIN_PASSWORD. Without that, or with --dir, it signs a token with JWT_SECRET or
+        with the key in the node's directory. SSL_CERT_FILE names your own certificate authority.
+
+          --dir PATH                        The node's directory. Default: ./data.
+
+        """
+
+    static let restoreHelp = """
+        Usage: \(restoreUsage)
+
+        Verifies the backup SRC, or stdin if SRC is -, and restores it into DIR, which must be new
+        or empty. The node that starts there is a single node with a new id, which others can join.
+        URL is a node of a running cluster without records and accounts. The backup is unpacked in
+        TMPDIR or /var/tmp, and sent to the cluster. It logs in as `needletail backup` does.
+        Exit codes: 0 restored, 3 restored except for the contents of some files, 1 any other
+        failure, 64 usage error.
+
+          needletail restore monday.backup restored
+          needletail restore monday.backup http://127.0.0.1:6660
+
+        """
+
+    static func read(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        let (places, flags) = split(words)
+        try require(places, count: 1...2, "backup", usage)
+        let source: BackupRequest.Source
+        if places.count == 2 {
+            source = try node(places[0], "backup") ?? .directory(places[0])
+        } else if try node(places[0], "backup") == nil {
+            source = .node(try NodeURL(environment: environment))
+        } else {
+            throw OptionsError("backup: DEST is missing; usage: \(usage)")
+        }
+        var request = try request(for: source, flags, "backup", usage, environment)
+        request.destination = places[places.count - 1]
+        return .backup(request)
+    }
+
+    static func readRestore(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        let isForNode = words.contains { $0.hasPrefix("http://") || $0.hasPrefix("https://") }
+        let (places, flags) = isForNode ? split(words) : (words, [])
+        try require(places, count: 2...2, "restore", restoreUsage)
+        let (source, target) = (places[0], places[1])
+        guard let node = try node(target, "restore") else {
+            return .restore(source, directory: target)
+        }
+        return .restoreInto(
+            source, try request(for: node, flags, "restore", restoreUsage, environment))
+    }
+
+    private static func split(_ words: [String]) -> (places: [String], flags: [String]) {
+        var (places, flags): ([String], [String]) = ([], [])
+        var rest = words[...]
+        while let word = rest.popFirst() {
+            if word == "--dir" {
+                flags = [word, rest.popFirst() ?? ""]
+            } else if word.hasPrefix("--dir=") {
+                flags = [word]
+            } else {
+                places.append(word)
+            }
+        }
+        return (places, flags)
+    }
+
+    private static func request(
+        for source: BackupRequest.Source, _ flags: [String], _ command: String, _ usage: String,
+        _ environment: (String) -> String?
+    ) throws(OptionsError) -> BackupRequest {
+        guard flags.last != "", flags != ["--dir="] else {
+            throw OptionsError("\(command): --dir needs a value; usage: \(usage)")
+        }
+        let token = try TokenCommand.request(
+            ["--admin", "--for", "5m"] + flags, environment: environment)
+        let password = environment("ADMIN_PASSWORD").flatMap { $0.isEmpty ? nil : Secret($0) }
+        return BackupRequest(
+            source: source, destination: "-",
+            password: flags.isEmpty ? password : nil, token: token)
+    }
+
+    private static func require(
+        _ words: [String], count: ClosedRange<Int>, _ command: String, _ usage: String
+    ) throws(OptionsError) {
+        if let flag = words.first(where: { $0.hasPrefix("-") && $0 != "-" }) {
+            let name = ValueText.quoted(String(flag.prefix { $0 != "=" }))
+            throw OptionsError("\(command): \(name): no such flag; usage: \(usage)")
+        }
+        guard count.contains(words.count), !words.contains("") else {
+            throw OptionsError("\(command): needs a source and a destination; usage: \(usage)")
+        }
+    }
+
+    /// nil: the word is no URL.
+    private static func node(_ word: String, _ command: String) throws(OptionsError)
+        -> BackupRequest.Source?
+    {
+        let isSecure = word.hasPrefix("https://")
+        guard isSecure || word.hasPrefix("http://") else { return nil }
+        // The URL is not repeated in the error, because it may hold a password.
+        guard let address = Address(url: word) else {
+            throw OptionsError(
+                "\(command): the URL takes a host and a port only, as in http://127.0.0.1:6660; "
+                    + "set a password in ADMIN_PASSWORD")
+        }
+        return .node(NodeURL(address, isSecure: isSecure))
+    }
+}

@@ -1,0 +1,63 @@
+/// `needletail check DIR [--repair OUT]`.
+public struct CheckRequest: Sendable, Equatable {
+    public var directory: String
+    /// The directory for the recovered data; nil: only print a report.
+    public var repairInto: String?
+}
+
+/// Parses the arguments of `check`.
+enum CheckCommand {
+    static let usage = "needletail check DIR [--repair OUT]"
+
+    static let help = """
+        Usage: \(usage)
+
+        Verifies the data directory DIR and reports any corruption. It changes nothing.
+        Exit codes: 0 a node can start there, 1 it cannot, 64 usage error.
+
+          --repair OUT                      Copies the data up to the damage into the new directory OUT.
+                                            Stop the node first. DIR is not changed.
+
+        """
+
+    static func read(_ words: [String]) throws(OptionsError) -> Invocation {
+        var request = CheckRequest(directory: "")
+        var rest = words[...]
+        var flagsEnded = false
+        while let word = rest.popFirst() {
+            if word == "--", !flagsEnded {
+                flagsEnded = true
+            } else if word.hasPrefix("-"), !flagsEnded {
+                request.repairInto = try repairTarget(word, &rest)
+            } else if request.directory.isEmpty, !word.isEmpty {
+                request.directory = word
+            } else {
+                throw OptionsError(
+                    "check: \(ValueText.quoted(word)): unexpected argument; \(remedy)")
+            }
+        }
+        if request.directory.isEmpty { throw OptionsError("check: DIR is missing; \(remedy)") }
+        if request.directory == request.repairInto {
+            throw OptionsError(
+                "check: --repair needs another directory: nothing is repaired in place")
+        }
+        return .check(request)
+    }
+
+    private static let remedy = "usage: \(usage)"
+
+    private static func repairTarget(
+        _ word: String, _ rest: inout ArraySlice<String>
+    ) throws(OptionsError) -> String {
+        let flag = word.prefix { $0 != "=" }
+        guard flag == "--repair" else {
+            throw OptionsError("check: \(ValueText.quoted(word)): no such flag; \(remedy)")
+        }
+        let value =
+            flag == word ? rest.popFirst() ?? "" : String(word.dropFirst(flag.count + 1))
+        if value.isEmpty || flag == word && value.hasPrefix("--") {
+            throw OptionsError("check: --repair needs a value: the path of a new directory")
+        }
+        return value
+    }
+}

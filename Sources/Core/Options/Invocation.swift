@@ -1,0 +1,280 @@
+/// What a command line asks for.
+///
+/// A flag overrides the environment, which overrides the default. If a flag is repeated, the last
+/// one wins, so appended flags can override those of a wrapper script.
+public enum Invocation: Sendable {
+    case serve(Configuration)
+    /// `import FILE`: imports an RDB file into the data directory.
+    case importDump(String, Configuration)
+    /// `export FILE`: exports the data directory as an RDB file.
+    case exportDump(String, Configuration)
+    /// `check DIR`: reports the integrity of a data directory.
+    case check(CheckRequest)
+    /// `backup [URL|DIR] DEST`: writes a backup.
+    case backup(BackupRequest)
+    /// `restore SRC DIR`: makes a data directory from a backup.
+    case restore(String, directory: String)
+    /// `restore SRC URL`: fills a running cluster. The request names its node and its admin.
+    case restoreInto(String, BackupRequest)
+    /// `status [URL]`: says whether a running node is well.
+    case status(NodeURL)
+    /// `cert`: makes a certificate for this machine.
+    case cert(CertRequest)
+    /// `token --sub NAME`: prints a token.
+    case token(TokenRequest)
+    /// `migrate`: makes or updates the tables in the databases of these URLs.
+    case migrate(accounts: Secret?, outbox: Secret?)
+    /// `help` or `version`, also with dashes: print this on stdout and exit 0.
+    case print(String)
+
+    /// `arguments` is argv without the program's name. An environment variable that is set to
+    /// nothing counts as not set: that is how compose files and unit files switch one off.
+    public static func read(
+        _ arguments: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        let words = arguments.prefix { $0 != "--" }
+        if let text = try help(Array(words)) { return .print(text) }
+        if arguments.first == "check" { return try CheckCommand.read(Array(arguments.dropFirst())) }
+        if arguments.first == "cert" { return try CertCommand.read(Array(arguments.dropFirst())) }
+        if arguments.first == "token" {
+            return try TokenCommand.read(
+                Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments.first == "backup" {
+            return try BackupCommand.read(Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments.first == "restore" {
+            return try BackupCommand.readRestore(
+                Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments.first == "status" {
+            return try StatusCommand.read(Array(arguments.dropFirst()), environment: environment)
+        }
+        if arguments == ["version"] { return .print(OptionsText.version) }
+        if words.contains("--version") { return .print(OptionsText.version) }
+
+        var configuration = Configuration()
+        let read = try Arguments(arguments)
+        let given = read.given
+        for option in Option.table {
+            if let last = given.last(where: { $0.option.name == option.name }) {
+                try set(option, last.value, as: option.spelling, &configuration)
+                continue
+            }
+            for name in option.environment {
+                guard let value = environment(name), !value.isEmpty else { continue }
+                try set(option, value, as: name, &configuration)
+                break
+            }
+        }
+        configuration.isEngineOnCommandLine = given.contains { $0.option.name == "engine" }
+        if let contradiction = configuration.contradiction() {
+            throw OptionsError(contradiction)
+        }
+        guard let subcommand = read.subcommand else { return .serve(configuration) }
+        if subcommand == .migrate {
+            let (accounts, outbox) = (configuration.databaseURL, configuration.outboxURL)
+            guard read.file == nil, accounts != nil || outbox != nil else {
+                throw OptionsError(
+                    "migrate: reads the database URL from the environment, as in "
+                        + "DATABASE_URL=postgres://HOST/DATABASE needletail migrate, or "
+                        + "OUTBOX_URL")
+            }
+            return .migrate(accounts: accounts, outbox: outbox)
+        }
+        guard let file = read.file else {
+            throw OptionsError(
+                "\(subcommand.rawValue): needs a FILE, as in "
+                    + "needletail \(subcommand.rawValue) dump.rdb --dir ./data")
+        }
+        return subcommand == .importDump
+            ? .importDump(file, configuration) : .exportDump(file, configuration)
+    }
+
+    /// The help that the words ask for, if any. It wins over mistakes elsewhere on the line.
+    private static func help(_ words: [String]) throws(OptionsError) -> String? {
+        if words.contains("--help-all") { return OptionsText.helpAll }
+        guard words.first == "help" || words.contains("--help") || words.contains("-h") else {
+            return nil
+        }
+        if let command = words.compactMap(Subcommand.init).first { return command.help }
+        guard words.first == "help", words.count > 1, !["help", "version"].contains(words[1]),
+            !words[1].hasPrefix("-")
+        else { return OptionsText.help }
+        let names = Subcommand.allCases.map(\.rawValue)
+        let remedy =
+            Spelling.nearest(to: words[1], in: names).map { "did you mean \($0)?" }
+            ?? "try \(ValueText.oneOf(names)), or needletail --help-all"
+        throw OptionsError("help: \(ValueText.quoted(words[1])): no such command; \(remedy)")
+    }
+
+    private static func set(
+        _ option: Option, _ value: String, as source: String, _ configuration: inout Configuration
+    ) throws(OptionsError) {
+        configuration.sources[option.name] = source
+        guard !option.meaning.read(value, &configuration) else { return }
+        let remedy =
+            switch option.default {
+            case .value(let text): "leave it out for the default, \(text)"
+            case .automatic(let text): "leave it out for the default: \(text)"
+            case .none: "see needletail --help-all"
+            }
+        if option.meaning.isSecret {
+            throw OptionsError("\(source): must be \(option.meaning.expects); \(remedy)")
+        }
+        let quoted = ValueText.quoted(value)
+        throw OptionsError("\(source): \(quoted) is not \(option.meaning.expects); \(remedy)")
+    }
+}
+
+/// Why the node does not start: one line for stderr, without a line break.
+public struct OptionsError: Error, Sendable, Equatable, CustomStringConvertible {
+    public let message: String
+    /// EX_USAGE of sysexits.h: the command was used wrongly, and repeating it will not help.
+    public static let exitCode: Int32 = 64
+
+    init(_ message: String) { self.message = "needletail: \(message)" }
+
+    public var description: String { message }
+}
+
+/// Flags and positional arguments, each matched to its option but not yet parsed.
+private struct Arguments {
+    var given: [(option: Option, value: String)] = []
+    private var positions = Option.table.filter { $0.way == .position }[...]
+
+    /// The commands that take the node's options. The others read their own.
+    private static let subcommands: [Subcommand] = [.importDump, .exportDump, .migrate]
+
+    private(set) var subcommand: Subcommand?
+    private(set) var file: String?
+
+    init(_ arguments: [String]) throws(OptionsError) {
+        var rest = arguments[...]
+        var flagsEnded = false
+        while let word = rest.popFirst() {
+            if word == "--", !flagsEnded {
+                flagsEnded = true
+            } else if word.hasPrefix("-"), !flagsEnded {
+                try takeFlag(word, &rest)
+            } else {
+                try takePosition(word)
+            }
+        }
+    }
+
+    private mutating func takeFlag(
+        _ word: String, _ rest: inout ArraySlice<String>
+    ) throws(OptionsError) {
+        let equals = word.firstIndex(of: "=")
+        let flag = String(word[..<(equals ?? word.endIndex)])
+        guard let option = Option.table.first(where: { $0.way == .flag && $0.spelling == flag })
+        else { throw Arguments.unknown(flag) }
+        let attached = equals.map { String(word[word.index(after: $0)...]) }
+        guard option.meaning.takesValue else {
+            if attached != nil { throw OptionsError("\(flag): takes no value") }
+            given.append((option, "1"))
+            return
+        }
+        if let attached {
+            given.append((option, attached))
+        } else if let next = rest.first, !next.hasPrefix("--") {
+            given.append((option, next))
+            rest.removeFirst()
+        } else {
+            throw OptionsError("\(flag): needs a value: \(option.meaning.expects)")
+        }
+    }
+
+    private mutating func takePosition(_ word: String) throws(OptionsError) {
+        if given.allSatisfy({ $0.option.way != .position }), subcommand == nil {
+            if let known = Subcommand(rawValue: word), Arguments.subcommands.contains(known) {
+                subcommand = known
+                return
+            }
+        }
+        if let subcommand {
+            guard file == nil || subcommand == .migrate else {
+                throw OptionsError(
+                    "\(ValueText.quoted(word)): unexpected argument; \(subcommand.rawValue) takes "
+                        + "one FILE")
+            }
+            file = word
+            return
+        }
+        let commands = Subcommand.allCases.map(\.rawValue) + ["help", "version"]
+        if Address(word) == nil, let near = Spelling.nearest(to: word, in: commands) {
+            throw OptionsError(
+                "\(ValueText.quoted(word)): neither an address nor a command; did you mean \(near)?"
+            )
+        }
+        guard let option = positions.popFirst() else {
+            throw OptionsError(
+                "\(ValueText.quoted(word)): unexpected argument; needletail takes [LISTEN] [JOIN] "
+                    + "and flags that begin with --")
+        }
+        given.append((option, word))
+    }
+
+    private static func unknown(_ flag: String) -> OptionsError {
+        let quoted = ValueText.quoted(flag)
+        if let position = Option.table.first(where: {
+            $0.way == .position && "--\($0.name.lowercased())" == flag
+        }) {
+            return OptionsError(
+                "\(quoted): give \(position.name) without a flag: needletail "
+                    + Option.table.filter { $0.way == .position }.map { "[\($0.name)]" }
+                    .joined(separator: " "))
+        }
+        if let secret = Option.table.first(where: {
+            $0.way == .environment
+                && flag == "--" + $0.name.lowercased().split(separator: "_").joined(separator: "-")
+        }) {
+            return OptionsError(
+                "\(quoted): a secret is set in the environment only, as \(secret.name)")
+        }
+        let known = Option.table.filter { $0.way == .flag }.map(\.spelling)
+        let others = ["--help", "--help-all", "--version"]
+        guard let near = Spelling.nearest(to: flag, in: known + others) else {
+            return OptionsError("\(quoted): no such flag; see needletail --help-all")
+        }
+        return OptionsError("\(quoted): no such flag; did you mean \(near)?")
+    }
+}
+
+/// Suggests the known word that is closest to a mistyped one.
+enum Spelling {
+    /// Longer words get no suggestion, because the cost is quadratic in the length.
+    private static let lengthMax = 40
+
+    /// The known word with the smallest edit distance, if at most a third of its letters differ.
+    static func nearest(to word: String, in known: [String]) -> String? {
+        guard word.utf8.count <= lengthMax else { return nil }
+        var best: (word: String, edits: Int)?
+        for candidate in known {
+            let edits = edits(from: Array(word.utf8), to: Array(candidate.utf8))
+            if edits * 3 <= candidate.utf8.count, edits < best?.edits ?? Int.max {
+                best = (candidate, edits)
+            }
+        }
+        return best?.word
+    }
+
+    /// Insertions, deletions, replacements and swaps of neighbours (optimal string alignment).
+    private static func edits(from a: [UInt8], to b: [UInt8]) -> Int {
+        var rows = [Array(0...b.count)]
+        for i in a.indices {
+            var row = [i + 1]
+            for j in b.indices {
+                var least = min(rows[i][j + 1], row[j]) + 1
+                least = min(least, rows[i][j] + (a[i] == b[j] ? 0 : 1))
+                if i > 0, j > 0, a[i] == b[j - 1], a[i - 1] == b[j] {
+                    least = min(least, rows[i - 1][j - 1] + 1)
+                }
+                row.append(least)
+            }
+            rows.append(row)
+        }
+        return rows[a.count][b.count]
+    }
+}

@@ -1,0 +1,25 @@
+/// Where `status`, `backup` and `restore` find a running node.
+public struct NodeURL: Sendable, Equatable {
+    public let address: Address
+    public let isSecure: Bool
+    /// It comes from the node's own settings, which don't say what name its certificate has.
+    public let isFromSettings: Bool
+
+    public init(_ address: Address, isSecure: Bool, isFromSettings: Bool = false) {
+        (self.address, self.isSecure, self.isFromSettings) = (address, isSecure, isFromSettings)
+    }
+
+    /// The node that was started on this machine with these variables.
+    init(environment: (String) -> String?) throws(OptionsError) {
+        let listener = ["NEEDLETAIL_OPERATIONS", "NEEDLETAIL_LISTEN"].first {
+            environment($0)?.isEmpty == false
+        }
+        guard var address = Address(listener.flatMap(environment) ?? "\(Address.portDefault)")
+        else { throw OptionsError("\(listener ?? ""): not an address such as 127.0.0.1:6660") }
+        if address.isUnspecified { address.host = address.host == "::" ? "::1" : "127.0.0.1" }
+        let hasCertificate = ["NEEDLETAIL_TLS_CERT", "NEEDLETAIL_TLS_P12"].contains {
+            environment($0)?.isEmpty == false
+        }
+        self.init(address, isSecure: hasCertificate, isFromSettings: true)
+    }
+}

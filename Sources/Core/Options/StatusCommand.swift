@@ -1,0 +1,30 @@
+/// Parses the arguments of `status`.
+enum StatusCommand {
+    static let usage = "needletail status [URL]"
+
+    static let help = """
+        Usage: \(usage)
+
+        Checks the health of a running node, and prints its problems and a few metrics.
+        Exit codes: 0 healthy, 1 there are problems, 2 no node answers, 64 usage error.
+
+          needletail status https://db.example.com:6660
+
+        Without URL it uses NEEDLETAIL_OPERATIONS, or else NEEDLETAIL_LISTEN, or else 127.0.0.1:6660.
+        It also reads these variables from the systemd service's /etc/needletail.env.
+        SSL_CERT_FILE names your own certificate authority.
+
+        """
+
+    static func read(
+        _ words: [String], environment: (String) -> String?
+    ) throws(OptionsError) -> Invocation {
+        guard let word = words.first else { return .status(try NodeURL(environment: environment)) }
+        // The word is not repeated in the error, because it may hold a password.
+        guard words.count <= 1, let address = Address(url: word) ?? Address(word) else {
+            throw OptionsError(
+                "status: takes one URL with a host and a port only, as in http://127.0.0.1:6660")
+        }
+        return .status(NodeURL(address, isSecure: word.hasPrefix("https://")))
+    }
+}

@@ -1,0 +1,61 @@
+/// What `needletail` does besides serving, each with its help.
+enum Subcommand: String, CaseIterable {
+    case status, token, cert, check
+    case backup, restore
+    case importDump = "import"
+    case exportDump = "export"
+    case migrate
+
+    var usage: String {
+        switch self {
+        case .status: StatusCommand.usage
+        case .token: TokenCommand.usage
+        case .cert: CertCommand.usage
+        case .check: CheckCommand.usage
+        case .backup: BackupCommand.usage
+        case .restore: BackupCommand.restoreUsage
+        case .importDump, .exportDump: "needletail \(rawValue) FILE [options]"
+        case .migrate: "needletail migrate"
+        }
+    }
+
+    /// Its line in `--help`.
+    var brief: String {
+        switch self {
+        case .status: "Show the health and problems of a running node."
+        case .token: "Print a token for the admin, a user or a device."
+        case .cert: "Create a TLS certificate for this machine."
+        case .check: "Check a data directory, or repair a copy of it."
+        case .backup: "Back up a running node or cluster into one file."
+        case .restore: "Restore a backup into a new directory, or a running cluster."
+        case .importDump: "Load a Redis RDB file into a new data directory."
+        case .exportDump: "Write a data directory as an RDB file."
+        case .migrate: "Create or update the tables in PostgreSQL: accounts, outbox."
+        }
+    }
+
+    /// What `help COMMAND` and `COMMAND --help` print.
+    var help: String {
+        switch self {
+        case .status: StatusCommand.help
+        case .token: TokenCommand.help
+        case .cert: CertCommand.help
+        case .check: CheckCommand.help
+        case .backup: BackupCommand.help
+        case .restore: BackupCommand.restoreHelp
+        case .importDump: help("needletail import dump.rdb --dir data", "dir", "max-memory")
+        case .exportDump: help("needletail export out.rdb --dir data", "dir", "dump-for")
+        case .migrate:
+            help(
+                "DATABASE_URL=postgres://HOST/DATABASE needletail migrate", "DATABASE_URL",
+                "OUTBOX_URL")
+        }
+    }
+
+    /// The help of a command whose options are rows of the option table.
+    private func help(_ example: String, _ names: String...) -> String {
+        let note = self == .migrate ? "" : " Stop any node that uses the directory first."
+        let options = Option.table.filter { names.contains($0.name) }.map(OptionsText.helpLines)
+        return "Usage: \(usage)\n\n\(brief)\(note)\n\n  \(example)\n\n" + options.joined()
+    }
+}

@@ -1,0 +1,228 @@
+internal import COpenSSL
+import Invariant
+
+/// The application protocol negotiated during the TLS handshake (ALPN, RFC 7301).
+public enum TLSApplication: String, Sendable, CaseIterable {
+    case http2 = "h2"
+    case http11 = "http/1.1"
+    case http10 = "http/1.0"
+    /// The link between two nodes.
+    case needletail
+}
+
+/// The TLS configuration that all of a node's connections share.
+///
+/// It never changes, so all threads use it without a lock. A renewed certificate or a new ticket
+/// key creates a new context. Existing connections keep the old one.
+@safe public final class TLSContext: @unchecked Sendable {
+    let handle: OpaquePointer
+    /// The data for OpenSSL's callbacks. It lives as long as any connection uses the context.
+    private let shared: UnsafeMutablePointer<TLSShared>
+
+    /// TLS 1.2 with forward secrecy and authenticated encryption only. TLS 1.3 has no others.
+    private static let ciphers =
+        "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256:"
+        + "ECDHE-ECDSA-CHACHA20-POLY1305:ECDHE-RSA-CHACHA20-POLY1305:"
+        + "ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-RSA-AES256-GCM-SHA384"
+    /// AES-128 comes first: it is as safe as AES-256 and a tenth faster.
+    private static let suites =
+        "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384"
+    private static let groups = "X25519:P-256:P-384"
+
+    /// - Parameters:
+    ///   - clientAuthorities: PEM. If given, each client must present a certificate signed by one
+    ///     of these authorities.
+    ///   - applications: the ALPN protocols, in order of preference.
+    public init(
+        _ identity: TLSIdentity, tickets: TicketKeys, clientAuthorities: [UInt8]? = nil,
+        applications: [TLSApplication] = [.http2, .http11, .http10]
+    ) throws(TLSFailure) {
+        guard let handle = unsafe SSL_CTX_new(TLS_server_method()) else {
+            throw TLSFailure("OpenSSL cannot be initialized", hint: TLSFailure.openSSLReason)
+        }
+        unsafe self.handle = unsafe handle
+        unsafe shared = unsafe TLSShared.make(tickets: tickets, applications: applications)
+        // Freed with the last connection that uses the context.
+        unsafe SSL_CTX_set_ex_data(handle, TLSShared.place, shared)
+        unsafe SSL_CTX_ctrl(handle, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(TLS1_2_VERSION), nil)
+        unsafe SSL_CTX_set_options(handle, Self.options)
+        unsafe SSL_CTX_ctrl(handle, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
+        unsafe SSL_CTX_ctrl(handle, SSL_CTRL_SET_SESS_CACHE_MODE, Int(SSL_SESS_CACHE_OFF), nil)
+        let chosen =
+            unsafe SSL_CTX_set_cipher_list(handle, Self.ciphers) == 1
+            && SSL_CTX_set_ciphersuites(handle, Self.suites) == 1
+            && Self.groups.withCString {
+                unsafe SSL_CTX_ctrl(
+                    handle, SSL_CTRL_SET_GROUPS_LIST, 0, UnsafeMutableRawPointer(mutating: $0))
+            } == 1
+        invariant(chosen, "OpenSSL lacks a cipher that is built into it")
+        guard unsafe SSL_CTX_use_certificate(handle, identity.certificate) == 1 else {
+            throw TLSFailure(
+                "the certificate is refused (\(TLSFailure.openSSLReason))",
+                hint: "use an RSA key of at least 2048 bits, or an elliptic curve key")
+        }
+        guard unsafe SSL_CTX_use_PrivateKey(handle, identity.key) == 1 else {
+            throw TLSFailure("the key is refused", hint: TLSFailure.openSSLReason)
+        }
+        unsafe identity.chain.forEach { further in
+            // OpenSSL takes its own reference to the certificate.
+            unsafe SSL_CTX_ctrl(handle, SSL_CTRL_CHAIN_CERT, 1, UnsafeMutableRawPointer(further))
+        }
+        unsafe SSL_CTX_set_tlsext_ticket_key_evp_cb(handle, ticketKey)
+        unsafe SSL_CTX_set_alpn_select_cb(handle, chooseApplication, nil)
+        if let clientAuthorities { try require(clientsOf: clientAuthorities) }
+    }
+
+    deinit { unsafe SSL_CTX_free(handle) }
+
+    /// Swift does not import these SSL_OP_BIT(n) macros.
+    private static let options: UInt64 =
+        1 << 7  // IGNORE_UNEXPECTED_EOF: the message's own framing reveals truncation.
+        | 1 << 17  // NO_COMPRESSION: compression leaks secrets.
+        | 1 << 21  // PRIORITIZE_CHACHA: for clients without AES in hardware.
+        | 1 << 22  // CIPHER_SERVER_PREFERENCE
+        | 1 << 30  // NO_RENEGOTIATION: a client could make the node sign again and again.
+
+    private func require(clientsOf pem: [UInt8]) throws(TLSFailure) {
+        let authorities = unsafe readCertificates(pem)
+        guard unsafe !authorities.isEmpty else {
+            throw TLSFailure(
+                "no certificate in the client CA file",
+                hint: "it must hold -----BEGIN CERTIFICATE-----")
+        }
+        let store = unsafe SSL_CTX_get_cert_store(handle)
+        unsafe authorities.forEach { authority in
+            unsafe X509_STORE_add_cert(store, authority)
+            unsafe SSL_CTX_add_client_CA(handle, authority)
+            unsafe X509_free(authority)
+        }
+        unsafe SSL_CTX_set_verify(handle, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, nil)
+        // A ticket is valid only in the session id context that issued it. A resuming client is not
+        // asked for its certificate again, so that context must change with the authorities.
+        var name = [UInt8](repeating: 0, count: Int(SHA256_DIGEST_LENGTH))
+        unsafe SHA256(pem, pem.count, &name)
+        unsafe SSL_CTX_set_session_id_context(handle, name, UInt32(name.count))
+    }
+}
+
+/// The data for OpenSSL's callbacks. It is plain memory, because they are C and run on any thread.
+struct TLSShared {
+    var tickets: TicketKeys
+    /// The ALPN names in wire format, each with a length prefix.
+    var applications: [UInt8]
+
+    /// The ex_data index of this pointer in a context. OpenSSL frees the data with the context.
+    static let place: Int32 = unsafe CRYPTO_get_ex_new_index(
+        CRYPTO_EX_INDEX_SSL_CTX, 0, nil, nil, nil,
+        { _, pointer, _, _, _, _ in
+            guard let pointer = unsafe pointer else { return }
+            let shared = unsafe pointer.assumingMemoryBound(to: TLSShared.self)
+            unsafe shared.deinitialize(count: 1)
+            unsafe shared.deallocate()
+        })
+
+    /// The ex_data index that is set in a session of FTP. A browser that was sent to such a port
+    /// offers HTTP, so its handshake fails.
+    static let ftpPlace: Int32 = CRYPTO_get_ex_new_index(
+        CRYPTO_EX_INDEX_SSL, 0, nil, nil, nil, nil)
+    static let ftpApplications = [3] + Array("ftp".utf8) + [8] + Array("ftp-data".utf8)
+
+    static func make(
+        tickets: TicketKeys, applications: [TLSApplication]
+    ) -> UnsafeMutablePointer<TLSShared> {
+        let names = applications.flatMap {
+            [UInt8($0.rawValue.utf8.count)] + Array($0.rawValue.utf8)
+        }
+        let pointer = UnsafeMutablePointer<TLSShared>.allocate(capacity: 1)
+        unsafe pointer.initialize(to: TLSShared(tickets: tickets, applications: names))
+        return unsafe pointer
+    }
+
+    static func of(_ session: OpaquePointer?) -> UnsafeMutablePointer<TLSShared> {
+        let pointer = unsafe SSL_CTX_get_ex_data(SSL_get_SSL_CTX(session), place)
+        return unsafe pointer.unsafelyUnwrapped.assumingMemoryBound(to: TLSShared.self)
+    }
+}
+
+/// The ALPN callback. The handshake fails if the client offers none of our protocols (RFC 7301,
+/// 3.2). It is not called for a client without ALPN.
+private func chooseApplication(
+    _ session: OpaquePointer?, _ chosen: UnsafeMutablePointer<UnsafePointer<UInt8>?>?,
+    _ chosenCount: UnsafeMutablePointer<UInt8>?, _ offered: UnsafePointer<UInt8>?,
+    _ offeredCount: UInt32, _: UnsafeMutableRawPointer?
+) -> Int32 {
+    guard let chosen = unsafe chosen, let chosenCount = unsafe chosenCount,
+        let offered = unsafe offered
+    else { return SSL_TLSEXT_ERR_NOACK }
+    let isFTP = unsafe SSL_get_ex_data(session, TLSShared.ftpPlace) != nil
+    let ours = unsafe isFTP ? TLSShared.ftpApplications : TLSShared.of(session).pointee.applications
+    var place = 0
+    while place < ours.count {
+        let count = Int(ours[place])
+        var other = 0
+        while other < Int(offeredCount) {
+            let otherCount = unsafe Int(offered[other])
+            guard other + 1 + otherCount <= Int(offeredCount) else { break }
+            if otherCount == count,
+                (0..<count).allSatisfy({ unsafe ours[place + 1 + $0] == offered[other + 1 + $0] })
+            {
+                unsafe chosen.pointee = unsafe offered + other + 1
+                unsafe chosenCount.pointee = UInt8(count)
+                return SSL_TLSEXT_ERR_OK
+            }
+            other += 1 + otherCount
+        }
+        place += 1 + count
+    }
+    return SSL_TLSEXT_ERR_ALERT_FATAL
+}
+
+/// Gives OpenSSL the key for a new ticket, or the key that a client's ticket names. Returns 0 for
+/// an unknown key, which forces a full handshake. Returns 2 to accept and renew the ticket.
+private func ticketKey(
+    _ session: OpaquePointer?, _ name: UnsafeMutablePointer<UInt8>?,
+    _ vector: UnsafeMutablePointer<UInt8>?, _ cipher: OpaquePointer?, _ code: OpaquePointer?,
+    _ writes: Int32
+) -> Int32 {
+    guard let name = unsafe name, let vector = unsafe vector else { return -1 }
+    let keys = unsafe TLSShared.of(session).pointee.tickets
+    let nameCount = 16
+    var chosen = keys.present
+    var answer: Int32 = 1
+    if writes == 1 {
+        guard unsafe RAND_bytes(vector, EVP_MAX_IV_LENGTH) == 1 else { return -1 }
+        for place in 0..<nameCount { unsafe name[place] = chosen[place] }
+    } else if unsafe !isName(name, of: chosen, nameCount) {
+        guard let previous = keys.previous, unsafe isName(name, of: previous, nameCount) else {
+            return 0
+        }
+        chosen = previous
+        answer = 2
+    }
+    let isReady = unsafe chosen.withUnsafeBufferPointer { key in
+        let start = unsafe key.baseAddress.unsafelyUnwrapped + nameCount
+        let begun = unsafe EVP_CipherInit_ex(cipher, EVP_aes_256_cbc(), nil, start, vector, writes)
+        return unsafe begun == 1 && setCode(code, key: UnsafeMutablePointer(mutating: start + 32))
+    }
+    return isReady ? answer : -1
+}
+
+private func isName(_ name: UnsafeMutablePointer<UInt8>, of key: [UInt8], _ count: Int) -> Bool {
+    (0..<count).allSatisfy { unsafe name[$0] == key[$0] }
+}
+
+/// Configures HMAC-SHA256 with a 32-byte key. The parameter names must be static, because OpenSSL
+/// does not copy them.
+private func setCode(_ code: OpaquePointer?, key: UnsafeMutablePointer<UInt8>) -> Bool {
+    var parameters = unsafe [
+        OSSL_PARAM_construct_octet_string(characters("key"), key, 32),
+        OSSL_PARAM_construct_utf8_string(characters("digest"), characters("SHA256"), 0),
+        OSSL_PARAM_construct_end(),
+    ]
+    return unsafe EVP_MAC_CTX_set_params(code, &parameters) == 1
+}
+
+private func characters(_ text: StaticString) -> UnsafeMutablePointer<CChar> {
+    let start = unsafe UnsafeMutableRawPointer(mutating: text.utf8Start)
+    return unsafe start.assumingMemoryBound(to: CChar.self)
+}

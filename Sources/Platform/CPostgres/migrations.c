@@ -1,0 +1,23 @@
+// The compiler embeds the files of deploy/migrations. A new file takes an array and a place in the list.
+#include "CPostgres.h"
+
+#pragma clang diagnostic ignored "-Wc23-extensions"
+
+static const unsigned char accounts[] = {
+#embed "../../../deploy/migrations/0001-accounts.sql"
+    , 0};
+
+static const unsigned char outbox[] = {
+#embed "../../../deploy/migrations/outbox/0001-outbox.sql"
+    , 0};
+
+// A null pointer ends each series.
+static const unsigned char *const migrations[][2] = {{accounts}, {outbox}};
+
+int postgres_series_length(int series) {
+    int count = 0;
+    while (migrations[series][count]) count++;
+    return count;
+}
+
+const char *postgres_series_sql(int series, int version) { return (const char *)migrations[series][version - 1]; }

@@ -1,0 +1,80 @@
+/// Something that makes the node refuse its admin, holds work up, or puts data at risk. The worst
+/// come first.
+///
+/// Alert rules match the names, so a name never changes. docs/reference/operations.md has a row for
+/// each.
+public enum Problem: String, CaseIterable, Sendable {
+    case notReady = "not_ready"
+    case diskRefusesWrites = "disk_refuses_writes"
+    case engineAway = "engine_away"
+    case groupsUnreachable = "groups_unreachable"
+    case filesLost = "files_lost"
+    case noMajority = "no_majority"
+    case memoryFull = "memory_full"
+    case unexplainedMemory = "unexplained_memory"
+    case clientMemoryFull = "client_memory_full"
+    case syncStalled = "sync_stalled"
+    case lockStalled = "lock_stalled"
+    case snapshotStalled = "snapshot_stalled"
+    case snapshotFailed = "snapshot_failed"
+    case backupStalled = "backup_stalled"
+    case memberDead = "member_dead"
+    case copiesMissing = "copies_missing"
+    case filesMissing = "files_missing"
+    case moveStalled = "move_stalled"
+    case memberBehind = "member_behind"
+    case mapKeepsChanging = "map_keeps_changing"
+    case slowTurn = "slow_turn"
+    case fewConnections = "few_connections"
+    case webhookStalled = "webhook_stalled"
+    case outboxAway = "outbox_away"
+    case outboxNotMigrated = "outbox_not_migrated"
+    case outboxTaken = "outbox_taken"
+    case outboxBehind = "outbox_behind"
+    case outboxFailed = "outbox_failed"
+    case certificateExpiring = "certificate_expiring"
+    case backupOverdue = "backup_overdue"
+
+    /// How long work may make no progress before that is a problem.
+    public static let stallMs: UInt64 = 30_000
+    /// How long a single event stays a problem, so that a check once a minute sees it.
+    public static let recentMs: UInt64 = 60_000
+
+    public var remedy: String {
+        switch self {
+        case .notReady: "If this lasts, read the node's log."
+        case .diskRefusesWrites: "Free disk space. If the disk is broken, replace it and restart."
+        case .engineAway: "Read engine/engine.log in its --dir."
+        case .groupsUnreachable, .noMajority: "Start the unreachable nodes, or fix their network."
+        case .memoryFull: "Delete keys, or raise --max-memory."
+        case .unexplainedMemory: "If this lasts, restart the node and report it with the log."
+        case .clientMemoryFull: "Raise --client-memory or --body-budget, or close slow clients."
+        case .syncStalled: "Check the disk and its load."
+        case .lockStalled: "Check the disk, and stop any script with SCRIPT KILL."
+        case .snapshotStalled: "Check the disk and CPU load, and look for a long script."
+        case .snapshotFailed: "The node's log says why. The next try is in a minute."
+        case .backupStalled: "Check the client that reads the backup, and the disk."
+        case .memberDead: "Start the unreachable nodes. Remove a lost one with CLUSTER FORGET."
+        case .copiesMissing:
+            "Start the unreachable nodes. Or, if a majority is up, send CLUSTER RESHARD. Then wait."
+        case .filesMissing: "Stop no node while files are copied. If this lasts, check the disks."
+        case .filesLost:
+            "Start the unreachable nodes. Otherwise delete these files or upload them again."
+        case .moveStalled:
+            "Start the unreachable nodes, free memory and disk on the others, or add a node."
+        case .memberBehind: "Check its disk and its load."
+        case .mapKeepsChanging: "The log names the unstable node. Fix or stop it."
+        case .slowTurn: "The node's log names the command and its user."
+        case .fewConnections: "Raise --max-connections and the limit of open files."
+        case .webhookStalled:
+            "GET /admin/hooks shows the error. Fix the receiver, and PUT the hook to retry at once."
+        case .outboxAway: "The node's log says why. Start PostgreSQL, or fix OUTBOX_URL."
+        case .outboxNotMigrated: "Run needletail migrate with OUTBOX_URL, or upgrade the node."
+        case .outboxTaken: "Give OUTBOX_URL to one node only, or to the nodes of one cluster."
+        case .outboxBehind: "The log of the reading node says why: look for 'outbox calls wait'."
+        case .outboxFailed: "Read the reasons in needletail.failed, and delete its rows."
+        case .certificateExpiring: "Renew it: the node reloads the file automatically."
+        case .backupOverdue: "Run needletail backup, and check the job that makes your backups."
+        }
+    }
+}

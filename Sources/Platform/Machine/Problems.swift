@@ -1,0 +1,158 @@
+/// The node's one list of problems. A process is one node, so any thread can reach it here.
+public let problems = Problems()
+
+/// What is wrong now. The status, the console, the metrics and the log all show this list.
+///
+/// Anybody may read the messages, so they name no principal and no key. Each call takes a lock: make
+/// none on the path of a request that succeeds.
+///
+/// The main thread keeps the time, so a problem begins and ends on time even if a shard is stuck.
+/// It sleeps while nothing is due.
+public final class Problems: Sendable {
+    public struct Entry: Sendable {
+        public let problem: Problem
+        /// Milliseconds since 1970.
+        public let sinceMs: UInt64
+        public var message: String
+    }
+
+    private struct Cause {
+        let problem: Problem
+        let source: Int
+        let message: String
+        let fromMs: UInt64
+        let untilMs: UInt64
+    }
+
+    private struct State {
+        var log: Logger?
+        var causes: [Cause] = []
+        var entries: [Entry] = []
+        /// The main thread looks at the node once a second until this time has passed.
+        var checksUntilMs: UInt64 = 0
+        /// 0: the main thread needs no signal, because it will ask for its next deadline.
+        var sleepsUntilMs: UInt64 = 0
+    }
+
+    private static let checkEveryMs: UInt64 = 1000
+
+    private let state = Guarded(State())
+
+    /// Problems are logged from now on.
+    public func start(_ log: Logger) { state.withLock { $0.log = log } }
+
+    /// Begins a problem, or replaces its message and its times. The log gets one line for it.
+    ///
+    /// - `source` tells causes apart, such as shards. The problem lasts until all have ended.
+    /// - `afterMs` delays it. Work that repeats the call at each step is a problem once it stalls.
+    /// - `forMs` ends it without a call of `end`.
+    public func begin(
+        _ problem: Problem, _ message: String, source: Int = 0, afterMs: UInt64 = 0,
+        forMs: UInt64? = nil
+    ) {
+        state.withLock { state in
+            let nowMs = Clock.monotonicMs()
+            let cause = Cause(
+                problem: problem, source: source, message: message, fromMs: nowMs + afterMs,
+                untilMs: forMs.map { nowMs + afterMs + $0 } ?? .max)
+            state.causes.removeAll { $0.problem == problem && $0.source == source }
+            state.causes.append(cause)
+            Self.update(&state, at: nowMs)
+            Self.wake(&state, by: afterMs > 0 ? cause.fromMs : cause.untilMs)
+        }
+    }
+
+    public func end(_ problem: Problem, source: Int = 0) {
+        state.withLock { state in
+            let place = state.causes.firstIndex { $0.problem == problem && $0.source == source }
+            guard let place else { return }
+            state.causes.remove(at: place)
+            Self.update(&state, at: Clock.monotonicMs())
+        }
+    }
+
+    /// Begins the problem, or ends it if the message is nil.
+    public func set(_ problem: Problem, _ message: String?, source: Int = 0, afterMs: UInt64 = 0) {
+        guard let message else { return end(problem, source: source) }
+        begin(problem, message, source: source, afterMs: afterMs)
+    }
+
+    /// The worst come first.
+    public var all: [Entry] {
+        let entries = state.withLock { state in
+            Self.update(&state, at: Clock.monotonicMs())
+            return state.entries
+        }
+        return Problem.allCases.compactMap { problem in entries.first { $0.problem == problem } }
+    }
+
+    /// The problems as JSON objects, each followed by a comma.
+    public static func rows(_ entries: [Entry], node: String) -> String {
+        entries.map {
+            """
+            {"name":"\($0.problem.rawValue)","since":\($0.sinceMs),\
+            "message":\(Logger.quoted($0.message)),"remedy":\(Logger.quoted($0.problem.remedy)),\
+            "node":\(Logger.quoted(node))},
+            """
+        }.joined()
+    }
+
+    // MARK: The main thread
+
+    /// Makes the main thread look at the node after all that happens within the next second.
+    public func checkSoon() {
+        state.withLock { state in
+            state.checksUntilMs = Clock.monotonicMs() + Self.checkEveryMs
+            Self.wake(&state, by: state.checksUntilMs)
+        }
+    }
+
+    /// Begins and ends what is due. Returns when to call again, at `latestMs` or before. If something
+    /// becomes due earlier, the main thread gets `Signals.alarm`.
+    public func advance(latestMs: UInt64) -> UInt64 {
+        state.withLock { state in
+            let nowMs = Clock.monotonicMs()
+            Self.update(&state, at: nowMs)
+            var dueMs = latestMs
+            if nowMs < state.checksUntilMs { dueMs = min(dueMs, nowMs + Self.checkEveryMs) }
+            for cause in state.causes {
+                dueMs = min(dueMs, cause.fromMs > nowMs ? cause.fromMs : cause.untilMs)
+            }
+            state.sleepsUntilMs = dueMs
+            return dueMs
+        }
+    }
+
+    private static func wake(_ state: inout State, by dueMs: UInt64) {
+        guard dueMs < state.sleepsUntilMs else { return }
+        state.sleepsUntilMs = 0
+        Signals.alarm()
+    }
+
+    /// Makes the entries agree with the causes, and logs each difference.
+    private static func update(_ state: inout State, at nowMs: UInt64) {
+        state.causes.removeAll { $0.untilMs <= nowMs }
+        let (causes, log) = (state.causes, state.log)
+        state.entries.removeAll { entry in
+            if causes.contains(where: { $0.problem == entry.problem && $0.fromMs <= nowMs }) {
+                return false
+            }
+            log?.info("problem ended", ("name", entry.problem.rawValue))
+            return true
+        }
+        // A cause that lasts is written last, so its message wins over that of a past event.
+        for lasts in [false, true] {
+            for cause in causes where cause.fromMs <= nowMs && (cause.untilMs == .max) == lasts {
+                if let place = state.entries.firstIndex(where: { $0.problem == cause.problem }) {
+                    state.entries[place].message = cause.message
+                    continue
+                }
+                state.entries.append(
+                    Entry(problem: cause.problem, sinceMs: Clock.wallMs(), message: cause.message))
+                log?.warn(
+                    "problem began", ("name", cause.problem.rawValue), ("message", cause.message),
+                    ("hint", cause.problem.remedy))
+            }
+        }
+    }
+}

@@ -1,0 +1,412 @@
+import Storage
+import Synchronization
+public import Identity
+public import Machine
+public import Options
+
+/// Settings for logins, fixed at start.
+public struct AccountSettings: Sendable {
+    /// From `SigningKey`.
+    public var jwtKey: [UInt8]
+    var jwtExpirationMs: UInt64 = 3_600_000
+    /// nil: there is no admin over the network.
+    public var adminPassword: [UInt8]?
+    /// See `Identifier.forLocalAdmin`.
+    public var isLocalMode = false
+    public var logins = Logins.Settings()
+    /// Proxies that are trusted to report the client's address.
+    public var trustedProxies = TrustedProxies([])!
+    /// The previous signing secret, `JWT_SECRET_OLD`.
+    var formerKey: [UInt8]?
+    public var keys: TokenKeys?
+    var expectations = ApplicationVerifier.Expectations()
+    public var shared = SharedCredentials()
+
+    public init(jwtKey: [UInt8]) { self.jwtKey = jwtKey }
+
+    public init(_ configuration: Configuration, jwtKey: [UInt8]) {
+        self.jwtKey = jwtKey
+        jwtExpirationMs = UInt64(max(0, configuration.jwtExpirationMs))
+        adminPassword = configuration.adminPassword.map { Array($0.exposed.utf8) }
+        let blocks = configuration.trustedProxies.map { text in
+            let block = AddressBlock(text)
+            invariant(block != nil, "the options accepted an invalid network: \(text)")
+            return block!
+        }
+        trustedProxies = TrustedProxies(blocks)!
+        formerKey = configuration.formerJWTSecret.map { Array($0.exposed.utf8) }
+        expectations.issuer = configuration.tokenIssuer.map { Array($0.utf8) }
+        expectations.audience = configuration.tokenAudience.map { Array($0.utf8) }
+    }
+}
+
+/// The outcome of a login.
+public enum LoginAnswer: Equatable {
+    /// 200 `{"status":"User created","token":…}`.
+    case created(token: [UInt8])
+    /// 200 `{"token":…}`.
+    case accepted(token: [UInt8])
+    /// 200 `{"token":…}`, after a change of the secret.
+    case changed(token: [UInt8])
+    /// 201, after `POST /signup`.
+    case signedUp(Account)
+    /// 409: another account has the name, or the address.
+    case nameTaken, emailTaken
+    /// 200 after `POST /login` or `/token/refresh`.
+    case opened(LoginTokens)
+    /// 401: a refresh token that was used before, or whose login has ended.
+    case notRenewed
+    /// 409: the user has as many renewed and ended logins as there may be.
+    case tooManyLogins
+    case loggedOut
+    case user(Account)
+    /// A page of users, as JSON.
+    case users([UInt8])
+    case noSuchUser
+    /// 401.
+    case wrongSecret
+    /// 400: the name is invalid.
+    case badName
+    /// 400: the secret is not 1 to 1024 bytes long.
+    case badSecret
+    /// 401: nobody can log in under this name.
+    case notAllowed
+    /// 503 with `Retry-After`: too many logins are in progress.
+    case busy
+    /// 429 with `Retry-After`.
+    case throttled(retryAfterS: Int)
+    /// 507: no room for another account.
+    case full
+
+    /// The client number to use when no client waits for the answer any more.
+    public static let nobody = UInt64.max
+
+    /// For `Retry-After` of `busy`: about how long a full queue of hashes takes.
+    public static let busyRetryAfterS = 5
+}
+
+/// What `POST /login` answers.
+public struct LoginTokens: Equatable {
+    public let access: [UInt8]
+    public let refresh: [UInt8]
+    public let expiresInS: UInt64
+    /// The user, as JSON.
+    public let user: [UInt8]
+}
+
+/// Which route a login came by. It decides what the answer looks like.
+public enum LoginForm: UInt8 {
+    /// `POST /auth/{user}`, and AUTH.
+    case token
+    case signup
+    /// `POST /login`
+    case session
+}
+
+/// Handles logins and creates accounts. A node has one. Shard 0 owns it, and polls it
+/// for answers after each wake-up.
+///
+/// The service carries out what `Logins` decides. `nextToStore` returns a new account that must be
+/// written to the store. Its user is logged in once `storeEnded` confirms that the account is
+/// durable. One worker thread makes the password hashes. The first login that needs a hash starts
+/// it. A single thread also bounds the memory: one hash at a time takes 32 MiB, which are freed
+/// after it.
+@safe public struct AccountService: ~Copyable {
+    let settings: AccountSettings
+    private let log: Logger
+    private let signer: TokenSigner
+    private let inbox: CompletionInbox
+    public var logins: Logins
+    /// Records that wait to be stored, the step to run after each is stored, and answers to send.
+    var records: [AccountRecord] = []
+    var steps: [UInt64: AccountStep] = [:]
+    /// The keys of the logins' records to delete after each record is stored.
+    public var needless: [UInt64: [Identifier]] = [:]
+    var lastStep: UInt64 = 1 << 62
+    var ready: [(asker: UInt64, answer: LoginAnswer)] = []
+    /// The route of each pending login that did not come through `/auth`.
+    private var forms: [UInt64: LoginForm] = [:]
+    @usableFromInline var failures = FailedLogins()
+    private var pool: WorkerPool?
+    /// The hash that the worker is making.
+    private var job: LoginJob.Place?
+
+    /// `waker` wakes the owning shard when a password hash is finished.
+    public init(_ settings: AccountSettings, waker: Waker, log: Logger) {
+        self.settings = settings
+        self.log = log
+        invariant(settings.jwtKey.count >= Token.keyBytesMin, "a signing key that is too short")
+        signer = unsafe TokenSigner(key: settings.jwtKey.span.bytes)!
+        inbox = CompletionInbox(argument: UInt(waker.descriptor)) {
+            Waker(descriptor: Int32($0)).wake()
+        }
+        var admin: SharedSecret?
+        if let password = settings.adminPassword,
+            let secret = unsafe Identity.Secret(password.span.bytes)
+        {
+            admin = SharedSecret(secret)
+        }
+        logins = unsafe Logins(
+            settings.logins, admin: admin,
+            random: Randomness.bytes(Logins.randomBytes).span.bytes)
+    }
+
+    deinit {
+        // Waits for the hash in progress, if any. After that nothing uses the job any more.
+        pool?.shutdown(.cancelQueued)
+        _ = unsafe inbox.drain()
+        if let job = unsafe job { unsafe LoginJob.free(job) }
+        inbox.destroy()
+    }
+
+    /// The memory that password hashes use now. Any thread may ask.
+    public static var hashBytes: Int { LoginJob.running.load(ordering: .relaxed) * (33 << 20) }
+
+    /// For the metrics.
+    var accountCount: Int { logins.accountCount }
+    var loginsUnderWay: Int { logins.waitingCount }
+
+    /// Whether the thread that hashes has been started.
+    var hasWorker: Bool { pool != nil }
+
+    /// Handles one login. If the result is nil, `nextAnswer` returns the answer later, unless
+    /// `forget` is called first.
+    ///
+    /// `asker` is the caller's number for the client, who has one login at a time. With `onlyKnown`
+    /// an unknown name is refused; otherwise the login creates the account. With `isLocal` the
+    /// client is on this machine and may create any number of accounts. If the name is empty, the
+    /// e-mail address identifies the account.
+    public mutating func login(
+        name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer, from address: IPAddress,
+        asker: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
+        newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
+        form: LoginForm = .token, nowMs: UInt64, monotonicNs: UInt64
+    ) -> LoginAnswer? {
+        var known = unsafe UserName(name.bytes)
+        if unsafe name.isEmpty, let email { known = logins.name(of: email) }
+        guard let name = known else { return .badName }
+        guard let secret = unsafe Identity.Secret(secret.bytes) else { return .badSecret }
+        var changed: SharedSecret?
+        if let newSecret = unsafe newSecret {
+            guard let given = unsafe Identity.Secret(newSecret.bytes) else { return .badSecret }
+            changed = SharedSecret(given)
+        }
+        let verdict = logins.ask(
+            name, secret, from: address, asker: asker, onlyKnown: onlyKnown, isLocal: isLocal,
+            newSecret: changed,
+            newcomer: form == .signup ? email.map { Logins.Newcomer(email: $0) } : nil,
+            nowNs: monotonicNs)
+        startHash(nowMs: nowMs, nowNs: monotonicNs)
+        guard let verdict else {
+            if form != .token { forms[asker] = form }
+            return nil
+        }
+        record(verdict, of: name, from: address, nowMs: monotonicNs / 1_000_000)
+        return answer(verdict, form, nowMs: nowMs)
+    }
+
+    /// Whether `nextAnswer` has work. This costs a few loads, so a loop may ask each turn.
+    public var hasWork: Bool { logins.hasAnswers || !ready.isEmpty || !inbox.isEmpty }
+
+    /// The next answer that is ready, or nil. Call this after each wake-up until it returns nil.
+    public mutating func nextAnswer(
+        nowMs: UInt64, monotonicNs: UInt64
+    ) -> (asker: UInt64, answer: LoginAnswer)? {
+        if !inbox.isEmpty { collectHash(nowMs: nowMs, nowNs: monotonicNs) }
+        while let answer = ready.popLast() {
+            if answer.asker != LoginAnswer.nobody { return answer }
+        }
+        while let answer = logins.nextAnswer() {
+            record(
+                answer.verdict, of: answer.name, from: answer.address,
+                nowMs: monotonicNs / 1_000_000)
+            guard case .changed(let id, let name) = answer.verdict else {
+                let form = forms.removeValue(forKey: answer.asker) ?? .token
+                return (answer.asker, self.answer(answer.verdict, form, nowMs: nowMs))
+            }
+            // Tokens that were obtained with the old secret must stop working too.
+            end(nil, of: id, nowMs: nowMs, then: .loggedOut, asker: answer.asker)
+            steps[lastStep] = .answer(
+                .changed(token: token(for: id, name, nowMs: nowMs)), asker: answer.asker)
+        }
+        return nil
+    }
+
+    /// The next new account to store, unless the store already has that name. Call this after each
+    /// `login` and each wake-up until it returns nil.
+    public mutating func nextToStore() -> AccountRecord? {
+        if let record = records.popLast() { return record }
+        guard let (attempt, account) = logins.nextToStore() else { return nil }
+        var name: [UInt8] = []
+        account.name.append(to: &name)
+        return AccountRecord(
+            serial: attempt, table: ReservedTable.accounts, key: name, value: account.encoded,
+            onlyNew: logins.account(named: account.name) == nil)
+    }
+
+    /// Reports whether the store has written an account from `nextToStore` or refused it.
+    /// `nextAnswer` then returns the answers that depend on it. Returns the account if it is new or
+    /// has a new secret.
+    @discardableResult
+    public mutating func storeEnded(
+        _ number: UInt64, isStored: Bool, nowMs: UInt64, monotonicNs: UInt64
+    ) -> Account? {
+        if stepEnded(number, isStored: isStored, nowMs: nowMs) { return nil }
+        let account = logins.stored(number, isStored: isStored, nowNs: monotonicNs)
+        if let account { settings.shared.ends.adopt(account) }
+        startHash(nowMs: nowMs, nowNs: monotonicNs)
+        return account
+    }
+
+    /// Adds an account that is in the store already: at start, or after a change elsewhere.
+    public mutating func adopt(_ account: Account) {
+        logins.adopt(account)
+        settings.shared.ends.adopt(account)
+        settings.shared.keys.admit(account.id, account.state == .active)
+    }
+
+    /// Cancels the request of a client that has disconnected. Its number may be reused at once.
+    public mutating func forget(asker: UInt64) {
+        logins.forget(asker: asker)
+        forms[asker] = nil
+        ready.removeAll { $0.asker == asker }
+        for (serial, step) in steps {
+            // Work that has begun is finished, but its answer is dropped.
+            switch step {
+            case .adopt(let account, asker):
+                steps[serial] = .adopt(account, asker: LoginAnswer.nobody)
+            case .answer(let answer, asker):
+                steps[serial] = .answer(answer, asker: LoginAnswer.nobody)
+            case .adopt, .answer: break
+            }
+        }
+    }
+
+    // MARK: The log
+
+    /// When `summarize` has something to log, in milliseconds of the monotonic clock.
+    @inlinable public var summaryDueMs: UInt64? { failures.dueMs }
+
+    /// Logs how many failed logins had no line of their own, when that is due.
+    @inlinable
+    public mutating func summarize(nowMs: UInt64) {
+        if summaryDueMs != nil { logSummary(nowMs: nowMs) }
+    }
+
+    @usableFromInline mutating func logSummary(nowMs: UInt64) {
+        if let count = failures.takeRest(nowMs: nowMs) {
+            log.info("more logins failed", ("count", "\(count)"))
+        }
+    }
+
+    private mutating func record(
+        _ verdict: Logins.Verdict, of name: UserName, from address: IPAddress, nowMs: UInt64
+    ) {
+        guard let failure = verdict.failure else { return }
+        summarize(nowMs: nowMs)
+        guard failures.lists(nowMs: nowMs) else { return }
+        log.info(
+            "login failed", ("user", name.text), ("addr", address.text), ("why", failure))
+    }
+
+    // MARK: Answers
+
+    private func answer(
+        _ verdict: Logins.Verdict, _ form: LoginForm, nowMs: UInt64
+    ) -> LoginAnswer {
+        switch verdict {
+        case .created(_, let name) where form == .signup:
+            logins.account(named: name).map { .signedUp($0) } ?? .busy
+        case .accepted(let id, let name) where form == .session:
+            .opened(tokens(for: id, name, login: newLogin(of: id), nowMs: nowMs))
+        case .created(let id, let name): .created(token: token(for: id, name, nowMs: nowMs))
+        case .accepted(let id, let name): .accepted(token: token(for: id, name, nowMs: nowMs))
+        case .changed(let id, let name): .changed(token: token(for: id, name, nowMs: nowMs))
+        case .nameTaken: .nameTaken
+        case .emailTaken: .emailTaken
+        case .wrongSecret: .wrongSecret
+        case .notAllowed: .notAllowed
+        case .busy: .busy
+        case .throttled(let seconds): .throttled(retryAfterS: Int(clamping: seconds))
+        case .full: .full
+        }
+    }
+
+    var tokenLifetimeS: UInt64 {
+        min(max(1, settings.jwtExpirationMs / 1000), Token.lifetimeMaxS)
+    }
+
+    /// How long a login stays renewable after its last renewal.
+    static let refreshLifetimeS: UInt64 = 30 * 86_400
+
+    private func newLogin(of user: Identifier) -> Identifier {
+        let random = Randomness.identifier()
+        return settings.shared.ends.read { $0.newLogin(of: user, random: random) }
+    }
+
+    func token(
+        for id: Identifier, _ name: UserName, login: Identifier? = nil,
+        use: TokenUse = .access, token: Identifier = Randomness.identifier(), nowMs: UInt64
+    ) -> [UInt8] {
+        let nowS = settings.shared.ends.read { $0.issueTimeS(for: id, nowS: nowMs / 1000) }
+        let lifetimeS = use == .access ? tokenLifetimeS : Self.refreshLifetimeS
+        return signer.sign(
+            Claims(
+                subject: id, name: name, expiresAtS: nowS + lifetimeS, issuedAtS: nowS,
+                token: token, login: login ?? newLogin(of: id), use: use))
+    }
+
+    /// Makes an access token, and a refresh token whose `jti` is `next`.
+    func tokens(
+        for id: Identifier, _ name: UserName, login: Identifier,
+        next: Identifier = Randomness.identifier(), nowMs: UInt64
+    ) -> LoginTokens {
+        LoginTokens(
+            access: token(for: id, name, login: login, nowMs: nowMs),
+            refresh: token(for: id, name, login: login, use: .refresh, token: next, nowMs: nowMs),
+            expiresInS: tokenLifetimeS,
+            user: logins.account(named: name)?.shownToUser ?? Account.shownAdmin)
+    }
+
+    // MARK: The worker
+
+    /// Gives the next hash to the worker, if there is one.
+    private mutating func startHash(nowMs: UInt64, nowNs: UInt64) {
+        while let hashing = logins.nextToHash() {
+            if pool == nil {
+                // Without a thread nobody can log in. The next login tries again.
+                pool = try? WorkerPool.start(name: "scrypt", threads: 1, queuedJobsMax: 1)
+            }
+            let place = unsafe LoginJob.make(inbox: inbox, hashing)
+            if let pool, unsafe pool.submit(LoginJob.asJob(place)) {
+                unsafe job = unsafe place
+            } else {
+                unsafe end(place, nowMs: nowMs, nowNs: nowNs)
+            }
+        }
+    }
+
+    /// Takes the hash that the worker has finished, and starts the next.
+    private mutating func collectHash(nowMs: UInt64, nowNs: UInt64) {
+        guard let returned = unsafe inbox.drain() else { return }
+        unsafe job = nil
+        unsafe end(LoginJob.of(returned), nowMs: nowMs, nowNs: nowNs)
+        startHash(nowMs: nowMs, nowNs: nowNs)
+    }
+
+    private mutating func end(_ place: LoginJob.Place, nowMs: UInt64, nowNs: UInt64) {
+        let (hashing, outcome) = unsafe (place.pointee.hashing, place.pointee.outcome)
+        unsafe LoginJob.free(place)
+        switch hashing.work {
+        case .compare:
+            var matches: Bool?
+            if case .compared(let isSame) = outcome { matches = isSame }
+            logins.compared(hashing.attempt, matches: matches, nowNs: nowNs)
+        case .derive:
+            var password: PasswordHash?
+            if case .derived(let derived) = outcome { password = derived }
+            logins.derived(
+                hashing.attempt, password, id: Randomness.identifier(), nowMs: nowMs, nowNs: nowNs)
+        }
+    }
+}

@@ -1,0 +1,273 @@
+public import Storage
+import Glibc
+public import Identity
+public import Machine
+public import Options
+
+/// The thread that talks to PostgreSQL, over the node's one connection. It carries out the shards'
+/// requests in order, follows the changes of other nodes, and saves usage.
+///
+/// The main thread uses this object until `start`, and only the new thread after it.
+public final class DatabaseThread: @unchecked Sendable {
+    private typealias Request = DatabaseExchange.Request
+
+    /// How often the thread polls for changes without a notification. Polling also detects a dead
+    /// connection.
+    private static let followEveryMs: UInt64 = 1000
+    private static let reconnectAfterMs: UInt64 = 500
+    /// The most keys whose last use is saved per poll. Each takes one statement.
+    private static let keyUsesMax = 64
+    /// How long the node waits at shutdown for its last counts to be saved.
+    private static let stopMs: UInt64 = 5000
+
+    public let exchange: DatabaseExchange
+    private let postgres: Postgres
+    private let usage: UsageCounters
+    private let log: Logger
+    private var mirror: AccountMirror
+    private var followDueMs: UInt64 = 0
+    private var usageDueMs: UInt64 = 0
+    private let runID = Randomness.identifier()
+    private var batchCount = 0
+    /// The values of an unconfirmed batch of counts. The batch is resent until the database
+    /// confirms it.
+    private var batch: [String]?
+    /// Keys whose last use is being saved. They stay here during an outage.
+    private var usedKeys: [StoredKey] = []
+
+    /// Connects before the node has done anything else, so that a wrong URL changes nothing.
+    public static func connect(_ url: Options.Secret) throws(Postgres.Failure) -> Postgres {
+        let postgres = try Postgres(url, for: .accounts)
+        try connect(postgres)
+        return postgres
+    }
+
+    private static func connect(_ postgres: Postgres) throws(Postgres.Failure) {
+        try postgres.connect()
+        try Migrations.requireLatest(postgres)
+        try postgres.run(Statements.startSession)
+    }
+
+    public init(_ mirror: AccountMirror, usage: UsageCounters) throws(SystemError) {
+        exchange = try DatabaseExchange(shardWakers: mirror.shardWakers)
+        postgres = mirror.postgres
+        log = mirror.log
+        self.mirror = mirror
+        self.usage = usage
+    }
+
+    /// Loads all accounts and keys, before the node serves. On entry `accounts` has the accounts
+    /// from `--dir`; the load fails if there are any.
+    public func load(into accounts: inout [Account]) throws(LoadFailure) {
+        guard accounts.isEmpty, mirror.credentials.keys.count == 0 else {
+            throw LoadFailure(
+                "DATABASE_URL: --dir already has accounts or API keys, and this version can't "
+                    + "move them; unset DATABASE_URL, or start with a new --dir")
+        }
+        do throws(Postgres.Failure) {
+            try mirror.readAll { accounts += $0 }
+        } catch {
+            throw LoadFailure("\(error)")
+        }
+        // An operator may have disabled a user while this node was down.
+        for account in accounts where account.state != .active {
+            let nowS = Clock.wallMs() / 1000
+            _ = mirror.credentials.ends.apply(.all(user: account.id, issuedUpToS: nowS), nowS: nowS)
+        }
+        log.info(
+            "database read", ("accounts", accounts.count), ("keys", mirror.credentials.keys.count))
+    }
+
+    public func start() throws(SystemError) {
+        _ = try Thread.start(name: "database") { self.run() }
+    }
+
+    /// Called by the main thread when the shards have ended.
+    public func stop() {
+        if !exchange.stop(withinMs: Self.stopMs) || exchange.isAway {
+            log.warn("usage not saved", ("why", "the database is unreachable"))
+        }
+    }
+
+    // MARK: The loop
+
+    private func run() {
+        var isLast = false
+        while !isLast {
+            isLast = exchange.isStopping
+            do throws(Postgres.Failure) {
+                if exchange.isAway { try reconnect() }
+                if isLast {
+                    try saveUsage()
+                    try saveKeyUses(most: .max)
+                } else {
+                    try step()
+                }
+            } catch {
+                lose(error)
+                if !isLast { wait(ms: Self.reconnectAfterMs) }
+            }
+        }
+        postgres.disconnect()
+        exchange.stopped()
+    }
+
+    private func step() throws(Postgres.Failure) {
+        let nowMs = Clock.monotonicMs()
+        if nowMs >= usageDueMs { try saveUsage() }
+        if nowMs >= followDueMs {
+            try saveKeyUses(most: Self.keyUsesMax)
+            try follow()
+            followDueMs = Clock.monotonicMs() + Self.followEveryMs
+        }
+        let isNotified = try postgres.takeNotifications()
+        if isNotified { try follow() }
+        guard let request = exchange.nextRequest() else {
+            // A statement may have read the next notification from the socket.
+            if !isNotified { wait(ms: Self.followEveryMs) }
+            return
+        }
+        do throws(Postgres.Failure) {
+            try carryOut(request)
+        } catch {
+            lose(error)
+            refuse(request)
+        }
+    }
+
+    private func wait(ms: UInt64) {
+        var wanted = [exchange.waker.descriptor, postgres.socket].map {
+            pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
+        }
+        guard unsafe poll(&wanted, 2, Int32(ms)) > 0, wanted[0].revents != 0 else { return }
+        var count: UInt64 = 0
+        _ = unsafe read(wanted[0].fd, &count, 8)
+    }
+
+    private func lose(_ failure: Postgres.Failure) {
+        postgres.disconnect()
+        if !exchange.isAway {
+            log.error(
+                "database away", ("error", failure.reason),
+                ("hint", "tokens and keys still work; accounts and keys can't be changed"))
+        }
+        exchange.isAway = true
+        while let request = exchange.nextRequest() { refuse(request) }
+    }
+
+    private func reconnect() throws(Postgres.Failure) {
+        try Self.connect(postgres)
+        // This may be a standby that took over, or a backup: its revisions need not continue ours.
+        try mirror.readAll { exchange.send(.adopt($0), to: 0) }
+        exchange.isAway = false
+        usageDueMs = 0
+        log.info("database back")
+    }
+
+    private func follow() throws(Postgres.Failure) {
+        try mirror.follow { exchange.send(.adopt($0), to: 0) }
+    }
+
+    // MARK: Requests
+
+    /// Answers the request, unless it throws.
+    private func carryOut(_ request: Request) throws(Postgres.Failure) {
+        switch request.work {
+        case .store(let account, let former):
+            let isStored = try write(
+                former == nil ? Statements.addAccount : Statements.changeAccount,
+                [account, former].compactMap { $0.map { Self.text($0.encoded) } })
+            // Another node wrote first. `AccountService` needs that account to report whether the name
+            // or the address is taken.
+            if !isStored { try follow() }
+            exchange.send(.stored(serial: request.ticket, isStored: isStored), to: request.shard)
+        case .addKey(let key, let secret):
+            guard try write(Statements.addKey, [Self.text(key.encoded)]) else {
+                return reply(request, .keyRefused)
+            }
+            try follow()
+            reply(request, .keyAdded(key.shown(secret: secret)))
+        case .deleteKey(let id):
+            let wasThere = try write(Statements.deleteKey, [id.text, request.user.text])
+            try follow()
+            reply(request, wasThere ? .keyDeleted : .noSuchKey)
+        case .showUsage(let view, let owner):
+            let text = try postgres.run(Statements.history, [request.user.text]).first?.first
+            var history = text.flatMap { UsageHistory(encoded: Array($0.utf8)) } ?? UsageHistory()
+            let unsaved = usage.unsaved(of: owner)
+            if unsaved.requests > 0 { history.add(unsaved, atMs: Clock.wallMs()) }
+            reply(request, .usage(history.shown(view, atMs: Clock.wallMs())))
+        }
+    }
+
+    /// Whether a row was written. A value that the database refuses is one user's error, and no outage.
+    private func write(_ sql: String, _ values: [String]) throws(Postgres.Failure) -> Bool {
+        do throws(Postgres.Failure) {
+            return try !postgres.run(sql, values).isEmpty
+        } catch {
+            guard error.isAboutData else { throw error }
+            log.info("row refused by the database", ("sqlstate", error.state))
+            return false
+        }
+    }
+
+    private func refuse(_ request: Request) {
+        guard case .store = request.work else {
+            return reply(request, .away)
+        }
+        exchange.send(.stored(serial: request.ticket, isStored: false), to: request.shard)
+    }
+
+    private func reply(_ request: Request, _ reply: DatabaseExchange.Reply) {
+        if case .addKey = request.work { mirror.credentials.keys.release(request.user) }
+        exchange.send(.reply(request, reply), to: request.shard)
+    }
+
+    // MARK: Usage
+
+    /// While the database is unreachable, the counts stay in `UsageCounters`, one entry per user and
+    /// shard.
+    private func saveUsage() throws(Postgres.Failure) {
+        usageDueMs = Clock.monotonicMs() + UsageCounters.savedEveryMs
+        guard try sendBatch() else { return }
+        for shard in mirror.shardWakers.indices {
+            // Bounded, because users go on making requests meanwhile.
+            for _ in 0...(usage.userCount(on: shard) / Statements.pageRows) {
+                let members = usage.take(from: shard, most: Statements.pageRows).map {
+                    "\"\(mirror.owners.identifier(of: $0.owner).text)\":\(Self.text($0.counts.encoded))"
+                }
+                if members.isEmpty { break }
+                batchCount += 1
+                batch = [
+                    runID.text, "\(batchCount)", "\(Clock.wallMs())",
+                    "{\(members.joined(separator: ","))}",
+                ]
+                guard try sendBatch() else { return }
+            }
+        }
+    }
+
+    /// False: the database has rejected the batch, which is kept. That is no outage: changes of
+    /// accounts and keys must still reach this node.
+    private func sendBatch() throws(Postgres.Failure) -> Bool {
+        do throws(Postgres.Failure) {
+            if let batch { try postgres.run(Statements.addUsage, batch) }
+        } catch {
+            guard error.isAboutData || error.isAboutAccess else { throw error }
+            log.error("usage not saved", ("error", error.reason))
+            return false
+        }
+        batch = nil
+        return true
+    }
+
+    private func saveKeyUses(most: Int) throws(Postgres.Failure) {
+        usedKeys += mirror.credentials.keys.takeUnsaved(most: most - usedKeys.count)
+        while let key = usedKeys.last {
+            _ = try write(Statements.noteKeyUse, [key.id.text, "\(key.lastUsedAtMs)"])
+            usedKeys.removeLast()
+        }
+    }
+
+    private static func text(_ json: [UInt8]) -> String { String(decoding: json, as: UTF8.self) }
+}

@@ -1,0 +1,63 @@
+import CPostgres
+public import Options
+
+/// `needletail migrate`: brings the tables in PostgreSQL to the version that this program uses.
+public enum Migrations {
+    /// A migration may rewrite a large table, or wait for another run of this command.
+    private static let timeoutMs: Int32 = 3_600_000
+    /// An advisory lock is identified by a number. This one spells "needleta".
+    private static let lock = 0x6E65_6564_6C65_7461
+
+    /// Returns a sentence that says what was done.
+    public static func run(_ url: Options.Secret, for purpose: Postgres.Purpose)
+        throws(Postgres.Failure) -> String
+    {
+        let (postgres, latest) = (try Postgres(url, for: purpose), purpose.latestVersion)
+        try postgres.connect()
+        try postgres.run(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
+            timeoutMs: timeoutMs)
+        let found = try version(postgres)
+        for done in found..<latest {
+            let sql = unsafe String(cString: postgres_series_sql(purpose.series, Int32(done + 1)))
+            try postgres.run(sql, timeoutMs: timeoutMs)
+        }
+        try postgres.run("COMMIT")
+        let name = purpose == .outbox ? "outbox" : "database"
+        return found == latest
+            ? "The \(name) is at version \(latest) already."
+            : "The \(name) went from version \(found) to \(latest)."
+    }
+
+    /// A node never migrates the schema itself, so its role does not need that privilege.
+    public static func requireLatest(_ postgres: Postgres) throws(Postgres.Failure) {
+        let (found, latest) = (try version(postgres), postgres.purpose.latestVersion)
+        guard found < latest else { return }
+        throw Postgres.Failure(
+            purpose: postgres.purpose,
+            reason: "the database is at version \(found), not \(latest); run needletail migrate",
+            isAboutVersion: true)
+    }
+
+    private static func version(_ postgres: Postgres) throws(Postgres.Failure) -> Int {
+        let table = postgres.purpose == .outbox ? "outbox_migrations" : "migrations"
+        let tables = try postgres.number(
+            "SELECT count(*) FROM pg_tables WHERE schemaname = 'needletail' AND tablename = '\(table)'"
+        )
+        guard tables > 0 else { return 0 }
+        let found = try postgres.number(
+            "SELECT greatest(max(version), 0) FROM needletail.\(table)")
+        guard found <= postgres.purpose.latestVersion else {
+            throw Postgres.Failure(
+                purpose: postgres.purpose,
+                reason: "a newer needletail took the database to version \(found); use that one",
+                isAboutVersion: true)
+        }
+        return found
+    }
+}
+
+extension Postgres.Purpose {
+    fileprivate var series: Int32 { self == .outbox ? 1 : 0 }
+    fileprivate var latestVersion: Int { Int(postgres_series_length(series)) }
+}

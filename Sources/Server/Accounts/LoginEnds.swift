@@ -1,0 +1,164 @@
+public import Identity
+import Machine
+public import Synchronization
+
+/// A revocation of credentials that have not expired yet.
+enum EarlyEnd: Hashable {
+    /// A login or an API key, by the lower half of its identifier, which is random.
+    case login(UInt64)
+    /// All credentials of a user.
+    case user(Identifier)
+    /// A user has a new password. For the shards this is like `user`, but no record is stored.
+    case password(Identifier)
+    /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
+    /// which token, so all application tokens are verified again.
+    case applicationKey
+    /// Stands for dropped revocations that are very old, or that an earlier version stored without
+    /// their user.
+    case everybody
+}
+
+/// The revocations that a shard has not seen yet.
+public struct EarlyEnds {
+    private var logins: Set<UInt64> = []
+    private var users: Set<Identifier> = []
+    private var isOfEverybody = false
+    private var hasApplicationKey = false
+
+    mutating func add(_ end: EarlyEnd) {
+        switch end {
+        case .login(let login): logins.insert(login)
+        case .user(let user), .password(let user): users.insert(user)
+        case .applicationKey: hasApplicationKey = true
+        case .everybody: isOfEverybody = true
+        }
+    }
+
+    func revoke(login: UInt64, of user: Identifier, opensTopics: Bool) -> Bool {
+        logins.contains(login) || users.contains(user) || isOfEverybody
+            || (opensTopics && hasApplicationKey)
+    }
+}
+
+/// The logins that were revoked before their tokens expired, shared by all shards.
+///
+/// A revocation takes effect at once: a shard reads `changes` before it accepts a credential or
+/// delivers an event, so it sees every acknowledged revocation. This costs one load per token. A
+/// shard reads the revocations only when the counter has changed.
+public final class LoginEnds: Sendable {
+    /// At this many revocations the older half is dropped.
+    private static let recentMax = 4096
+    /// Beyond this many users in `dropped`, `everybody` stands for the older ones.
+    static let droppedMax = 32_768
+
+    private struct State: ~Copyable {
+        var ended = EndedLogins()
+        var revocations = Revocations()
+        /// Once a revocation is dropped, `wider` stands for it: all credentials of its user. So a
+        /// shard that is far behind ends too many sessions, but not those of other users.
+        var recent: [(end: EarlyEnd, wider: EarlyEnd)] = []
+        /// How many revocations were dropped from `recent`.
+        var forgotten = 0
+        /// The number of the last dropped revocation that each key stands for.
+        var dropped: [EarlyEnd: Int] = [:]
+    }
+
+    private let state = Guarded(State())
+    @usableFromInline let count = Atomic<Int>(0)
+
+    /// Increases with every revocation.
+    @inlinable public var changes: Int { count.load(ordering: .acquiring) }
+
+    func read<Answer: Sendable>(_ ask: (borrowing EndedLogins) -> Answer) -> Answer {
+        state.withLock { ask($0.ended) }
+    }
+
+    /// Returns the keys of the records that `end` makes needless. Only `AccountService` checks refresh
+    /// tokens, so the shards are not notified of a renewal.
+    public func apply(_ end: EndedLogins.End, nowS: UInt64) -> [Identifier] {
+        state.withLock { state in
+            switch end {
+            case .one(let login):
+                note(.login(login.id.low), login.user.map { .user($0) } ?? .everybody, &state)
+            case .all(let user, _): note(.user(user), .user(user), &state)
+            case .application(let revoked):
+                guard state.revocations.add(revoked, nowS: nowS) else { break }
+                let user = EarlyEnd.user(revoked.user)
+                note(
+                    revoked.session == revoked.user ? user : .login(revoked.session.low), user,
+                    &state)
+            case .renewed: break
+            }
+            return state.ended.apply(end, nowS: nowS)
+        }
+    }
+
+    /// Ends the logins that were made with another password than the account has now.
+    public func adopt(_ account: Account) {
+        state.withLock { state in
+            if state.ended.adopt(account) { note(.password(account.id), .user(account.id), &state) }
+        }
+    }
+
+    /// `session` is that of an application's token, or else the user.
+    public func era(of user: Identifier, session: Identifier, nowS: UInt64) -> EndedLogins.Era {
+        state.withLock { state in
+            let era = state.ended.era(of: user)
+            let revokedS = state.revocations.issuedUpToS(user: user, session: session, nowS: nowS)
+            return EndedLogins.Era(
+                password: era.password, loggedOutS: max(era.loggedOutS, revokedS))
+        }
+    }
+
+    func refuses(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
+        state.withLock { $0.revocations.refuses(claims, nowS: nowS) }
+    }
+
+    func joined(_ new: Revocation) -> Revocation { state.withLock { $0.revocations.joined(new) } }
+
+    /// The memory of the revocations of application tokens.
+    var bytes: Int { state.withLock { $0.revocations.bytes } }
+
+    func end(key: StoredKey) { state.withLock { note(.login(key.id.low), .user(key.user), &$0) } }
+
+    func endApplicationKey() { state.withLock { note(.applicationKey, .applicationKey, &$0) } }
+
+    private func note(_ end: EarlyEnd, _ wider: EarlyEnd, _ state: inout State) {
+        if state.recent.count >= Self.recentMax {
+            for old in state.recent.prefix(Self.recentMax / 2) {
+                state.forgotten += 1
+                state.dropped[old.wider] = state.forgotten
+            }
+            state.recent.removeFirst(Self.recentMax / 2)
+            if state.dropped.count > Self.droppedMax {
+                let last = state.forgotten - Self.droppedMax / 2
+                state.dropped = state.dropped.filter { $0.value > last }
+                state.dropped[.everybody] = state.dropped[.everybody] ?? last
+            }
+        }
+        state.recent.append((end, wider))
+        count.store(state.forgotten + state.recent.count, ordering: .releasing)
+    }
+
+    /// Returns the revocations since `seen` and advances `seen`.
+    func takeNew(since seen: inout Int) -> EarlyEnds {
+        state.withLock { state in
+            var ends = EarlyEnds()
+            if seen < state.forgotten {
+                for (wider, number) in state.dropped where number > seen { ends.add(wider) }
+            }
+            for new in state.recent.dropFirst(max(0, seen - state.forgotten)) { ends.add(new.end) }
+            seen = state.forgotten + state.recent.count
+            return ends
+        }
+    }
+
+    /// The revocation of all the user's logins, if there was one since `seen`.
+    func endOfAll(of user: Identifier, since seen: Int) -> EndedLogins.End? {
+        state.withLock { state in
+            let new = state.recent.dropFirst(max(0, seen - state.forgotten))
+            guard new.contains(where: { $0.end == .user(user) }) else { return nil }
+            return .all(user: user, issuedUpToS: state.ended.issueTimeS(for: user, nowS: 0) - 1)
+        }
+    }
+}

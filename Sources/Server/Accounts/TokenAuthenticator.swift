@@ -1,0 +1,374 @@
+public import Storage
+public import Identity
+public import Keyspace
+import Machine
+
+/// The identity behind a request.
+public enum Caller: Equatable {
+    /// The request has no credential.
+    case nobody
+    /// The keyspace compares the principal's `owner`. Its `scopes` show whether this is an admin.
+    case user(Identity.Principal)
+    /// The credential is not valid: 401 where one is needed, ignored on open reads.
+    case invalid
+
+    /// The same identity in the form that the rules of tables use.
+    @inlinable
+    public var asker: Asker {
+        guard case .user(let principal) = self else { return .nobody }
+        var rights: Asker.Rights = []
+        if !principal.scopes.contains(.read) { rights.insert(.readsNothing) }
+        if !principal.scopes.contains(.write) { rights.insert(.writesNothing) }
+        // An API key of the admin without the admin scope has no admin rights.
+        if principal.user == .admin, !principal.scopes.contains(.admin) { rights.insert(.plain) }
+        // A token with a topic list grants only those topics, not all records without an owner.
+        if principal.scopes.contains(.admin) {
+            rights = principal.topics == 0 ? [.admin, .ownerless] : .admin
+        }
+        if principal.scopes.contains(.backend) { rights.insert(.backend) }
+        if principal.opensTopics { rights.insert(.opensTopics) }
+        return Asker(
+            RecordOwner(rawValue: principal.owner), rights, grants: principal.topics)
+    }
+}
+
+/// Why a credential is not accepted.
+public enum TokenFault {
+    case missing, noAdmin, notLocal, noKey, ended, tooManyTopics, refused(TokenRefusal)
+    case revoked(hasIssueTime: Bool)
+}
+
+/// The credential state that all shards share.
+public struct SharedCredentials: Sendable {
+    public let ends = LoginEnds()
+    public let grants: GrantRegistry
+    public let keys: KeyRing
+
+    public init() {
+        grants = GrantRegistry()
+        keys = KeyRing(grants)
+    }
+
+    /// Takes over the logins and API keys of earlier runs.
+    public func adopt(_ loaded: Loading.Loaded) {
+        let nowS = Clock.wallMs() / 1000
+        for account in unsafe loaded.shards[0].pointee.accounts { ends.adopt(account) }
+        for end in loaded.found.endedLogins { _ = ends.apply(end, nowS: nowS) }
+        for key in loaded.found.apiKeys { keys.adopt(key) }
+    }
+}
+
+/// Checks the credentials of one shard's requests.
+///
+/// A token that was verified before is found in the cache. Any other token costs an HMAC or two: tokens
+/// of our own are tried first, then those that the application signs. If it is valid, it also costs the locks
+/// of the registries of users and topics. Tokens that fail are not cached.
+public struct TokenAuthenticator: ~Copyable {
+    /// Tokens cached per shard. Each takes 521 bytes, which the kernel provides only when they are
+    /// used.
+    static let cachedTokensMax = 4096
+    /// Tokens of login services are long. Each entry takes 8 KiB, which the kernel provides on
+    /// first use.
+    private static let cachedLongTokensMax = 512
+
+    private let verifier: TokenVerifier
+    private var application: ApplicationVerifier
+    private let keys: TokenKeys?
+    private var keysSeen = 0
+    private var signatures = SignatureVerdicts()
+    private let hasAdmin: Bool
+    private let isLocalMode: Bool
+    @usableFromInline let shared: SharedCredentials
+    private var cache: TokenCache
+    private var longTokens: TokenCache
+    private var endsSeen = 0
+    @usableFromInline var endsTaken = 0
+    /// The API key whose use was recorded last, and when to record its use again.
+    private var usedKey = OwnerNumbers.nobody
+    private var usedAgainS: UInt64 = 0
+    /// A user first seen in a token. Kept until `takeNewOwner` is called.
+    @usableFromInline var newOwner: (id: Identifier, name: [UInt8])?
+
+    /// `key` is from `SigningKey`. `hasAdmin`: there is an `ADMIN_PASSWORD`. A node that was started
+    /// again without it has no user `admin`, even if somebody still has their token.
+    init(
+        key: [UInt8], formerKey: [UInt8]? = nil, keys: TokenKeys? = nil,
+        expectations: ApplicationVerifier.Expectations = .init(), hasAdmin: Bool,
+        isLocalMode: Bool = false, shared: SharedCredentials = SharedCredentials()
+    ) {
+        self.keys = keys
+        self.hasAdmin = hasAdmin
+        self.isLocalMode = isLocalMode
+        self.shared = shared
+        invariant(key.count >= Token.keyBytesMin, "a signing key that is too short")
+        verifier = unsafe TokenVerifier(key: key.span.bytes, formerKey: formerKey)!
+        application = unsafe ApplicationVerifier(
+            secret: key.span.bytes, formerSecret: formerKey, keys: keys?.current(),
+            expectations: expectations)!
+        cache = TokenCache(capacity: Self.cachedTokensMax, seed: Randomness.sipKey())
+        longTokens = TokenCache(
+            capacity: Self.cachedLongTokensMax, tokenBytesMax: ApplicationVerifier.tokenBytesMax,
+            seed: Randomness.sipKey())
+    }
+
+    public init(_ settings: AccountSettings) {
+        self.init(
+            key: settings.jwtKey, formerKey: settings.formerKey, keys: settings.keys,
+            expectations: settings.expectations, hasAdmin: settings.adminPassword != nil,
+            isLocalMode: settings.isLocalMode,
+            shared: settings.shared)
+    }
+
+    /// Returns the user who was first seen since the last call. The caller must store the user,
+    /// because stored records name their owner only by identifier.
+    @inlinable
+    public mutating func takeNewOwner() -> (id: Identifier, name: [UInt8])? {
+        guard newOwner != nil else { return nil }
+        defer { newOwner = nil }
+        return newOwner
+    }
+
+    /// Takes the values of the two headers; nil where the request has none.
+    public mutating func caller(
+        authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64, owners: OwnerNumbers
+    ) -> Caller {
+        if let apiKey { return caller(token: apiKey, nowS: nowS, owners: owners) }
+        guard let authorization else { return .nobody }
+        switch AuthorizationHeader.parse(authorization) {
+        case .none: return .nobody
+        case .other: return .invalid
+        case .bearer(let place):
+            return caller(token: authorization.extracting(place), nowS: nowS, owners: owners)
+        }
+    }
+
+    /// Takes the token alone, as in `?access_token=`.
+    public mutating func caller(token: RawSpan, nowS: Int64, owners: OwnerNumbers) -> Caller {
+        if shared.ends.changes != endsSeen { forgetEnded() }
+        let nowS = UInt64(clamping: nowS)
+        if token.byteCount <= cache.tokenBytesMax {
+            if let principal = cache.principal(for: token, nowS: nowS) {
+                if principal.login == principal.credential { noteUse(principal, nowS) }
+                return .user(principal)
+            }
+        } else if let principal = longTokens.principal(for: token, nowS: nowS) {
+            return .user(principal)
+        }
+        return verified(token, nowS: nowS, owners: owners)
+    }
+
+    /// How many logins were revoked before their tokens expired.
+    @inlinable @inline(__always)
+    public var ends: Int { shared.ends.changes }
+
+    /// A login was renewed or has ended on another node. Returns the keys of needless records.
+    public func apply(_ end: EndedLogins.End, nowS: Int64) -> [Identifier] {
+        shared.ends.apply(end, nowS: UInt64(clamping: nowS))
+    }
+
+    public var revocationBytes: Int { shared.ends.bytes }
+
+    public func joined(_ new: Revocation) -> Revocation { shared.ends.joined(new) }
+
+    /// Whether there are revocations that `takeEnds` has not returned yet. Their streams are still
+    /// open.
+    @inlinable public var hasEnds: Bool { shared.ends.changes != endsTaken }
+
+    /// The revocations since the last call.
+    public mutating func takeEnds() -> EarlyEnds { shared.ends.takeNew(since: &endsTaken) }
+
+    /// Where long work that has no connection begins to follow the revocations.
+    public var endsSoFar: Int { shared.ends.changes }
+
+    /// The revocations since `seen`, if there are any. Advances `seen`.
+    public func ends(since seen: inout Int) -> EarlyEnds? {
+        shared.ends.changes == seen ? nil : shared.ends.takeNew(since: &seen)
+    }
+
+    @inline(never)
+    private mutating func forgetEnded() {
+        let ends = shared.ends.takeNew(since: &endsSeen)
+        func isEnded(_ token: Identity.Principal) -> Bool {
+            ends.revoke(login: token.login.low, of: token.user, opensTopics: token.opensTopics)
+        }
+        cache.revoke(where: isEnded)
+        longTokens.revoke(where: isEnded)
+    }
+
+    /// Why `caller` did not accept these header values.
+    public func fault(authorization: RawSpan?, apiKey: RawSpan?, nowS: Int64) -> TokenFault {
+        if apiKey != nil { return .noKey }
+        guard let authorization,
+            case .bearer(let place) = AuthorizationHeader.parse(authorization)
+        else { return .missing }
+        return fault(token: authorization.extracting(place), nowS: nowS)
+    }
+
+    public func fault(token: RawSpan, nowS: Int64) -> TokenFault {
+        if APIKey.digest(of: token) != nil { return .noKey }
+        let nowS = UInt64(clamping: nowS)
+        switch verifier.verify(token, for: .access, nowS: nowS) {
+        case .refused(.expired): return .refused(.expired)
+        case .refused(.wrongUse): return .refused(.wrongUse)
+        case .refused(.notYetValid): return .refused(.notYetValid)
+        case .valid(let claims):
+            if !isInForce(claims) { return .ended }
+            // The token is valid, but for another node.
+            guard claims.subject == .admin, !admitsAdmin(with: claims.token) else {
+                return .refused(.wrongClaims)
+            }
+            return claims.token.isForLocalAdmin ? .notLocal : .noAdmin
+        case .refused: break
+        }
+        return switch application.verify(token, nowS: nowS, isSigned: signatures.find(token)) {
+        case .refused(let why): .refused(why)
+        case .unknownKey: .refused(.wrongSignature)
+        case .valid(let claims) where shared.ends.refuses(claims, nowS: nowS):
+            .revoked(hasIssueTime: claims.issuedAtS != nil)
+        case .valid: .tooManyTopics
+        }
+    }
+
+    /// Whether the admin's token or API key with this id is valid on this node.
+    private func admitsAdmin(with id: Identifier) -> Bool {
+        id.isForLocalAdmin ? isLocalMode : hasAdmin
+    }
+
+    private func isInForce(_ claims: Claims) -> Bool { shared.ends.read { $0.isInForce(claims) } }
+
+    @inline(never)
+    private mutating func verified(
+        _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
+    ) -> Caller {
+        let baseline = cache.baseline
+        if let digest = APIKey.digest(of: token) {
+            return verifiedKey(token, digest, baseline, nowS: nowS, owners: owners)
+        }
+        guard case .valid(let claims) = verifier.verify(token, for: .access, nowS: nowS) else {
+            return verifiedForApplication(token, nowS: nowS, owners: owners)
+        }
+        let isAdmin = claims.subject == .admin
+        // In our own tokens, subject and name agree on who is the admin. A name alone must not
+        // grant system rights.
+        guard isAdmin == (claims.name == .admin), !isAdmin || admitsAdmin(with: claims.token),
+            isInForce(claims)
+        else { return .invalid }
+        var name: [UInt8] = []
+        claims.name.append(to: &name)
+        guard let owner = number(of: claims.subject, name, owners) else { return .invalid }
+        let principal = Identity.Principal(
+            claims, owner: owner, scopes: isAdmin ? [.read, .write, .admin] : [.read, .write])
+        cache.remember(token, as: principal, asOf: baseline, nowS: nowS)
+        return .user(principal)
+    }
+
+    private mutating func verifiedKey(
+        _ token: RawSpan, _ digest: Digest, _ baseline: TokenCache.Baseline, nowS: UInt64,
+        owners: OwnerNumbers
+    ) -> Caller {
+        guard let found = shared.keys.find(digest, nowMs: nowS * 1000),
+            found.key.user != .admin || admitsAdmin(with: found.key.id)
+        else { return .invalid }
+        var name: [UInt8] = []
+        found.key.owner.append(to: &name)
+        guard let owner = number(of: found.key.user, name, owners) else { return .invalid }
+        let endsAtS = found.key.expiresAtMs == 0 ? UInt64.max : found.key.expiresAtMs / 1000
+        let principal = Identity.Principal(
+            user: found.key.user, login: found.key.id, credential: found.key.id,
+            expiresAtS: endsAtS, owner: owner, scopes: found.key.scopes, topics: found.topics,
+            opensTopics: found.key.opensTopics)
+        cache.remember(token, as: principal, asOf: baseline, nowS: nowS)
+        noteUse(principal, nowS)
+        return .user(principal)
+    }
+
+    /// Remembers when an API key was last used, once a minute.
+    private mutating func noteUse(_ principal: Identity.Principal, _ nowS: UInt64) {
+        if principal.credential == usedKey, nowS < usedAgainS { return }
+        usedKey = principal.credential
+        usedAgainS = nowS + KeyRing.notedEveryMs / 1000
+        shared.keys.noteUse(of: principal.credential, atMs: nowS * 1000)
+    }
+
+    /// Revokes a deleted API key. Every shard refuses it from the next request on.
+    public func end(key: StoredKey) { shared.ends.end(key: key) }
+
+    /// Verifies one of our refresh tokens. `AccountService` checks whether it was used before.
+    public func refreshClaims(_ token: RawSpan, nowS: Int64) -> TokenVerdict {
+        verifier.verify(token, for: .refresh, nowS: UInt64(clamping: nowS))
+    }
+
+    /// Verifies a token that the application or its login service has signed. Such a token never
+    /// identifies an account of this node, whatever its `sub` says.
+    private mutating func verifiedForApplication(
+        _ token: RawSpan, nowS: UInt64, owners: OwnerNumbers
+    ) -> Caller {
+        let baseline = longTokens.baseline
+        let shortBaseline = cache.baseline
+        takeNewKeys()
+        let verdict = application.verify(token, nowS: nowS, isSigned: signatures.find(token))
+        if verdict == .unknownKey { keys?.refresh() }
+        guard case .valid(let claims) = verdict, !shared.ends.refuses(claims, nowS: nowS),
+            let owner = number(of: claims.identifier, claims.name, owners)
+        else { return .invalid }
+        var topics: GrantsNumber = 0
+        if claims.read != nil || claims.write != nil {
+            var list = Grants()
+            for topic in claims.read?.topics ?? [] { list.add(topic, for: .read) }
+            for topic in claims.write?.topics ?? [] { list.add(topic, for: .write) }
+            let number = shared.grants.number(of: list, endsAtS: claims.expiresAtS, nowS: nowS)
+            guard let number else { return .invalid }
+            topics = number
+        }
+        var scopes: Scopes = [.read, .write]
+        if claims.isAdmin { scopes.insert(.admin) }
+        if claims.isBackend { scopes.insert(.backend) }
+        let principal = Identity.Principal(
+            user: claims.identifier, login: claims.session, credential: claims.identifier,
+            expiresAtS: claims.expiresAtS, owner: owner, scopes: scopes, topics: topics,
+            opensTopics: true)
+        if token.byteCount <= cache.tokenBytesMax {
+            cache.remember(token, as: principal, asOf: shortBaseline, nowS: nowS)
+        } else {
+            longTokens.remember(token, as: principal, asOf: baseline, nowS: nowS)
+        }
+        return .user(principal)
+    }
+
+    private mutating func takeNewKeys() {
+        guard let keys, keys.changes != keysSeen else { return }
+        keysSeen = keys.changes
+        application.keys = keys.current()
+        signatures.forget()
+    }
+
+    /// The public keys with which a worker must check the signature first, and their change
+    /// counter. nil: the token is already known, or has no public-key signature.
+    public mutating func keysToCheck(_ token: RawSpan, nowS: Int64) -> (PublicKeys, seen: Int)? {
+        if shared.ends.changes != endsSeen { forgetEnded() }
+        let nowS = UInt64(clamping: nowS)
+        let isKnown =
+            token.byteCount <= cache.tokenBytesMax
+            ? cache.principal(for: token, nowS: nowS) != nil
+            : longTokens.principal(for: token, nowS: nowS) != nil
+        guard !isKnown, ApplicationVerifier.namesPublicKey(token) else { return nil }
+        takeNewKeys()
+        guard signatures.find(token) == nil, let keys = application.keys else { return nil }
+        return (keys, keysSeen)
+    }
+
+    /// Keeps the worker's result, unless the public keys have changed since the check began.
+    public mutating func add(_ token: [UInt8], isSigned: Bool, keysSeen: Int) {
+        if keysSeen == self.keysSeen { signatures.add(token, isSigned) }
+    }
+
+    private mutating func number(
+        of id: Identifier, _ name: [UInt8], _ owners: OwnerNumbers
+    ) -> UInt32? {
+        let known = owners.count
+        let owner = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0) }
+        // The count also grows if another shard has just added a different user. That does no harm.
+        if owner != nil, owners.count > known { newOwner = (id, name) }
+        return owner
+    }
+}

@@ -1,0 +1,143 @@
+internal import COpenSSL
+internal import Glibc
+internal import Machine
+internal import Wire
+
+/// Requests about the engine's state, sent to its system account. Each blocks until its reply
+/// arrives, since the engine is on loopback.
+final class EngineAdminClient {
+    private static let waitMs: UInt64 = 300
+    /// The timeout for a membership change, which the engines have to agree on.
+    private static let changeWaitMs: UInt64 = 3_000
+
+    private var socket: EngineSocket
+    private var number = 0
+    private var serverID = ""
+
+    init(_ address: EngineLink.Address) throws(EngineFailure) {
+        do throws(SystemError) {
+            socket = try EngineSocket(to: .resolve(host: address.host, port: address.port))
+        } catch {
+            throw EngineFailure("it is not listening yet", hint: error.description)
+        }
+        let endMs = Clock.monotonicMs() + Self.waitMs
+        guard case .info(let range) = try next(by: endMs) else { throw Self.strange }
+        if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
+        let info = socket.bytes(range)
+        serverID = unsafe info.withUnsafeBytes {
+            unsafe JetStreamAnswer.string("server_id", in: $0) ?? ""
+        }
+        NATSWriter.connect(
+            user: address.user, password: address.password, name: "needletail supervisor",
+            needsTLS: false, to: &socket.output)
+        NATSWriter.subscribe("_INBOX.admin.\(serverID).*", as: 1, to: &socket.output)
+    }
+
+    private static let strange = EngineFailure("its answer is not understood")
+
+    /// The next frame that is not about the connection itself.
+    private func next(by endMs: UInt64) throws(EngineFailure) -> NATSFrame {
+        while true {
+            if case .closed(let why) = socket.send() { throw EngineFailure(why) }
+            switch socket.look(NATSFrame.parse) {
+            case .violation: throw Self.strange
+            case .frame(let frame, let byteCount):
+                used = byteCount
+                if case .refusal(let reason) = frame { throw EngineFailure(socket.text(reason)) }
+                if frame != .ping, frame != .pong, frame != .ok { return frame }
+                if frame == .ping { NATSWriter.pong(to: &socket.output) }
+                useUp()
+            case .needMore:
+                let nowMs = Clock.monotonicMs()
+                guard nowMs < endMs else { throw EngineFailure("it does not answer in time") }
+                var own = pollfd(
+                    fd: socket.fd,
+                    events: Int16(POLLIN) | (socket.waitsToSend ? Int16(POLLOUT) : 0),
+                    revents: 0)
+                guard unsafe poll(&own, 1, Int32(endMs - nowMs)) > 0 else { continue }
+                let progress = socket.proceed(
+                    canRead: own.revents & ~Int16(POLLOUT) != 0,
+                    canWrite: own.revents & Int16(POLLOUT) != 0)
+                if case .closed(let why) = progress { throw EngineFailure(why) }
+            }
+        }
+    }
+
+    /// The length of the current frame.
+    private var used = 0
+
+    private func useUp() {
+        socket.use(used)
+        used = 0
+    }
+
+    private func ask(
+        _ subject: String, _ body: String, waitMs: UInt64 = EngineAdminClient.waitMs
+    ) throws(EngineFailure) -> [UInt8] {
+        useUp()
+        number += 1
+        let reply = "_INBOX.admin.\(serverID).\(number)"
+        NATSWriter.publish(subject, replyTo: reply, Array(body.utf8), to: &socket.output)
+        let endMs = Clock.monotonicMs() + waitMs
+        while true {
+            let frame = try next(by: endMs)
+            if case .message(let message) = frame, socket.text(message.subject) == reply {
+                let bytes = socket.bytes(message.payload)
+                useUp()
+                guard !bytes.isEmpty else { throw EngineFailure("no server answers at the moment") }
+                return bytes
+            }
+            useUp()
+        }
+    }
+
+    /// `{"server":{…},"data":{"status":"ok"}}`, and likewise for JetStream's figures.
+    func fill(_ health: inout EngineSupervisor.Health) throws(EngineFailure) {
+        let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
+        (health.isHealthy, health.why) = unsafe state.withUnsafeBytes { bytes in
+            guard let data = unsafe Self.member("data", of: bytes) else { return (false, "") }
+            let isHealthy = unsafe JetStreamAnswer.string("status", in: data) == "ok"
+            return unsafe (isHealthy, JetStreamAnswer.string("error", in: data) ?? "")
+        }
+        let figures = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", "")
+        (health.leader, health.storedBytes) = unsafe figures.withUnsafeBytes { bytes in
+            guard let data = unsafe Self.member("data", of: bytes) else { return ("", 0) }
+            let leader = unsafe Self.member("meta_cluster", of: data).flatMap {
+                unsafe JetStreamAnswer.string("leader", in: $0)
+            }
+            return unsafe (
+                leader ?? "", Int(clamping: JetStreamAnswer.number("storage", in: data) ?? 0)
+            )
+        }
+    }
+
+    /// Removes an engine by its peer id. A leader that has restarted no longer knows the name of a
+    /// dead engine, and would answer `noSuchServer` while that engine still counts for majorities.
+    func remove(_ nodeName: String) throws(EngineFailure) {
+        let bytes = try ask(
+            "$JS.API.SERVER.REMOVE", "{\"peer_id\":\"\(Self.peerID(of: nodeName))\"}",
+            waitMs: Self.changeWaitMs)
+        guard let answer = JetStreamAnswer.parse(bytes) else { throw Self.strange }
+        // `noSuchServer` counts as success: the server was already removed.
+        guard answer.errorCode == 0 || answer.errorCode == JetStreamAnswer.noSuchServer else {
+            throw EngineFailure("NATS does not remove \(nodeName): \(answer.reason)")
+        }
+    }
+
+    /// The id of a server in NATS' Raft groups: eight bytes of its name's SHA-256, each modulo 62.
+    private static func peerID(of nodeName: String) -> String {
+        let digits = Array("0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz")
+        let name = Array(nodeName.utf8)
+        var digest = [UInt8](repeating: 0, count: 32)
+        let isDone = unsafe EVP_Q_digest(nil, "SHA256", nil, name, name.count, &digest, nil)
+        invariant(isDone == 1, "OpenSSL has no SHA-256")
+        return String(digest.prefix(8).map { digits[Int($0) % digits.count] })
+    }
+
+    private static func member(
+        _ name: StaticString, of bytes: UnsafeRawBufferPointer
+    ) -> UnsafeRawBufferPointer? {
+        guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes) else { return nil }
+        return unsafe UnsafeRawBufferPointer(rebasing: bytes[range])
+    }
+}

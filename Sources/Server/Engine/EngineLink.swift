@@ -1,0 +1,560 @@
+internal import Cluster
+internal import Glibc
+internal import Machine
+internal import Wire
+
+/// One connection to the engine, for one thread. Only `wait` blocks; it also sends the output that
+/// earlier calls queued.
+///
+/// Subjects are named without the cluster's id, which prefixes each on the wire: `l.5`, `s.5`,
+/// `e.2`. `s.*` are kept in the stream `S`, `e.*` in `E`. Sequences count the messages of a whole
+/// stream, so those of one subject grow but have holes.
+public final class EngineLink {
+    public struct Address: Equatable, Sendable {
+        public var host: String
+        public var port: UInt16
+        public var user: String
+        public var password: String
+        /// Always use TLS. If false, the password is sent unencrypted only to an engine that does
+        /// not offer TLS.
+        public var isSecure = false
+
+        public init(host: String, port: UInt16, user: String, password: String) {
+            self.host = host
+            self.port = port
+            self.user = user
+            self.password = password
+        }
+    }
+
+    private enum Phase: Equatable {
+        /// Not connected; tries again at this time.
+        case away(untilMs: UInt64)
+        /// Waiting for the server's greeting.
+        case greeting
+        /// The handshake was sent, followed by a PING that the server has not answered yet.
+        case confirming
+        case open
+    }
+
+    private enum Request {
+        case append(ticket: UInt64)
+        case read(ticket: UInt64, [Stored])
+        case task(ticket: UInt64, any JetStreamTask)
+        case trim(ticket: UInt64)
+    }
+
+    private struct Pending {
+        var request: Request
+        var sentMs: UInt64
+        var dueMs: UInt64
+    }
+
+    /// An append without a reply after this time has an unknown outcome. An election takes 4 to 9
+    /// s, during which the caller repeats the append.
+    private static let replyWaitMs: UInt64 = 2_000
+    /// The answer to a change of streams may need an election.
+    private static let provideWaitMs: UInt64 = 10_000
+    /// A request with no responder fails at once. This pause keeps a caller that retries from
+    /// spinning.
+    private static let failurePauseMs: UInt64 = 200
+    /// The pause while another append to the subject is in flight, which takes one round trip among
+    /// the engines.
+    private static let contentionPauseMs: UInt64 = 2
+    /// The first pause before another attempt to connect, and the longest: each is twice the one
+    /// before.
+    private static let reconnectMsMin: UInt64 = 10
+    private static let reconnectMsMax: UInt64 = 2_000
+    private static let connectWaitMs: UInt64 = 3_000
+    /// After this much silence the link sends a PING. After as long again it drops the connection.
+    private static let quietMs: UInt64 = 10_000
+    /// Limits on queued output. Live messages are dropped above the first limit, all others above
+    /// the second.
+    private static let liveBytesMax = 16 << 20
+    private static let outputBytesMax = 128 << 20
+    private static let chainsBytesMax: UInt64 = 512 << 20
+    /// Deleted values stay in `E` this long. A member that was away for longer gets a copy.
+    private static let chainsAgeMsMax: UInt64 = 86_400_000
+    /// More copies of a stream make each append slower and add little safety.
+    public static let replicasMax = 5
+    static let readMessagesMax = 128
+    private static let readBytesMax = 4 << 20
+
+    private let prefix: String
+    private var addresses: [Address]
+    private var nextAddress = 0
+    private var socket: EngineSocket?
+    private var phase = Phase.away(untilMs: 0)
+    private var phaseSinceMs: UInt64 = 0
+    private var reconnectMs = reconnectMsMin
+    private var lastReceivedMs: UInt64 = 0
+    /// When a PING was sent on a silent connection; 0 if none is unanswered.
+    private var askedMs: UInt64 = 0
+
+    private var subscriptions: [String] = []
+    private let inbox: String
+    private var number: UInt64 = 0
+    private var pending: [UInt64: Pending] = [:]
+    /// No pending request is due earlier.
+    private var earliestMs = UInt64.max
+    private var delayed: [(dueMs: UInt64, event: EngineEvent)] = []
+    private var events: [EngineEvent] = []
+    private var nowMs = Clock.monotonicMs()
+
+    /// The last error that the engine reported for a request; for the log.
+    public private(set) var trouble: String?
+
+    private let isShared: Bool
+    /// The user that the node's own engine runs as.
+    var engineUser = geteuid()
+    /// The last server's description of itself, as JSON.
+    private(set) var greeting: [UInt8] = []
+
+    /// - Parameters:
+    ///   - clusterID: letters, digits, `-` and `_`.
+    ///   - isShared: the engines were there before (`--engine nats://…`), as many as there are.
+    public init(_ addresses: [Address], clusterID: String, isShared: Bool = false) {
+        self.addresses = addresses
+        self.isShared = isShared
+        prefix = clusterID + "."
+        inbox = "i.\(String(UInt64.random(in: 0 ... .max), radix: 36))"
+    }
+
+    /// Where to connect from now on. An open connection is kept.
+    public func use(_ addresses: [Address]) {
+        self.addresses = addresses
+        nextAddress = 0
+        if case .away = phase { phase = .away(untilMs: 0) }
+    }
+
+    public var isConnected: Bool { phase == .open }
+
+    // MARK: Live messages
+
+    /// `*` stands for one word of a subject, `>` for all that follow.
+    public func subscribe(_ subject: String) {
+        subscriptions.append(subject)
+        if isConnected { subscribe(number: subscriptions.count) }
+    }
+
+    private func subscribe(number: Int) {
+        NATSWriter.subscribe(
+            prefix + subscriptions[number - 1], as: number, to: &socket!.output)
+    }
+
+    /// Sends a live message to the other subscribers. It is dropped while there is no connection.
+    public func publish(_ subject: String, _ payload: [UInt8], replyTo: String? = nil) {
+        guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
+        NATSWriter.publish(
+            prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload, to: &socket!.output)
+    }
+
+    /// Returns a new subject that only this link receives. Messages to it arrive as `message`
+    /// events.
+    public func newInbox() -> String {
+        number += 1
+        return "\(inbox).u\(number)"
+    }
+
+    // MARK: Streams
+
+    /// Appends to a stream's subject if the last sequence of that subject is the expected one, 0
+    /// for none. `appended` is the answer.
+    public func append(_ subject: String, _ payload: [UInt8], expecting: UInt64, ticket: UInt64) {
+        let reply = expect(.append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
+        guard let reply else { return }
+        NATSWriter.publish(
+            prefix + subject, replyTo: reply, header: "Nats-Expected-Last-Subject-Sequence",
+            expecting, payload, to: &socket!.output)
+    }
+
+    /// Asks for the messages of a subject after a sequence; `read` or `readFailed` is the answer.
+    public func read(_ subject: String, after: UInt64, ticket: UInt64) {
+        ask(
+            "DIRECT.GET.\(stream(of: subject))",
+            """
+            {"batch":\(Self.readMessagesMax),"max_bytes":\(Self.readBytesMax),"seq":\(after + 1),\
+            "next_by_subj":"\(prefix)\(subject)"}
+            """, .read(ticket: ticket, []), within: Self.replyWaitMs)
+    }
+
+    /// Makes the streams `S` and `E`, or gives them as many replicas as there are members now, at
+    /// most five. `done` is the answer. Shared engines keep three replicas, or fewer if there are
+    /// fewer servers.
+    public func provide(streamsFor members: Int, ticket: UInt64) {
+        let replicas = isShared ? 3 : min(Self.replicasMax, max(1, members))
+        carryOn(Provision(replicas: replicas, mayBeFewer: isShared, prefix: prefix), ticket)
+    }
+
+    /// Asks whether an engine has an up-to-date copy of both streams. `done` is the answer.
+    public func checkReplicas(on engineName: String, of count: Int, ticket: UInt64) {
+        carryOn(ReplicaCheck(engineName: engineName, wantedReplicas: count, prefix: prefix), ticket)
+    }
+
+    /// Trims the oldest messages of `E` if it exceeds half a gigabyte, and those older than a
+    /// day. One member does this about once a minute. `done` is the answer.
+    public func tidy(ticket: UInt64) { tidy(bytesMax: Self.chainsBytesMax, ticket: ticket) }
+
+    func tidy(bytesMax: UInt64, ageMsMax: UInt64 = chainsAgeMsMax, ticket: UInt64) {
+        let sinceS = (Int(Clock.wallMs()) - Int(ageMsMax)) / 1000
+        carryOn(Tidying(bytesMax: bytesMax, keptSinceS: sinceS, prefix: prefix), ticket)
+    }
+
+    private func carryOn(_ task: any JetStreamTask, _ ticket: UInt64) {
+        let (name, body) = task.question
+        ask(name, body, .task(ticket: ticket, task), within: Self.provideWaitMs)
+    }
+
+    /// Removes the messages of a subject before one of its sequences. That message and all later
+    /// ones stay: the last one holds the sequence that the next append expects. `done` is the
+    /// answer.
+    public func trim(_ subject: String, before sequence: UInt64, ticket: UInt64) {
+        // There is nothing to trim, and the engine would read 0 as "remove everything".
+        guard sequence > 1 else {
+            events.append(.done(ticket: ticket, failure: nil))
+            return
+        }
+        ask(
+            "STREAM.PURGE.\(stream(of: subject))",
+            "{\"filter\":\"\(prefix)\(subject)\",\"seq\":\(sequence)}", .trim(ticket: ticket),
+            within: Self.provideWaitMs)
+    }
+
+    private func stream(of subject: String) -> String {
+        StreamName.full(subject.hasPrefix("s.") ? "S" : "E", prefix)
+    }
+
+    private func ask(
+        _ name: String, _ body: String, _ request: Request, within waitMs: UInt64
+    ) {
+        guard let reply = expect(request, within: waitMs, bytes: body.utf8.count) else { return }
+        NATSWriter.publish(
+            "$JS.API.\(name)", replyTo: reply, Array(body.utf8), to: &socket!.output)
+    }
+
+    /// Registers a request and returns its reply subject. If the request cannot be sent, fails it
+    /// and returns nil.
+    private func expect(_ request: Request, within waitMs: UInt64, bytes: Int) -> String? {
+        // Read the clock again, because the last `wait` may have been long ago.
+        nowMs = Clock.monotonicMs()
+        guard isConnected, socket!.outputBytes + bytes <= Self.outputBytesMax else {
+            fail(request, sentMs: nowMs, why: "there is no connection to NATS")
+            return nil
+        }
+        number += 1
+        let dueMs = nowMs + waitMs
+        pending[number] = Pending(request: request, sentMs: nowMs, dueMs: dueMs)
+        earliestMs = min(earliestMs, dueMs)
+        return "\(prefix)\(inbox).\(number)"
+    }
+
+    private func fail(
+        _ request: Request, sentMs: UInt64, why: String, pauseMs: UInt64 = failurePauseMs
+    ) {
+        let event: EngineEvent =
+            switch request {
+            case .append(let ticket): .appended(ticket: ticket, .unknown)
+            case .read(let ticket, _): .readFailed(ticket: ticket, why: why)
+            case .task(let ticket, _), .trim(let ticket): .done(ticket: ticket, failure: why)
+            }
+        if sentMs + pauseMs <= nowMs {
+            events.append(event)
+        } else {
+            delayed.append((sentMs + pauseMs, event))
+        }
+    }
+
+    // MARK: Waiting
+
+    /// Waits until something happened, the time is up, or `alsoReadable` (an eventfd of the caller,
+    /// -1 for none) is readable.
+    public func wait(timeoutMs: Int, alsoReadable: Int32) -> [EngineEvent] {
+        nowMs = Clock.monotonicMs()
+        let endMs = nowMs + UInt64(max(0, timeoutMs))
+        var isCalled = false
+        while true {
+            attend()
+            if socket != nil, case .closed(let why) = socket!.send() { lose(why: why) }
+            if !events.isEmpty || isCalled || nowMs >= endMs { break }
+            isCalled = sleep(until: min(endMs, nextDueMs), alsoReadable)
+            nowMs = Clock.monotonicMs()
+        }
+        defer { events = [] }
+        return events
+    }
+
+    private var nextDueMs: UInt64 {
+        var due = delayed.reduce(earliestMs) { min($0, $1.dueMs) }
+        switch phase {
+        case .away(let untilMs): due = min(due, untilMs)
+        case .greeting, .confirming: due = min(due, phaseSinceMs + Self.connectWaitMs)
+        case .open: due = min(due, max(lastReceivedMs, askedMs) + Self.quietMs)
+        }
+        return due
+    }
+
+    /// Blocks until there is I/O or the deadline passes. True: the caller's descriptor is readable.
+    private func sleep(until dueMs: UInt64, _ alsoReadable: Int32) -> Bool {
+        let other = pollfd(fd: alsoReadable, events: Int16(POLLIN), revents: 0)
+        var own = pollfd(fd: -1, events: 0, revents: 0)
+        if socket != nil {
+            own.fd = socket!.fd
+            own.events = Int16(POLLIN) | (socket!.waitsToSend ? Int16(POLLOUT) : 0)
+        }
+        var both = [other, own]
+        let waitMs = Int32(clamping: dueMs > nowMs ? dueMs - nowMs : 0)
+        guard unsafe poll(&both, 2, waitMs) > 0 else { return false }
+        let seen = both[1].revents
+        if seen != 0, socket != nil {
+            nowMs = Clock.monotonicMs()
+            let progress = socket!.proceed(
+                canRead: seen & ~Int16(POLLOUT) != 0, canWrite: seen & Int16(POLLOUT) != 0)
+            // Process the data that arrived before the connection closed.
+            readSocket()
+            if case .closed(let why) = progress, socket != nil { lose(why: why) }
+        }
+        return both[0].revents != 0
+    }
+
+    /// Handles the timers that are due.
+    private func attend() {
+        switch phase {
+        case .away(let untilMs): if nowMs >= untilMs { connect() }
+        case .greeting, .confirming:
+            if nowMs >= phaseSinceMs + Self.connectWaitMs {
+                lose(why: "NATS does not answer")
+            }
+        case .open:
+            // Count from the PING, because the caller may not have polled for a long time.
+            if askedMs > 0, nowMs >= askedMs + Self.quietMs {
+                lose(why: "NATS does not answer")
+            } else if askedMs == 0, nowMs >= lastReceivedMs + Self.quietMs {
+                askedMs = nowMs
+                NATSWriter.ping(to: &socket!.output)
+            }
+        }
+        if !delayed.isEmpty {
+            events += delayed.filter { $0.dueMs <= nowMs }.map(\.event)
+            delayed.removeAll { $0.dueMs <= nowMs }
+        }
+        guard nowMs >= earliestMs else { return }
+        let late = pending.filter { $0.value.dueMs <= nowMs }
+        for (number, item) in late.sorted(by: { $0.key < $1.key }) {
+            pending[number] = nil
+            fail(item.request, sentMs: item.sentMs, why: "NATS did not answer in time")
+        }
+        earliestMs = pending.values.reduce(.max) { min($0, $1.dueMs) }
+    }
+
+    // MARK: The connection
+
+    private func connect() {
+        guard !addresses.isEmpty else {
+            stayAway()
+            return
+        }
+        let address = addresses[nextAddress % addresses.count]
+        nextAddress += 1
+        do throws(SystemError) {
+            socket = try EngineSocket(
+                to: SocketAddress.resolve(host: address.host, port: address.port))
+            phase = .greeting
+            phaseSinceMs = nowMs
+        } catch {
+            trouble = error.description
+            stayAway()
+        }
+    }
+
+    private static func wantsTLS(_ info: [UInt8]) -> Bool {
+        unsafe info.withUnsafeBytes { bytes in
+            guard case .found(let range) = unsafe JSONScanner.find("tls_required", in: bytes) else {
+                return false
+            }
+            return unsafe bytes[range].elementsEqual("true".utf8)
+        }
+    }
+
+    private func stayAway() {
+        phase = .away(untilMs: nowMs + reconnectMs)
+        reconnectMs = min(2 * reconnectMs, Self.reconnectMsMax)
+    }
+
+    private func lose(why: String) {
+        let wasOpen = isConnected
+        socket = nil
+        stayAway()
+        askedMs = 0
+        for (_, item) in pending.sorted(by: { $0.key < $1.key }) {
+            fail(item.request, sentMs: item.sentMs, why: why)
+        }
+        pending = [:]
+        earliestMs = .max
+        if wasOpen { events.append(.disconnected(why: why)) } else { trouble = why }
+    }
+
+    private func greet(_ info: [UInt8]) {
+        if !isShared, let why = SocketOwner.objection(toPeerOf: socket!.fd, user: engineUser) {
+            return lose(why: why)
+        }
+        greeting = info
+        let address = addresses[(nextAddress + addresses.count - 1) % addresses.count]
+        let wantsTLS = address.isSecure || Self.wantsTLS(info)
+        if wantsTLS, !socket!.secure(host: address.host) {
+            return lose(why: "there is no memory for a secure connection")
+        }
+        NATSWriter.connect(
+            user: address.user, password: address.password, name: "needletail", needsTLS: wantsTLS,
+            to: &socket!.output)
+        NATSWriter.subscribe("\(prefix)\(inbox).*", as: 0, to: &socket!.output)
+        for number in 1..<(subscriptions.count + 1) { subscribe(number: number) }
+        NATSWriter.ping(to: &socket!.output)
+        phase = .confirming
+    }
+
+    /// Reads all whole frames that are there.
+    private func readSocket() {
+        while socket != nil {
+            switch socket!.look(NATSFrame.parse) {
+            case .needMore: return
+            case .violation: return lose(why: "the server at that address is not NATS")
+            case .frame(let frame, let byteCount):
+                lastReceivedMs = nowMs
+                askedMs = 0
+                take(frame)
+                socket?.use(byteCount)
+            }
+        }
+    }
+
+    private func take(_ frame: NATSFrame) {
+        switch frame {
+        case .info(let range): if phase == .greeting { greet(socket!.bytes(range)) }
+        case .ping: NATSWriter.pong(to: &socket!.output)
+        case .pong:
+            guard phase == .confirming else { return }
+            phase = .open
+            reconnectMs = Self.reconnectMsMin
+            events.append(.connected)
+        case .ok: break
+        case .refusal(let reason):
+            let why = "NATS says: \(socket!.text(reason))"
+            // Other errors, such as a subject without permission, leave the connection as it is.
+            if isConnected { trouble = why } else { lose(why: why) }
+        case .message(let message): take(message)
+        }
+    }
+
+    private func take(_ message: NATSMessage) {
+        let subject = String(socket!.text(message.subject).dropFirst(prefix.utf8.count))
+        if message.subscription == 0, let number = UInt64(subject.dropFirst(inbox.utf8.count + 1)) {
+            return answer(message, to: number)
+        }
+        if subject.hasPrefix("r."), let stored = stored(message) {
+            events.append(.followed(subject: "s" + subject.dropFirst(), stored))
+            return
+        }
+        let replyTo = message.replyTo.map {
+            String(socket!.text($0).dropFirst(prefix.utf8.count))
+        }
+        events.append(
+            .message(subject: subject, payload: socket!.bytes(message.payload), replyTo: replyTo))
+    }
+
+    /// A message of a stream, with the headers that it was appended with and those of the server.
+    private func stored(_ message: NATSMessage) -> Stored? {
+        let places = socket!.look { bytes in
+            (
+                NATSHeaders.number("Nats-Sequence", in: bytes, message.headers),
+                NATSHeaders.number(
+                    "Nats-Expected-Last-Subject-Sequence", in: bytes, message.headers)
+            )
+        }
+        guard let sequence = places.0, let previous = places.1 else { return nil }
+        return Stored(
+            sequence: sequence, previous: previous, payload: socket!.bytes(message.payload))
+    }
+
+    // MARK: Answers
+
+    private func answer(_ message: NATSMessage, to number: UInt64) {
+        // Ignore a late reply to a request that was given up.
+        guard var item = pending.removeValue(forKey: number) else { return }
+        let status = socket!.look { NATSHeaders.status(in: $0, message.headers) }
+        if status == 503 {
+            return fail(
+                item.request, sentMs: item.sentMs,
+                why: "no NATS server has this stream at the moment")
+        }
+        if case .read(let ticket, var messages) = item.request {
+            // Drop the request's reference to the array, so that it is not copied for each message.
+            item.request = .trim(ticket: ticket)
+            switch status {
+            case nil:
+                guard let stored = stored(message) else {
+                    return fail(
+                        .read(ticket: ticket, []), sentMs: item.sentMs,
+                        why: "the stream has messages that no node wrote")
+                }
+                messages.append(stored)
+                item.request = .read(ticket: ticket, messages)
+                item.dueMs = nowMs + Self.replyWaitMs
+                pending[number] = item
+            case 204:
+                let left = socket!.look {
+                    NATSHeaders.number("Nats-Num-Pending", in: $0, message.headers)
+                }
+                events.append(.read(ticket: ticket, messages: messages, isWhole: left == 0))
+            case 404: events.append(.read(ticket: ticket, messages: messages, isWhole: true))
+            case .some(let status):
+                fail(
+                    .read(ticket: ticket, []), sentMs: item.sentMs,
+                    why: "NATS answers with status \(status)")
+            }
+            return
+        }
+        // The reply may be a stored message. Then the caller wants only its sequence. With 404
+        // there is no such message.
+        let stored = socket!.look {
+            NATSHeaders.number("Nats-Sequence", in: $0, message.headers)
+        }
+        let answer =
+            stored != nil || status == 404
+            ? JetStreamAnswer(sequence: stored)
+            : JetStreamAnswer.parse(socket!.bytes(message.payload))
+        guard let answer else {
+            return fail(
+                item.request, sentMs: item.sentMs, why: "the reply from NATS is not understood")
+        }
+        if answer.errorCode != 0, answer.errorCode != JetStreamAnswer.wrongSequence {
+            trouble = "\(answer.reason) (\(answer.errorCode))"
+        }
+        switch item.request {
+        case .append(let ticket):
+            if let sequence = answer.sequence, answer.errorCode == 0 {
+                events.append(.appended(ticket: ticket, .stored(sequence)))
+            } else if let last = answer.lastSequence {
+                events.append(.appended(ticket: ticket, .refused(last: last)))
+            } else {
+                let isContended = answer.errorCode == JetStreamAnswer.sequenceInFlight
+                fail(
+                    item.request, sentMs: item.sentMs, why: answer.reason,
+                    pauseMs: isContended ? Self.contentionPauseMs : Self.failurePauseMs)
+            }
+        case .task(let ticket, var task):
+            switch task.take(answer) {
+            case .goesOn: carryOn(task, ticket)
+            case .done: events.append(.done(ticket: ticket, failure: nil))
+            // The callers of tasks have pauses of their own.
+            case .failed(let why): events.append(.done(ticket: ticket, failure: why))
+            }
+        case .trim(let ticket):
+            if answer.errorCode == 0 {
+                events.append(.done(ticket: ticket, failure: nil))
+            } else {
+                fail(item.request, sentMs: item.sentMs, why: answer.reason)
+            }
+        case .read: break
+        }
+    }
+}

@@ -1,0 +1,51 @@
+internal import Machine
+internal import Wire
+
+/// `--engine`: where a node's engine comes from.
+public enum EngineSource: Sendable {
+    /// The node starts its own. nil: it searches for the program.
+    case own(path: String?)
+    /// Servers that an operator runs.
+    case shared([EngineLink.Address])
+
+    private static let patienceMs: UInt64 = 5000
+
+    public init(_ text: String?, isCommandLine: Bool) throws(EngineFailure) {
+        if let text, text.contains("://") {
+            self = .shared(try EngineLink.Address.parse(text, isCommandLine: isCommandLine))
+        } else {
+            self = .own(path: text)
+        }
+    }
+
+    /// Throws if a cluster cannot run on this engine. It may block for seconds.
+    public func check(directory: String) throws(EngineFailure) {
+        switch self {
+        case .own(let path): _ = try EngineBinary.find(path, directory: directory)
+        case .shared(let addresses):
+            let link = EngineLink(addresses, clusterID: "check", isShared: true)
+            let endMs = Clock.monotonicMs() + Self.patienceMs
+            while !link.isConnected, Clock.monotonicMs() < endMs {
+                _ = link.wait(timeoutMs: 100, alsoReadable: -1)
+            }
+            guard link.isConnected else {
+                throw EngineFailure("no connection to NATS", hint: link.trouble ?? "")
+            }
+            guard unsafe link.greeting.withUnsafeBytes({ unsafe Self.isUsable($0) }) else {
+                throw EngineFailure(
+                    "NATS does not meet the requirements",
+                    hint: "it needs version \(EngineBinary.text(EngineBinary.oldest)) or later, "
+                        + "JetStream, and max_payload: 16MB")
+            }
+        }
+    }
+
+    private static func isUsable(_ greeting: UnsafeRawBufferPointer) -> Bool {
+        // A server without JetStream omits the field `jetstream`.
+        guard case .found = unsafe JSONScanner.find("jetstream", in: greeting),
+            let version = unsafe JetStreamAnswer.string("version", in: greeting),
+            let bytes = unsafe JetStreamAnswer.number("max_payload", in: greeting)
+        else { return false }
+        return EngineBinary.isRecent(version) && bytes >= EngineConfiguration.messageBytesMax
+    }
+}

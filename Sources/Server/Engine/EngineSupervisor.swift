@@ -1,0 +1,383 @@
+internal import CMachine
+internal import Glibc
+internal import Machine
+
+/// Starts `nats-server` as a child of this process, watches it, and starts it again when it ends.
+///
+/// The child lives as long as the thread that called `start` or `tend`, so all calls come from one
+/// thread that lives as long as the node. The engine's files are in the folder `engine` of the
+/// node's `--dir`.
+public final class EngineSupervisor {
+    public struct Settings: Sendable {
+        public var binary: EngineBinary
+        /// The node's `--dir`.
+        public var directory: String
+        /// The engine's permanent name in its cluster. A node with a new disk needs a new name.
+        public var nodeName: String
+        public var clusterID: String
+        public var keys: ClusterKeys
+        /// Where the other nodes' engines connect, `host:port`: the listen address and the
+        /// advertised address.
+        public var listen: String
+        public var advertise: String
+        /// The other engines, `host:port` as they advertise it.
+        public var routes: [String]
+        /// The engine's memory target: a goal for Go's garbage collector, not a limit.
+        public var memoryBytes = 64 << 20
+        /// At this size of its streams the engine refuses appends.
+        public var storedBytesMax = 4 << 30
+        /// The engine has no streams. See ``EngineTrial``.
+        var isTrial = false
+
+        public init(
+            binary: EngineBinary, directory: String, nodeName: String, clusterID: String,
+            keys: ClusterKeys, listen: String, advertise: String, routes: [String]
+        ) {
+            self.binary = binary
+            self.directory = directory
+            self.nodeName = nodeName
+            self.clusterID = clusterID
+            self.keys = keys
+            self.listen = listen
+            self.advertise = advertise
+            self.routes = routes
+        }
+    }
+
+    public struct Health: Equatable, Sendable {
+        /// The engine answers, knows a leader, and its streams are up to date.
+        public var isHealthy = false
+        /// The reason if the engine is unhealthy.
+        public var why = ""
+        /// The `nodeName` of the cluster's leader; empty while there is none.
+        public var leader = ""
+        public var memoryBytes = 0
+        public var storedBytes = 0
+    }
+
+    /// An engine that does not end by itself within this time is killed.
+    private static let stopWaitMs = 8_000
+    private static let repairEveryMs: UInt64 = 5_000
+    private static let restartMsMin: UInt64 = 500
+    private static let restartMsMax: UInt64 = 30_000
+
+    private var settings: Settings
+    private var folder: String { settings.directory + "/engine" }
+    private var child: Int32 = 0
+    /// The signal that ended the last child; 0 if it exited by itself.
+    private var fatalSignal: Int32 = 0
+    private var startedMs: UInt64 = 0
+    private var restartMs = restartMsMin
+    private var admin: EngineAdminClient?
+    private var repair = EngineRepair()
+    private var repairDueMs: UInt64 = 0
+    /// Names that this engine had before it was recreated. The other engines still count them as
+    /// members.
+    private var formerNames: [String] = []
+
+    /// Where this node's ``EngineLink`` connects. It changes when the engine could not have its
+    /// port and `tend` gave it another.
+    public private(set) var address: EngineLink.Address
+
+    public init(_ settings: Settings) {
+        self.settings = settings
+        // A recreated engine keeps its new name. The file has that name in its first line, and the
+        // former names after it.
+        let lines = (try? FileBytes.read(settings.directory + "/engine/names")) ?? []
+        var names = String(decoding: lines, as: UTF8.self).split(separator: "\n").map(String.init)
+        if !names.isEmpty {
+            self.settings.nodeName = names.removeFirst()
+            formerNames = names
+        }
+        address = EngineLink.Address(
+            host: "127.0.0.1", port: 0, user: EngineConfiguration.user,
+            password: settings.keys.accountPassword)
+    }
+
+    // MARK: Start and stop
+
+    /// Returns as soon as the process runs; the link connects once it listens.
+    public func start() throws(EngineFailure) {
+        guard child == 0 else { return }
+        makeFolders()
+        endLeftover()
+        do throws(SystemError) {
+            // The port is released before the engine binds it. If another process takes it first,
+            // the engine exits and `tend` tries another port.
+            let free = try Listener.listen(on: .resolve(host: "127.0.0.1", port: 0))
+            address.port = free.address.port
+        } catch {
+            throw EngineFailure("there is no free loopback port for NATS", hint: error.description)
+        }
+        try writeConfiguration()
+        try launch()
+    }
+
+    private func makeFolders() {
+        for path in [settings.directory, folder] { _ = unsafe mkdir(path, 0o700) }
+    }
+
+    private func writeConfiguration() throws(EngineFailure) {
+        let own: (certificate: [UInt8], key: [UInt8])
+        own = try settings.keys.certify(names: EngineConfiguration.names(of: settings))
+        try write(own.certificate, to: "node.pem")
+        try write(own.key, to: "node.key")
+        try write(settings.keys.authorityPEM, to: "authority.pem")
+        let text = EngineConfiguration.text(settings, folder: folder, clientPort: address.port)
+        try write(Array(text.utf8), to: "engine.conf")
+    }
+
+    private func launch() throws(EngineFailure) {
+        let log = unsafe open(
+            folder + "/engine.log", O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0o600)
+        defer { close(log) }
+        let environment = [
+            "GOMEMLIMIT=\(settings.memoryBytes)", "GOGC=50", "GOMAXPROCS=\(processors)", "HOME=/",
+        ]
+        let id = EngineBinary.spawn(
+            settings.binary.path, ["-c", folder + "/engine.conf"], environment, output: log)
+        guard id > 0 else {
+            throw EngineFailure(
+                "\(settings.binary.path) does not start: \(SystemError.text(of: errno))",
+                hint: "give the path of nats-server with --engine")
+        }
+        child = id
+        startedMs = Clock.monotonicMs()
+        try write(Array("\(id)\n".utf8), to: "engine.pid")
+    }
+
+    /// One processor is enough for thousands of messages a second, and leaves the others to the
+    /// shards.
+    private var processors: Int { machine_allowed_cpus() >= 8 ? 2 : 1 }
+
+    /// Shuts the engine down gracefully, so that it hands over its leaderships, and waits for it to
+    /// exit.
+    public func stop() {
+        admin = nil
+        startedMs = 0
+        guard child > 0 else { return }
+        end(child) { isRunning == false }
+        if child > 0 {
+            var status: Int32 = 0
+            unsafe waitpid(child, &status, 0)
+            child = 0
+        }
+        _ = unsafe unlink(folder + "/engine.pid")
+    }
+
+    /// Asks a process to end, waits, and finally kills it.
+    private func end(_ id: Int32, isOver: () -> Bool) {
+        kill(id, settings.isTrial ? SIGKILL : SIGTERM)
+        for _ in 0..<(Self.stopWaitMs / 10) {
+            if isOver() { return }
+            usleep(10_000)
+        }
+        kill(id, SIGKILL)
+    }
+
+    /// Ends an engine left over from a killed node. It may still hold the port and the files.
+    private func endLeftover() {
+        guard let text = try? FileBytes.read(folder + "/engine.pid"),
+            let id = Int32(String(decoding: text.prefix { $0 != 10 }, as: UTF8.self)), id > 1,
+            isEngine(id)
+        else { return }
+        end(id) { !isEngine(id) }
+        // A killed process holds its files until the kernel has finished cleaning it up.
+        for _ in 0..<200 where isEngine(id) { usleep(10_000) }
+    }
+
+    /// Whether a process is our own engine, and not another that has reused its process id since.
+    private func isEngine(_ id: Int32) -> Bool {
+        let line = (try? FileBytes.read("/proc/\(id)/cmdline")) ?? []
+        let ours = Array((folder + "/engine.conf").utf8)
+        return line.split(separator: 0).contains { Array($0) == ours }
+    }
+
+    /// The path of the engine's configuration, if the last start wrote it with other keys.
+    public static func pathOfConfiguration(
+        in directory: String, withOtherKeysThan keys: ClusterKeys
+    ) -> String? {
+        let path = directory + "/engine/engine.conf"
+        return EngineConfiguration.hasOtherKeys((try? FileBytes.read(path)) ?? [], than: keys)
+            ? path : nil
+    }
+
+    // MARK: Supervision
+
+    public var isRunning: Bool {
+        guard child > 0 else { return false }
+        var status: Int32 = 0
+        guard unsafe waitpid(child, &status, WNOHANG) != 0 else { return true }
+        fatalSignal = status & 0x7f
+        child = 0
+        return false
+    }
+
+    /// Whether all former names of this engine have been removed from the cluster.
+    var hasOneName: Bool { formerNames.isEmpty }
+
+    /// The engine's name in the cluster. It differs from the configured name once the engine has
+    /// been recreated.
+    public var nodeName: String { settings.nodeName }
+
+    /// Call about once a second. Restarts the engine if it has exited, and recreates it if its data
+    /// is damaged. Returns a line for the log.
+    ///
+    /// - Parameter areOthersHealthy: there are at least two other members, and all report healthy
+    ///   engines.
+    public func tend(areOthersHealthy: Bool = false) -> String? {
+        let nowMs = Clock.monotonicMs()
+        if startedMs > 0 || repair.isStopped, nowMs >= repairDueMs {
+            repairDueMs = nowMs + Self.repairEveryMs
+            if let line = look(areOthersHealthy, nowMs) { return line }
+        }
+        guard startedMs > 0, !isRunning else { return nil }
+        guard nowMs >= startedMs + restartMs else { return nil }
+        // An engine that ran for a long time resets the restart backoff.
+        restartMs =
+            nowMs - startedMs > 2 * Self.restartMsMax
+            ? Self.restartMsMin : min(2 * restartMs, Self.restartMsMax)
+        let reason = lastWords
+        do throws(EngineFailure) {
+            try start()
+            return "NATS exited and was restarted: \(reason)"
+        } catch {
+            startedMs = nowMs
+            return "NATS exited and cannot be restarted: \(error)"
+        }
+    }
+
+    private func look(_ areOthersHealthy: Bool, _ nowMs: UInt64) -> String? {
+        let health = repair.isStopped ? Health() : health()
+        if health.isHealthy, let former = formerNames.last, (try? remove(nodeName: former)) != nil {
+            formerNames.removeLast()
+            writeNames()
+        }
+        // Do not recreate the engine twice in a row. If that did not help, the data was not the
+        // cause.
+        switch repair.judge(health, areOthersHealthy: areOthersHealthy && hasOneName, at: nowMs) {
+        case .leave: return nil
+        case .stop:
+            stop()
+            return "NATS is not healthy and was stopped: \(health.why)"
+        case .renew:
+            let base = nodeName.prefix { $0 != "+" }
+            wipe(newName: "\(base)+\(String(UInt32.random(in: 0 ... .max), radix: 36))")
+            return startAgain("NATS gets its data from the other nodes, as \(nodeName)")
+        case .resume: return startAgain("NATS was restarted: the other nodes need it")
+        }
+    }
+
+    private func startAgain(_ line: String) -> String {
+        do throws(EngineFailure) {
+            try start()
+            return line
+        } catch {
+            startedMs = Clock.monotonicMs()
+            return "NATS cannot be restarted: \(error)"
+        }
+    }
+
+    /// The signal that killed the engine, or else its last logged error without the timestamp and
+    /// the process id.
+    private var lastWords: String {
+        if fatalSignal == SIGKILL { return "it was killed by SIGKILL, perhaps for lack of memory" }
+        if fatalSignal != 0 { return "it was killed by signal \(fatalSignal)" }
+        let text = String(
+            decoding: ((try? FileBytes.read(folder + "/engine.log")) ?? []).suffix(16_384),
+            as: UTF8.self)
+        let lines = text.split(separator: "\n")
+        let line = lines.last { $0.contains("[FTL]") || $0.contains("[ERR]") } ?? lines.last ?? ""
+        return String(line.split(separator: "] ").last ?? "no reason in \(folder)/engine.log")
+    }
+
+    /// Sets the addresses of the other members' engines. A running engine connects to them at once.
+    /// `advertise` is this engine's new address, if it has one.
+    public func change(routes: [String], advertise: String? = nil) {
+        let advertise = advertise ?? settings.advertise
+        guard routes != settings.routes || advertise != settings.advertise else { return }
+        settings.advertise = advertise
+        settings.routes = routes
+        guard isRunning, (try? writeConfiguration()) != nil else { return }
+        kill(child, SIGHUP)
+    }
+
+    /// Asks the engine for its health over loopback. This usually takes a millisecond, and at most
+    /// a third of a second.
+    public func health() -> Health {
+        var health = Health()
+        guard isRunning else {
+            health.why = "it is not running"
+            return health
+        }
+        let memory = (try? FileBytes.read("/proc/\(child)/statm")).flatMap {
+            Int(String(decoding: $0, as: UTF8.self).split(separator: " ").dropFirst().first ?? "")
+        }
+        health.memoryBytes = (memory ?? 0) * Int(getpagesize())
+        do throws(EngineFailure) {
+            let admin = try openAdmin()
+            try admin.fill(&health)
+        } catch {
+            self.admin = nil
+            health.isHealthy = false
+            health.why = error.description
+        }
+        return health
+    }
+
+    private func openAdmin() throws(EngineFailure) -> EngineAdminClient {
+        if let admin { return admin }
+        var own = address
+        own.user = EngineConfiguration.systemUser
+        own.password = settings.keys.systemPassword
+        let opened = try EngineAdminClient(own)
+        admin = opened
+        return opened
+    }
+
+    /// Removes an engine that is gone for good, so that it no longer counts for majorities. The
+    /// call may need a retry: the engine refuses while it has no leader, or while it considers the
+    /// other engine alive.
+    public func remove(nodeName: String) throws(EngineFailure) {
+        do throws(EngineFailure) {
+            try openAdmin().remove(nodeName)
+        } catch {
+            admin = nil
+            throw error
+        }
+    }
+
+    /// Deletes all of the engine's data. Call after `stop`, when the node is alone again or the
+    /// data is damaged. To rejoin the same cluster, the engine needs a new name, because the others
+    /// still rely on promises made under the old one. `tend` removes the old name.
+    public func wipe(newName: String? = nil) {
+        guard !isRunning else { return }
+        guard let newName else { return FileBytes.removeAll(below: folder) }
+        // Save the new name first. After a power cut, the engine must not vote under the old one.
+        formerNames.append(nodeName)
+        settings.nodeName = newName
+        makeFolders()
+        guard writeNames() else {
+            settings.nodeName = formerNames.removeLast()
+            return
+        }
+        FileBytes.removeAll(below: folder + "/streams")
+    }
+
+    /// Deletes the files of an engine that does not run.
+    public static func wipe(directory: String) { FileBytes.removeAll(below: directory + "/engine") }
+
+    /// Saves the engine's current and former names. False: they may not be on the disk.
+    @discardableResult
+    private func writeNames() -> Bool {
+        let lines = ([nodeName] + formerNames).joined(separator: "\n")
+        return (try? FileBytes.replace(folder + "/names", with: Array(lines.utf8))) != nil
+    }
+
+    private func write(_ bytes: [UInt8], to name: String) throws(EngineFailure) {
+        let path = "\(folder)/\(name)"
+        do throws(SystemError) { try FileBytes.replace(path, with: bytes, syncs: false) } catch {
+            throw EngineFailure("cannot write \(path)", hint: SystemError.text(of: error.code))
+        }
+    }
+}

@@ -1,0 +1,199 @@
+internal import Glibc
+internal import Wire
+
+/// A task made of several consecutive requests to the engine. It is safe to restart.
+protocol JetStreamTask: Sendable {
+    /// The request's name in JetStream's API, and its body.
+    var question: (name: String, body: String) { get }
+    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress
+}
+
+enum JetStreamProgress: Equatable {
+    case goesOn
+    case done
+    case failed(String)
+}
+
+extension JetStreamAnswer {
+    /// There are fewer servers than the copies that were asked for.
+    var lacksServers: Bool { errorCode == 10005 || errorCode == 10074 }
+}
+
+enum StreamName {
+    /// The streams of strong and of eventual writes.
+    static let all = ["S", "E"]
+
+    /// - Parameter prefix: the cluster's id and a dot; names of streams have no dots.
+    static func full(_ name: String, _ prefix: String) -> String { "\(prefix.dropLast())_\(name)" }
+}
+
+/// Creates the two streams, or changes their replica count.
+///
+/// The engine never trims the streams by itself. If a subject lost its last message, every later
+/// append would be refused, because it expects a sequence that the engine has forgotten.
+struct Provision: JetStreamTask {
+    private enum Step { case look, create, change }
+
+    private var replicas: Int
+    private let mayBeFewer: Bool
+    private let prefix: String
+    private var names = StreamName.all
+    private var step = Step.look
+
+    init(replicas: Int, mayBeFewer: Bool = false, prefix: String) {
+        self.replicas = replicas
+        self.mayBeFewer = mayBeFewer
+        self.prefix = prefix
+    }
+
+    var question: (name: String, body: String) {
+        let stream = StreamName.full(names[0], prefix)
+        switch step {
+        case .look: return ("STREAM.INFO.\(stream)", "")
+        case .create: return ("STREAM.CREATE.\(stream)", configuration)
+        case .change: return ("STREAM.UPDATE.\(stream)", configuration)
+        }
+    }
+
+    private var configuration: String { Self.configuration(names[0], replicas, prefix) }
+
+    static func configuration(_ name: String, _ replicas: Int, _ prefix: String) -> String {
+        let word = name.lowercased()
+        // Only `S` is republished live. The changes in `E` are already sent live before they are
+        // stored.
+        let republish =
+            name == "S"
+            ? #","republish":{"src":"\#(prefix)s.*","dest":"\#(prefix)r.{{wildcard(1)}}"}"# : ""
+        return """
+            {"name":"\(StreamName.full(name, prefix))","subjects":["\(prefix)\(word).*"],\
+            "num_replicas":\(replicas),"storage":"file","retention":"limits","discard":"old",\
+            "allow_direct":true\(republish)}
+            """
+    }
+
+    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+        switch step {
+        case .look where answer.errorCode == JetStreamAnswer.streamNotFound: step = .create
+        // The operator of shared engines may have chosen another replica count.
+        case .look where answer.errorCode == 0 && answer.replicas != replicas && !mayBeFewer:
+            step = .change
+        case .create where mayBeFewer && replicas > 1 && answer.lacksServers: replicas -= 1
+        default:
+            guard answer.errorCode == 0 else { return .failed(answer.reason) }
+            names.removeFirst()
+            step = .look
+        }
+        return names.isEmpty ? .done : .goesOn
+    }
+}
+
+/// Succeeds if an engine has an up-to-date copy of both streams.
+///
+/// An idle leader notices a new engine only at its next heartbeat, up to a second later. So a check
+/// that fails ends with a request that changes nothing, but that the leader must replicate.
+struct ReplicaCheck: JetStreamTask {
+    let engineName: String
+    let wantedReplicas: Int
+    let prefix: String
+    var names = StreamName.all
+    /// The replicas of the stream that the engine lacks.
+    var foundReplicas: Int?
+
+    var question: (name: String, body: String) {
+        let stream = StreamName.full(names[0], prefix)
+        guard let replicas = foundReplicas else { return ("STREAM.INFO.\(stream)", "") }
+        guard replicas >= wantedReplicas else {
+            // For the leader of all engines. It refuses this once the stream has changed.
+            return ("STREAM.CREATE.\(stream)", Provision.configuration(names[0], replicas, prefix))
+        }
+        // For the stream's leader. No message has this subject.
+        return (
+            "STREAM.PURGE.\(stream)",
+            #"{"filter":"\#(prefix)\#(names[0].lowercased()).none","seq":2}"#
+        )
+    }
+
+    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+        guard foundReplicas == nil, answer.currentServers.contains(engineName) else {
+            let isLast = foundReplicas != nil || answer.replicas == nil
+            foundReplicas = answer.replicas
+            return isLast ? .failed("\(engineName) has no current copy of \(names[0])") : .goesOn
+        }
+        names.removeFirst()
+        return names.isEmpty ? .done : .goesOn
+    }
+}
+
+/// Cuts old messages off `E`, and its oldest quarter when it has grown too large. A node that still
+/// needs those messages asks a member for a copy.
+struct Tidying: JetStreamTask {
+    private enum Step { case look, firstKept, last, trim }
+
+    private let prefix: String
+    private let bytesMax: UInt64
+    private let keptSinceS: Int
+    private var step = Step.look
+    private var subjects: [String] = []
+    private var cut: UInt64 = 0
+
+    init(bytesMax: UInt64, keptSinceS: Int, prefix: String) {
+        self.keptSinceS = keptSinceS
+        self.bytesMax = bytesMax
+        self.prefix = prefix
+    }
+
+    private var stream: String { StreamName.full("E", prefix) }
+
+    var question: (name: String, body: String) {
+        switch step {
+        case .look: ("STREAM.INFO.\(stream)", #"{"subjects_filter":"\#(prefix)e.*"}"#)
+        case .firstKept:
+            (
+                "DIRECT.GET.\(stream)",
+                #"{"start_time":"\#(keptSince)","next_by_subj":"\#(prefix)e.*"}"#
+            )
+        case .last: ("DIRECT.GET.\(stream)", #"{"last_by_subj":"\#(subjects[0])"}"#)
+        case .trim:
+            ("STREAM.PURGE.\(stream)", #"{"filter":"\#(subjects[0])","seq":\#(cut)}"#)
+        }
+    }
+
+    /// The time in the form of RFC 3339.
+    private var keptSince: String {
+        var (seconds, parts) = unsafe (keptSinceS, tm())
+        var text = [UInt8](repeating: 0, count: 32)
+        unsafe gmtime_r(&seconds, &parts)
+        let count = unsafe strftime(&text, 32, "%Y-%m-%dT%H:%M:%SZ", &parts)
+        return String(decoding: text.prefix(count), as: UTF8.self)
+    }
+
+    /// The stream's first and last sequence, and the first one to keep.
+    private var first: UInt64 = 0
+    private var last: UInt64 = 0
+    private var from: UInt64 = 0
+
+    mutating func take(_ answer: JetStreamAnswer) -> JetStreamProgress {
+        guard answer.errorCode == 0 else { return .failed(answer.reason) }
+        switch step {
+        case .look:
+            guard let state = answer.state else { return .done }
+            (subjects, first, last) = (state.subjects, state.firstSequence, state.lastSequence)
+            if state.bytes > bytesMax { from = first + (last - min(last, first)) / 4 }
+            step = .firstKept
+        case .firstKept:
+            // Without a sequence, all messages are old.
+            from = max(from, answer.sequence ?? last)
+            guard from > first else { return .done }
+            step = .last
+        case .last:
+            // Keep the last message of a subject, however old it is: it holds the subject's
+            // sequence.
+            cut = min(from, answer.sequence ?? 0)
+            if cut > 1 { step = .trim } else { subjects.removeFirst() }
+        case .trim:
+            subjects.removeFirst()
+            step = .last
+        }
+        return subjects.isEmpty ? .done : .goesOn
+    }
+}

@@ -1,0 +1,151 @@
+import Glibc
+import Machine
+
+/// The bytes on the disk. Every call waits for it, so no shard makes one.
+///
+/// ```
+/// files/<id>                    a version: complete, and never changed
+/// uploads/<folder>-<target>-<id>  an upload that is running or broke off
+/// uploads/<id>                  a version that is arriving from another node
+/// ```
+///
+/// A file is open only during a call. So slow clients cannot use up the journal's descriptors.
+struct FileDirectory: Sendable {
+    static let versions = "files"
+    static let uploads = "uploads"
+    /// Writing to the disk begins after each such part, so that the last sync has little to do.
+    private static let flushBytes = 8 << 20
+
+    let path: String
+    let syncs: Bool
+    let log: Logger
+
+    static func name(_ id: VersionID) -> String { "\(versions)/\(id)" }
+    static func name(arriving id: VersionID) -> String { "\(uploads)/\(id)" }
+
+    static func name(_ partial: VersionIndex.Partial) -> String {
+        "\(uploads)/\(partial.folder)-\(partial.target)-\(partial.id)"
+    }
+
+    /// Makes the folder if it is missing.
+    func list(_ folder: String) throws(FileFailure) -> [String] {
+        if unsafe mkdir("\(path)/\(folder)", 0o700) == 0 { try sync("") }
+        guard let stream = unsafe opendir("\(path)/\(folder)") else {
+            throw failure("open", folder)
+        }
+        defer { unsafe closedir(stream) }
+        var names: [String] = []
+        while let entry = unsafe readdir(stream) {
+            let start = unsafe UnsafeRawPointer(entry.pointer(to: \.d_name).unsafelyUnwrapped)
+            names.append(unsafe String(cString: start.assumingMemoryBound(to: CChar.self)))
+        }
+        return names
+    }
+
+    func status(_ name: String) -> (size: Int, changedMs: UInt64)? {
+        var status = stat()
+        guard unsafe stat("\(path)/\(name)", &status) == 0 else { return nil }
+        return (status.st_size, UInt64(clamping: status.st_mtim.tv_sec) * 1000)
+    }
+
+    /// Throws unless that many bytes leave the reserve for journals and snapshots: a tenth of the disk,
+    /// from 32 MiB to 4 GiB, and a tenth of its inodes, up to 10,000.
+    func requireRoom(_ bytes: Int) throws(FileFailure) {
+        if !hasRoom(bytes) { throw reported(.diskFull) }
+    }
+
+    /// Any user can declare a size that no disk has, so that alone is no problem of the node.
+    func requireRoom(declared bytes: Int) throws(FileFailure) {
+        if hasRoom(bytes) { return }
+        try requireRoom(0)
+        throw .diskFull
+    }
+
+    private func reported(_ failure: FileFailure) -> FileFailure {
+        problems.begin(
+            .diskRefusesWrites, "A file operation failed on the disk in the last minute.",
+            source: -1,
+            forMs: Problem.recentMs)
+        return failure
+    }
+
+    private func hasRoom(_ bytes: Int) -> Bool {
+        var disk = statvfs()
+        guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return true }
+        guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return false }
+        let reserve = min(max(Int(clamping: disk.f_blocks * disk.f_frsize) / 10, 32 << 20), 4 << 30)
+        return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve >= bytes
+    }
+
+    func write(_ bytes: UnsafeRawBufferPointer, to name: String, at offset: Int) throws(FileFailure)
+    {
+        try requireRoom(bytes.count)
+        let fd = try open(name, O_WRONLY)
+        defer { close(fd) }
+        var done = 0
+        while let start = bytes.baseAddress, done < bytes.count {
+            let count = unsafe pwrite(fd, start + done, bytes.count - done, offset + done)
+            guard count > 0 else { throw failure("write", name) }
+            done += count
+        }
+        let part = offset / Self.flushBytes
+        if syncs, (offset + done) / Self.flushBytes > part {
+            posix_fadvise(fd, part * Self.flushBytes, Self.flushBytes, POSIX_FADV_DONTNEED)
+        }
+    }
+
+    /// Fills `room`, or throws.
+    func read(_ name: String, at offset: Int, into room: UnsafeMutableRawBufferPointer)
+        throws(FileFailure)
+    {
+        let fd = try open(name, O_RDONLY)
+        defer { close(fd) }
+        var done = 0
+        while let start = room.baseAddress, done < room.count {
+            let count = unsafe pread(fd, start + done, room.count - done, offset + done)
+            if count == 0 { errno = ENODATA }
+            guard count > 0 else { throw failure("read", name) }
+            done += count
+        }
+    }
+
+    /// Creates an upload's file if it is missing, and its folder if somebody has tidied that away.
+    func resize(_ name: String, to size: Int) throws(FileFailure) {
+        if status(Self.uploads) == nil { _ = try list(Self.uploads) }
+        let fd = try open(name, O_WRONLY | O_CREAT)
+        defer { close(fd) }
+        guard ftruncate(fd, size) == 0 else { throw failure("truncate", name) }
+    }
+
+    /// Makes a version of a complete file. It is on the disk before any record names it.
+    func publish(_ name: String, as id: VersionID) throws(FileFailure) {
+        if syncs { try sync(name) }
+        guard unsafe rename("\(path)/\(name)", "\(path)/\(Self.name(id))") == 0 else {
+            throw failure("rename", name)
+        }
+        if syncs { try sync(Self.versions) }
+    }
+
+    func remove(_ name: String) {
+        if unsafe unlink("\(path)/\(name)") != 0, errno != ENOENT { _ = failure("remove", name) }
+    }
+
+    private func sync(_ name: String) throws(FileFailure) {
+        let fd = try open(name, O_RDONLY)
+        defer { close(fd) }
+        guard fsync(fd) == 0 else { throw failure("sync", name) }
+    }
+
+    private func open(_ name: String, _ flags: Int32) throws(FileFailure) -> Int32 {
+        let fd = unsafe Glibc.open("\(path)/\(name)", flags | O_CLOEXEC, 0o600)
+        guard fd >= 0 else { throw failure("open", name) }
+        return fd
+    }
+
+    private func failure(_ call: String, _ name: String) -> FileFailure {
+        let code = errno
+        log.error("file failed", ("error", "\(SystemError("\(call) \(path)/\(name)", code))"))
+        return code == ENOSPC || code == EDQUOT
+            ? reported(.diskFull) : .unavailable("The node's disk has failed: its log says why")
+    }
+}

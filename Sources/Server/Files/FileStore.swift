@@ -1,0 +1,321 @@
+import Glibc
+public import Machine
+import Synchronization
+
+/// The bytes of all files of a node. Any thread may call it, and no call waits: each answers through
+/// a closure, on one of the store's own threads.
+///
+/// The *keeper* is one thread. It takes the changes of records and the beginnings of transfers in
+/// their order, so an upload sees the room that a deletion before it has freed. *Workers* wait for
+/// the disk, and *fetchers* and *readers* for other nodes. None of them exists before `start`.
+public final class FileStore: Sendable {
+    public typealias Reply<Value> = @Sendable (Result<Value, FileFailure>) -> Void
+    /// Syncs the journals of all shards, and reports whether that worked.
+    public typealias JournalSync = @Sendable (@escaping @Sendable (Bool) -> Void) -> Void
+
+    public struct Metrics: Sendable {
+        public var storedBytes = 0
+        public var missing = 0
+        public var missingBytes = 0
+        public var partials = 0
+        /// Files that stay here only until their replicas have them.
+        public var foreign = 0
+        /// What the lists of versions and uploads take. `--max-memory` does not count it.
+        public var memoryBytes = 0
+
+        public init() {}
+    }
+
+    struct State {
+        var index = VersionIndex()
+        /// Tasks that wait until all records are known; nil from then on.
+        var waiting: [TaskQueue.Task]? = []
+        /// The targets of running uploads, with their number, and how many have been stored meanwhile.
+        var uploading: [Tag: (running: Int, stored: Int)] = [:]
+        /// The targets of uploads that are breaking off, with the tasks that need their length.
+        var ending: [Tag: [TaskQueue.Task]] = [:]
+        var fetches: [VersionID: Fetch] = [:]
+        var source: (any FileSource)?
+        /// Under a map: for each group, the nodes that must have its versions.
+        var replicas: [[UInt8]] = []
+        var map: UInt64 = 0
+        var counted = Circumstances()
+        var oldUntilMs: UInt64 = 0
+        var fetchedPieces: UInt64 = 0
+        var isSweeping = false
+        var isShedding = false
+        var backups = 0
+    }
+
+    static let partialMs: UInt64 = 3_600_000
+    /// How long bytes are kept for a record that a cluster may still bring.
+    static let patienceMs: UInt64 = 600_000
+
+    let directory: FileDirectory
+    let fileBytesMax: Int
+    let quotaBytes: Int
+    let keeper = TaskQueue()
+    let workers = TaskQueue()
+    let fetchers = TaskQueue()
+    let readers = TaskQueue()
+    private let state = Guarded(State())
+    /// A copy, so that a shard never waits for the index's lock.
+    private let shown = Guarded(Metrics())
+    private let isStarted = Atomic(false)
+    private let lacksThreads = Atomic(false)
+
+    public init(directory: String, fileBytesMax: Int, quotaBytes: Int, syncs: Bool, log: Logger) {
+        self.directory = FileDirectory(path: directory, syncs: syncs, log: log)
+        self.fileBytesMax = fileBytesMax
+        self.quotaBytes = quotaBytes
+        hasDirectory = self.directory.status(FileDirectory.versions) != nil
+    }
+
+    /// An earlier run has stored files.
+    public let hasDirectory: Bool
+    public var hasStarted: Bool { isStarted.load(ordering: .relaxed) }
+    /// `start` has failed, so no call will be answered.
+    public var hasFailed: Bool { lacksThreads.load(ordering: .relaxed) }
+    public var metrics: Metrics { shown.withLock { $0 } }
+
+    /// False: it had started already, or has failed. Else the caller notes every record, and then calls `open`.
+    public func start(source: any FileSource, isInCluster: Bool, sync: @escaping JournalSync)
+        -> Bool
+    {
+        guard !isStarted.exchange(true, ordering: .relaxed) else { return false }
+        source.report(Shortfall())
+        keeper.run(isUrgent: true) { [self] in
+            locked {
+                ($0.source, $0.index.outdatedBytesMax) = (source, quotaBytes)
+                if isInCluster { $0.index.graceMs = VersionIndex.graceInClusterMs }
+            }
+            readDirectory(keepingMs: isInCluster ? Self.patienceMs : 0)
+        }
+        do throws(SystemError) {
+            try keeper.start("file keeper", threads: 1)
+            try workers.start("file worker", threads: 4)
+            try fetchers.start("file fetcher", threads: 2)
+            try readers.start("file reader", threads: 4)
+            _ = try Thread.start(name: "file timer") { [self] in
+                while true {
+                    sleep(1)
+                    keeper.run { [self] in tend(sync) }
+                }
+            }
+        } catch {
+            directory.log.error("files cannot be served", ("error", "\(error)"))
+            lacksThreads.store(true, ordering: .relaxed)
+            return false
+        }
+        return true
+    }
+
+    /// A record of the table has changed. `value` is nil if it is gone.
+    public func note(key: [UInt8], value: [UInt8]?, origin: UInt8) {
+        keeper.run { [self] in
+            let entry = unsafe value?.withUnsafeBytes { unsafe FileEntry(json: $0) }
+            let folder = Tag(hashing: Array(key.prefix { $0 != FilePath.slash }))
+            let (tag, nowMs) = (Tag(hashing: key), Clock.monotonicMs())
+            locked {
+                $0.index.note(tag, in: folder, entry, origin: origin, nowMs: nowMs)
+                if let id = entry?.id { fetchIfMissing(id, &$0) }
+            }
+        }
+    }
+
+    public func open() {
+        keeper.run { [self] in
+            for task in locked({ $0.waiting.take() }) ?? [] { task() }
+            countMissing(isDue: true)
+        }
+    }
+
+    /// Runs work that waits for the disk, or takes long.
+    public func onWorker(_ task: @escaping @Sendable () -> Void) { workers.run(task) }
+
+    // MARK: Reading
+
+    /// Holds a file's bytes, once they are on this disk, or finds them on another node if this one
+    /// need not have them.
+    public func hold(_ entry: FileEntry, then reply: @escaping Reply<HeldVersion>) {
+        guard let id = entry.id else { return reply(.failure(.isFolder)) }
+        whenOpen { [self] in
+            let held = HeldVersion(id, in: self)
+            // The keeper counts the hold before it may hand the version over to its replicas.
+            onWorkerAfterKeeper { [self] in
+                let isWhole = directory.status(FileDirectory.name(id))?.size == entry.size
+                if isWhole { return reply(.success(held)) }
+                guard locked({ $0.index.keeps(id) }) else {
+                    return readers.run { [self] in reply(find(id, size: entry.size)) }
+                }
+                awaitFetch(id, isUrgent: true) { reply($0.map { held }) }
+            }
+        }
+    }
+
+    /// Stops the sweep until the result is dropped, and waits for the bytes that are on their way.
+    /// `reply` gets the number of files that no living node has.
+    public func holdAll(then reply: @escaping @Sendable (Int) -> Void) -> HeldVersion {
+        let held = HeldVersion(nil, in: self)
+        guard hasStarted, !hasFailed else {
+            reply(0)
+            return held
+        }
+        findMissing { [self] missing in
+            if missing.isEmpty { return reply(0) }
+            let tally = Guarded((left: missing.count, lost: 0))
+            for id in missing {
+                awaitFetch(id, isUrgent: false) { result in
+                    let (left, lost) = tally.withLock {
+                        $0.left -= 1
+                        if case .failure(.unavailable) = result { $0.lost += 1 }
+                        return $0
+                    }
+                    if left == 0 { reply(lost) }
+                }
+            }
+        }
+        return held
+    }
+
+    /// Asks the disk, because somebody may have removed or cut bytes that the index has.
+    private func findMissing(then reply: @escaping @Sendable ([VersionID]) -> Void) {
+        whenOpen { [self] in
+            workers.run { [self] in
+                let index = locked { $0.index }
+                let kept = index.versions.filter { $1.records > 0 && index.keeps($0) }
+                let lost = kept.filter { directory.status(FileDirectory.name($0))?.size != $1.size }
+                reply(Array(lost.keys))
+            }
+        }
+    }
+
+    // MARK: The keeper
+
+    func locked<Answer>(_ body: (inout State) -> Answer) -> Answer {
+        state.withLock { state in
+            let answer = body(&state)
+            shown.withLock {
+                $0.memoryBytes = state.index.memoryBytes
+                ($0.storedBytes, $0.partials) = (
+                    state.index.storedBytes, state.index.partials.count
+                )
+                ($0.missing, $0.missingBytes) = (
+                    state.index.missing.count, state.index.missingBytes
+                )
+                $0.foreign = state.index.foreignCount
+            }
+            return answer
+        }
+    }
+
+    func whenOpen(_ task: @escaping TaskQueue.Task) {
+        keeper.run { [self] in
+            if locked({ $0.waiting?.append(task) }) == nil { task() }
+        }
+    }
+
+    private func onWorkerAfterKeeper(_ task: @escaping TaskQueue.Task) {
+        keeper.run { [self] in workers.run(task) }
+    }
+
+    func remove(_ partials: [VersionIndex.Partial]) {
+        guard !partials.isEmpty else { return }
+        workers.run { [self] in for one in partials { directory.remove(FileDirectory.name(one)) } }
+    }
+
+    private func readDirectory(keepingMs: UInt64) {
+        let (nowMs, wallMs) = (Clock.monotonicMs(), Clock.wallMs())
+        for id in ((try? directory.list(FileDirectory.versions)) ?? []).compactMap({ VersionID($0) }
+        ) {
+            locked { $0.index.change(id, nowMs: nowMs + keepingMs) { $0.isHere = true } }
+        }
+        for name in (try? directory.list(FileDirectory.uploads)) ?? [] {
+            let tags = name.split(separator: "-").compactMap { Tag($0) }
+            let path = "\(FileDirectory.uploads)/\(name)"
+            if tags.count == 1 { directory.remove(path) }
+            guard tags.count == 3, let (size, changedMs) = directory.status(path) else { continue }
+            let ageMs = min(wallMs - min(wallMs, changedMs), Self.partialMs)
+            let partial = VersionIndex.Partial(
+                folder: tags[0], target: tags[1], id: tags[2], size: size,
+                endsAtMs: nowMs + Self.partialMs - ageMs)
+            if let replaced = locked({ $0.index.keep(partial) }) { remove([replaced]) }
+        }
+    }
+
+    /// Unused bytes go only after a sync of the journals. Else a power cut could bring back a record
+    /// that names them.
+    private func tend(_ sync: JournalSync) {
+        let nowMs = Clock.monotonicMs()
+        remove(locked { $0.index.takePartials(endedAt: nowMs) })
+        shedForeign(nowMs: nowMs)
+        countMissing(isDue: true)
+        let sweeps = locked { state in
+            retryFetches(nowMs: nowMs, &state)
+            guard state.waiting == nil, !state.isSweeping, state.backups == 0 else { return false }
+            state.isSweeping = state.index.hasUnused(dueAt: nowMs)
+            return state.isSweeping
+        }
+        guard sweeps else { return }
+        sync { [self] isSynced in
+            keeper.run { [self] in
+                let due = locked {
+                    isSynced && $0.backups == 0 ? $0.index.takeUnused(dueAt: nowMs) : []
+                }
+                workers.run { [self] in
+                    for id in due { directory.remove(FileDirectory.name(id)) }
+                    locked { $0.isSweeping = false }
+                }
+            }
+        }
+    }
+}
+
+/// Keeps the sweep from a version's bytes, or from all, while it exists.
+public final class HeldVersion: Sendable {
+    private let id: VersionID?
+    private let store: FileStore
+    private let lingersMs = Atomic<UInt64>(0)
+
+    /// Set if the bytes are on other nodes.
+    private let remote: Guarded<RemoteVersion>?
+
+    init(_ id: VersionID?, in store: FileStore, remote: RemoteVersion? = nil) {
+        (self.id, self.store, self.remote) = (id, store, remote.map { Guarded($0) })
+        Self.count(1, id, in: store, afterMs: 0)
+    }
+
+    deinit { Self.count(-1, id, in: store, afterMs: lingersMs.load(ordering: .relaxed)) }
+
+    private static func count(_ step: Int, _ id: VersionID?, in store: FileStore, afterMs: UInt64) {
+        store.keeper.run {
+            store.locked { state in
+                guard let id else { return state.backups += step }
+                state.index.change(id, nowMs: Clock.monotonicMs() + afterMs) { $0.holds += step }
+            }
+        }
+    }
+
+    /// The write of its record has an unknown outcome, so the bytes may be needed later.
+    public func linger() { lingersMs.store(FileStore.patienceMs, ordering: .relaxed) }
+
+    /// The memory that the version takes while it is read.
+    public var bufferBytes: Int { remote == nil ? 0 : FileStore.pieceBytes }
+
+    /// Runs a task that calls `read`, one at a time.
+    public func onReader(_ task: @escaping @Sendable () -> Void) {
+        (remote == nil ? store.workers : store.readers).run(task)
+    }
+
+    /// Fills `room`.
+    public func read(at offset: Int, into room: UnsafeMutableRawBufferPointer) throws(FileFailure) {
+        guard let id else { throw .notFound }
+        if store.locked({ $0.index.versions[id]?.isCutOff }) == true { throw .changed }
+        if let remote {
+            var version = remote.withLock { $0 }
+            defer { remote.withLock { $0 = version } }
+            return unsafe try store.read(id, &version, at: offset, into: room)
+        }
+        unsafe try store.directory.read(FileDirectory.name(id), at: offset, into: room)
+    }
+}

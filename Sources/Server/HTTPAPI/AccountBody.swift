@@ -1,0 +1,159 @@
+public import Identity
+import Wire
+
+/// The bodies of the routes for accounts: flags and secrets, and why a body is refused.
+public enum AccountBody {
+    /// The value of the body's only member, `name`. nil: the body has another member, or the value
+    /// is not a boolean.
+    public static func flag(_ name: StaticString, in body: UnsafeRawBufferPointer) -> Bool? {
+        var members = unsafe JSONMembers(body)
+        var found: Bool?
+        while true {
+            switch members.next() {
+            case .end: return found
+            case .invalid: return nil
+            case .member(let member):
+                guard unsafe member.isNamed(name, in: body), found == nil else { return nil }
+                let value = unsafe UnsafeRawBufferPointer(rebasing: body[member.value]).bytes
+                guard value.equals("true") || value.equals("false") else { return nil }
+                found = value.equals("true")
+            }
+        }
+    }
+
+    /// Whether the request is `POST /auth/admin` with `{}` or without a body.
+    public static func isAdminWithoutSecret(_ request: borrowing Request) -> Bool {
+        guard request.path.equals("/auth/admin") else { return false }
+        var members = unsafe JSONMembers(request.body)
+        if case .end = members.next() { return true }
+        return unsafe request.body.isEmpty
+    }
+
+    /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `scratch`.
+    public static func login(
+        _ request: borrowing Request, _ scratch: UnsafeMutablePointer<UInt8>, _ scratchBytes: Int
+    ) throws(RequestRefusal) -> (name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer) {
+        let user = unsafe UnsafeRawBufferPointer(
+            rebasing: request.rawPath.dropFirst("/auth/".utf8.count))
+        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
+            throw RequestRefusal(status: .unsupportedMediaType, sentence: .notSentAsJSON)
+        }
+        var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
+        guard unsafe Percent.decode(user.bytes, as: .path, into: &room) != nil else {
+            throw .bad(.badEscape)
+        }
+        let name = unsafe UnsafeRawBufferPointer(room.written)
+        let raw: UnsafeRawBufferPointer
+        switch unsafe BodyMember.secret.find(in: request.body) {
+        case .found(let range):
+            unsafe raw = unsafe UnsafeRawBufferPointer(rebasing: request.body[range])
+        case .refused(let fault):
+            throw unsafe .bad(BodyMember.secret.sentence(fault, in: request.body))
+        }
+        guard unsafe JSONKind(of: raw) == .string else {
+            throw .bad("The secret has to be a string")
+        }
+        let place = unsafe UnsafeMutableRawBufferPointer(
+            start: scratch + name.count, count: scratchBytes - name.count)
+        guard raw.count <= secretTextBytesMax,
+            let count = unsafe JSONString.decode(raw, into: place)
+        else { throw .bad("A secret must be 1 to 1024 bytes") }
+        return unsafe (name, UnsafeRawBufferPointer(rebasing: place[..<count]))
+    }
+
+    /// `secret` and `new_secret`, decoded into `room`.
+    public static func secrets(
+        in body: UnsafeRawBufferPointer, _ room: UnsafeMutableRawBufferPointer
+    ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer)? {
+        var members = unsafe JSONMembers(body)
+        var present: Range<Int>?
+        var new: Range<Int>?
+        var used = 0
+        while true {
+            switch members.next() {
+            case .invalid: return nil
+            case .end:
+                guard let present, let new else { return nil }
+                return unsafe (
+                    UnsafeRawBufferPointer(rebasing: room[present]),
+                    UnsafeRawBufferPointer(rebasing: room[new])
+                )
+            case .member(let member):
+                let raw = unsafe UnsafeRawBufferPointer(rebasing: body[member.value])
+                let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: room[used...])
+                guard unsafe JSONKind(of: raw) == .string, raw.count <= secretTextBytesMax,
+                    let count = unsafe JSONString.decode(raw, into: rest),
+                    (1...Secret.bytesMax).contains(count)
+                else { return nil }
+                let place = used..<used + count
+                used += count
+                if unsafe member.isNamed("secret", in: body), present == nil {
+                    present = place
+                } else if unsafe member.isNamed("new_secret", in: body), new == nil {
+                    new = place
+                } else {
+                    return nil
+                }
+            }
+        }
+    }
+
+    /// The body of `POST /token/revoke`.
+    public static func revocation(_ body: [UInt8], nowS: UInt64) throws(RequestRefusal)
+        -> Revocation
+    {
+        let object = JSONObject(body, membersMax: 8)
+        if let other = object?.names.first(where: { !["sub", "sid", "iss", "keep"].contains($0) }) {
+            throw .bad(unknownMember(Array(other.utf8)))
+        }
+        guard let object, let (user, session) = Revocation.target(of: object) else {
+            throw .bad("The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
+        }
+        let keep = object.text("keep") ?? object["keep"] ?? Array("30d".utf8)
+        guard let keepMs = unsafe TTL.parse(keep.span.bytes) else {
+            throw .bad("keep must be a duration such as 90d")
+        }
+        let untilS = nowS + 1 + UInt64(keepMs + 999) / 1000
+        return Revocation(user: user, session: session, issuedUpToS: nowS, untilS: untilS)
+    }
+
+    /// JSON may escape each byte of a secret as six characters.
+    static var secretTextBytesMax: Int { 6 * Secret.bytesMax + 2 }
+
+    public static func sentence(_ fault: KeyRequest.Fault) -> ErrorText {
+        switch fault {
+        case .notAnObject: "The body must be JSON like {'name':'my program'}"
+        case .unknown(let name): unknownMember(name)
+        case .name: "name must be a string of 1 to 100 characters, without control characters"
+        case .scopes: "scopes must be a list of read, write, backend and admin"
+        case .expiry: "expires_in_days must be a whole number from 1 to 3650"
+        case .topics:
+            "read and write must be lists of topics such as alerts/*, at most 64 each and 8 KiB together"
+        }
+    }
+
+    public static func sentence(_ fault: SignupRequest.Fault, isSignup: Bool) -> ErrorText {
+        switch fault {
+        case .notAnObject:
+            return isSignup
+                ? "The body must be JSON like {'email':…,'username':…,'password':…}"
+                : "The body must be JSON like {'email':…,'password':…}"
+        case .unknown(let name): return unknownMember(name)
+        case .email: return "email must be an address such as ada@example.org"
+        case .username:
+            return
+                "username must be 1 to 64 of A-Z, a-z, 0-9, dot, dash and underscore, and begin with a letter or digit"
+        case .password:
+            return isSignup
+                ? "password must have at least 8 characters and at most 1024 bytes"
+                : "password must be a string of 1 to 1024 bytes"
+        }
+    }
+
+    private static func unknownMember(_ name: [UInt8]) -> ErrorText {
+        unsafe name.withUnsafeBytes { name in
+            let sent = unsafe SentText(name)
+            return "Unknown field \(sent)"
+        }
+    }
+}

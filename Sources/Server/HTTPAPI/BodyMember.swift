@@ -1,0 +1,98 @@
+public import Wire
+
+/// The one member that a request body must have, such as `value` in `{"value":V}`. Other members
+/// are refused by name: if a misplaced `ttl` were ignored, the record would never expire.
+///
+/// A client may send back what it read, so `version`, `timestamp` and `owner` are accepted beside
+/// `value`. `expires_at` is refused, because it would have no effect.
+public enum BodyMember: Equatable {
+    case value, secret, keys
+
+    /// Ranges count from the start of the body.
+    public enum Found: Equatable {
+        /// The value as sent, without the white space around it.
+        case found(Range<Int>)
+        case refused(Fault)
+    }
+
+    public enum Fault: Equatable, Sendable {
+        case missing
+        /// JSON parsers disagree on which of two equal members counts.
+        case repeated
+        /// The name, with its quotes.
+        case unknown(Range<Int>)
+        case invalid(offset: Int, JSONFault)
+    }
+
+    private var name: StaticString {
+        switch self {
+        case .value: "value"
+        case .secret: "secret"
+        case .keys: "keys"
+        }
+    }
+
+    public func find(in body: UnsafeRawBufferPointer) -> Found {
+        var members = unsafe JSONMembers(body)
+        var found: Range<Int>? = nil
+        var fault: Fault? = nil
+        while true {
+            switch members.next() {
+            case .member(let member):
+                if unsafe member.isNamed(name, in: body) {
+                    if found != nil { fault = fault ?? .repeated }
+                    found = member.value
+                } else if fault == nil, unsafe !isShown(member, in: body) {
+                    fault = .unknown(member.name)
+                }
+            case .end:
+                if let fault { return .refused(fault) }
+                guard let found else { return .refused(.missing) }
+                return .found(found)
+            case .invalid(let offset, let reason):
+                return .refused(.invalid(offset: offset, reason))
+            }
+        }
+    }
+
+    private func isShown(_ member: JSONMember, in body: UnsafeRawBufferPointer) -> Bool {
+        unsafe self == .value
+            && (member.isNamed("version", in: body) || member.isNamed("timestamp", in: body)
+                || member.isNamed("owner", in: body))
+    }
+
+    /// The error for the client.
+    public func sentence(_ fault: Fault, in body: UnsafeRawBufferPointer) -> ErrorText {
+        switch fault {
+        case .missing: return "The body has no field '\(name)': it should look like \(example)"
+        case .repeated: return "The body has more than one field '\(name)'"
+        case .unknown(let place):
+            let name = unsafe SentText(member: place, in: body)
+            let hint: StaticString =
+                self == .value ? ", and ?ttl=30s in the URL makes a record expire" : ""
+            return "Unknown field \(name): the body should look like \(example)\(hint)"
+        case .invalid(let offset, let reason):
+            return reason == .notAnObject
+                ? "The body is not an object: it should look like \(example)"
+                : .notJSON(at: offset, reason)
+        }
+    }
+
+    private var example: StaticString {
+        switch self {
+        case .value: "{\"value\":1}"
+        case .secret: "{\"secret\":\"open sesame\"}"
+        case .keys: "[\"a\",\"b\"]"
+        }
+    }
+}
+
+extension ErrorText {
+    /// `offset` is the position of the first byte that is not valid there.
+    public static func notJSON(
+        at offset: Int, _ reason: JSONFault, _ subject: StaticString = "The body"
+    ) -> ErrorText {
+        if offset == 0, reason == .unexpectedEnd { return "\(subject) is empty, not JSON" }
+        return "\(subject) is not JSON at byte \(offset): \(reason.text)"
+    }
+}

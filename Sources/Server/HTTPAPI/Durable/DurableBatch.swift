@@ -1,0 +1,122 @@
+public import Keyspace
+public import Wire
+
+/// The entries that one read of a log has found, and how they are sent: as a reply (sections 5.6 and
+/// 5.7), or as events (5.8).
+public struct DurableBatch {
+    public let type: MediaType
+    /// The offsets before the first entry and after the last.
+    public let start: LogOffset
+    public var end: LogOffset
+    /// The log has no more entries, for now or for good.
+    public var isUpToDate = false
+    public var isFinal = false
+    /// They are valid until the keyspace changes.
+    public var entries: [LogEntry] = []
+    public var storedBytes = 0
+    public var count: Int { entries.count }
+    /// The body of a reply, once `add` has copied the entries.
+    public private(set) var bytes: [UInt8]
+
+    public init(_ type: MediaType, from start: LogOffset) {
+        (self.type, self.start, end) = (type, start, start)
+        bytes = type.isJSON ? Array("[]".utf8) : []
+    }
+
+    public mutating func add(_ entry: UnsafeRawBufferPointer) {
+        if type.isJSON { bytes.removeLast() }
+        if type.isJSON, bytes.count > 1 { bytes.append(UInt8(ascii: ",")) }
+        unsafe bytes.append(contentsOf: entry)
+        if type.isJSON { bytes.append(UInt8(ascii: "]")) }
+    }
+
+    /// The cursor of a live reply: the number of the present 20 seconds, counted from 9 October 2024,
+    /// and always greater than the client's. So no cache answers a client twice alike (section 10.1).
+    public static func cursor(after sent: UInt64, atMs nowMs: Int64, random: UInt64) -> UInt64 {
+        let present = UInt64(max(0, nowMs - 1_728_432_000_000) / 20_000)
+        return sent < present ? present : sent + 1 + random % 180
+    }
+
+    // MARK: As a reply
+
+    /// `identity` tells the log from an earlier one of its name. `isPublic`: reading needs no token.
+    public func reply(
+        to request: DurableRequest, identity: UInt64, isPublic: Bool, expires: Bool, cursor: UInt64
+    ) -> DurableReply {
+        let isPoll = request.live == .longPoll
+        var reply = DurableReply(isPoll && count == 0 ? .noContent : .ok).at(end, isClosed: isFinal)
+        if isUpToDate { reply = reply.with("Stream-Up-To-Date", "true") }
+        if isPoll, !isFinal { reply = reply.with("Stream-Cursor", "\(cursor)") }
+        if reply.status == .ok { reply = reply.with("Content-Type", type.text) }
+        guard reply.status == .ok, request.place != .now else {
+            return reply.with("Cache-Control", "no-store")
+        }
+        let tag =
+            "\"\(identity):\(start.text):\(end.text)\(isFinal ? ":c" : isUpToDate ? "" : ":m")\""
+        let held = request.ifNoneMatch?.split { $0 == "," || $0 == " " } ?? []
+        if held.contains(where: { $0 == "*" || $0.hasSuffix(tag) }) { reply.status = .notModified }
+        // A cached end would hide new entries from a client that does not go on to a live read.
+        let isSettled = !expires && (isPoll || isFinal || !isUpToDate)
+        let age = isSettled ? "max-age=60, stale-while-revalidate=300" : "no-cache"
+        return reply.with("ETag", tag)
+            .with("Cache-Control", "\(isPublic ? "public" : "private"), \(age)")
+            .with("Vary", isPublic ? "Origin" : "Origin, Authorization, X-API-Key")
+    }
+
+    // MARK: As events
+
+    public var eventsReply: DurableReply {
+        let reply = DurableReply(.ok).with("Content-Type", "text/event-stream")
+            .with("Cache-Control", "no-cache, no-store, no-transform")
+            .with("X-Accel-Buffering", "no")
+        return type.isText ? reply : reply.with("Stream-SSE-Data-Encoding", "base64")
+    }
+
+    public func eventsCount(cursor: UInt64) -> Int {
+        var total = 0
+        unsafe events(cursor: cursor) { total += $0.count }
+        return total
+    }
+
+    public func writeEvents(cursor: UInt64, into writer: inout ByteWriter) {
+        unsafe events(cursor: cursor) { unsafe writer.write($0) }
+    }
+
+    /// A `data` event if there are entries, and a `control` event.
+    @inline(__always)
+    private func events(cursor: UInt64, _ write: (UnsafeRawBufferPointer) -> Void) {
+        func say(_ text: String) {
+            var text = text
+            text.withUTF8 { unsafe write(UnsafeRawBufferPointer($0)) }
+        }
+        if count > 0 {
+            say("event: data\ndata:")
+            let nextLine: StaticString = "\ndata:"
+            var encoded: [UInt8] = []
+            if !type.isText { unsafe Base64.append(bytes.span.bytes, .standard, to: &encoded) }
+            unsafe (type.isText ? bytes : encoded).withUnsafeBytes { text in
+                // Every line gets its `data:`, so an entry can't pose as an event of ours.
+                var at = 0
+                while true {
+                    // A client drops one space after the colon.
+                    if at < text.count, unsafe text[at] == 0x20 { say(" ") }
+                    var end = at
+                    while end < text.count, unsafe text[end] != 0x0A, unsafe text[end] != 0x0D {
+                        end += 1
+                    }
+                    unsafe write(UnsafeRawBufferPointer(rebasing: text[at..<end]))
+                    if end == text.count { break }
+                    at = end + 1
+                    if at < text.count, unsafe text[end] == 0x0D, unsafe text[at] == 0x0A {
+                        at += 1
+                    }
+                    unsafe write(UnsafeRawBufferPointer(start: nextLine.utf8Start, count: 6))
+                }
+            }
+            say("\n\n")
+        }
+        say("event: control\ndata:{\"streamNextOffset\":\"\(end.text)\",")
+        say(isFinal ? "\"streamClosed\":true" : "\"streamCursor\":\"\(cursor)\"")
+        say(isUpToDate ? ",\"upToDate\":true}\n\n" : "}\n\n")
+    }
+}

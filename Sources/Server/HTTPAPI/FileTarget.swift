@@ -1,0 +1,192 @@
+public import Keyspace
+public import Wire
+
+/// What a request below `/file/` asks for: its path, query, preconditions and range (RFC 9110 13, 14).
+public struct FileTarget {
+    public enum Verdict: Equatable {
+        case whole, part(Range<Int>), notModified, failed, beyondEnd
+    }
+
+    /// Decoded, without `/file/` and a last slash.
+    public let path: [UInt8]
+    public let isFolder: Bool
+    /// Why the request is malformed (400).
+    public private(set) var refusal: ErrorText?
+    public let ifMatch: [UInt8]?
+    public let ifNoneMatch: [UInt8]?
+    public private(set) var limit = Int.max
+    public private(set) var after: [UInt8] = []
+    public private(set) var ttlMs: Int64 = 0
+    public private(set) var type: String?
+    /// Where an upload goes on, and the length of its body; nil: it is chunked.
+    public private(set) var offset = 0
+    public private(set) var length: Int? = 0
+    /// By their names in lower case.
+    private var fields: [String: String] = [:]
+
+    private static let fieldNames: [StaticString] = [
+        "range", "if-range", "if-modified-since", "if-unmodified-since", "content-range",
+    ]
+
+    /// nil: the path is not below `/file/`, or has a broken escape.
+    public init?(_ request: borrowing Request, scratch: ByteWriter) {
+        var writer = scratch
+        guard request.path.begins(with: "/file/"),
+            Percent.decode(request.path, as: .path, into: &writer) != nil
+        else { return nil }
+        let rest = unsafe Array(writer.written.dropFirst("/file/".utf8.count))
+        isFolder = rest.isEmpty || rest.last == UInt8(ascii: "/")
+        path = isFolder ? Array(rest.dropLast()) : rest
+        ifMatch = unsafe request.field(.ifMatch).map { unsafe Array($0) }
+        ifNoneMatch = unsafe request.field(.ifNoneMatch).map { unsafe Array($0) }
+        var lines = request.fieldLines
+        while let line = unsafe lines.next(in: request.bytes.bytes) {
+            for name in Self.fieldNames where request.slice(line.name).equalsIgnoringCase(name) {
+                fields["\(name)"] = unsafe String(
+                    decoding: request.bytes[Int(line.value.start)..<Int(line.value.end)],
+                    as: UTF8.self)
+            }
+        }
+        let writes = request.method == .put || request.method == .delete
+        if [ifMatch, ifNoneMatch].contains(where: {
+            $0 != nil && Self.matches($0, 0, Stamp(rawValue: 0)) == nil
+        }) {
+            refusal = "If-Match and If-None-Match take an ETag from a reply, or *"
+        } else if writes, fields["if-unmodified-since"] != nil {
+            refusal = "A write takes If-Match, not a date, because clients can set a file's time"
+        } else if request.method == .put {
+            refusal = readUpload(request)
+        } else if !writes {
+            refusal = readList(request, scratch)
+        }
+    }
+
+    private mutating func readUpload(_ request: borrowing Request) -> ErrorText? {
+        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        case .absent: break
+        case .lasts(let milliseconds): ttlMs = milliseconds
+        case .malformed: return .badTTL
+        }
+        switch unsafe request.head.pointee.body {
+        case .none: break
+        case .length(let count): length = Int(count)
+        case .chunked: length = nil
+        }
+        if isFolder, length != 0 || ttlMs > 0 || ifMatch != nil {
+            return "A path that ends in / makes a folder, which takes no body, ttl or If-Match"
+        }
+        if let given = unsafe request.field(.contentType), unsafe !given.isEmpty {
+            guard given.count <= 255, unsafe given.allSatisfy({ (0x20..<0x7F).contains($0) }) else {
+                return "A content type must be at most 255 ASCII characters"
+            }
+            type = unsafe String(decoding: given, as: UTF8.self)
+        }
+        if unsafe request.field(.contentEncoding) != nil {
+            return "A file is stored as it is sent: leave out Content-Encoding"
+        }
+        guard let range = fields["content-range"] else { return nil }
+        let numbers = range.dropFirst("bytes ".count).split { $0 == "-" || $0 == "/" }.map(
+            Self.number)
+        guard range.hasPrefix("bytes "), numbers.count == 3, let first = numbers[0],
+            let size = numbers[2],
+            numbers[1] == size - 1, length == size - first
+        else {
+            return
+                "Content-Range must be bytes FIRST-LAST/SIZE, and the body must run to the end of the file"
+        }
+        offset = first
+        return nil
+    }
+
+    private mutating func readList(_ request: borrowing Request, _ scratch: ByteWriter)
+        -> ErrorText?
+    {
+        var writer = scratch
+        let room = writer.remaining
+        switch unsafe ListQuery.parse(
+            request.queryItems, request.bytes, scratch: writer.reserve(room), scratchBytes: room)
+        {
+        case .malformed(let sentence): return ErrorText(sentence)
+        case .query(let query):
+            if query.limit != ListQuery.unlimited { limit = query.limit }
+            after = unsafe Array(query.after)
+            return nil
+        }
+    }
+
+    /// What a read of this file gets, in the order of RFC 9110 13.2.2. Several ranges, or a malformed
+    /// one, get the whole file.
+    public func verdict(size: Int, timeMs: Int64, version: UInt64, stamp: Stamp) -> Verdict {
+        func isNewer(than name: String) -> Bool? {
+            fields[name].flatMap(Self.seconds).map { timeMs / 1000 > $0 }
+        }
+        let isUnchanged =
+            Self.matches(ifMatch, version, stamp, allowsWeak: false)
+            ?? (isNewer(than: "if-unmodified-since") != true)
+        guard isUnchanged else { return .failed }
+        if Self.matches(ifNoneMatch, version, stamp)
+            ?? (isNewer(than: "if-modified-since") == false)
+        {
+            return .notModified
+        }
+        if let known = fields["if-range"], known != Self.date(timeMs),
+            known == "*"
+                || Self.matches(Array(known.utf8), version, stamp, allowsWeak: false) != true
+        {
+            return .whole
+        }
+        guard let range = fields["range"], range.lowercased().hasPrefix("bytes=") else {
+            return .whole
+        }
+        let ends = range.dropFirst("bytes=".count).split(
+            separator: "-", omittingEmptySubsequences: false)
+        guard ends.count == 2 else { return .whole }
+        var part: (first: Int, last: Int)
+        switch (Self.number(ends[0]), Self.number(ends[1])) {
+        case (let first?, let last?) where first <= last: part = (first, last)
+        case (let first?, nil) where ends[1].isEmpty: part = (first, size)
+        case (nil, let count?) where ends[0].isEmpty: part = (max(0, size - count), size)
+        default: return .whole
+        }
+        part.last = min(part.last, size - 1)
+        return part.first < size ? .part(part.first..<part.last + 1) : .beyondEnd
+    }
+
+    public static func date(_ timeMs: Int64) -> String {
+        unsafe String(unsafeUninitializedCapacity: 2 * HTTPDate.byteCount) { room in
+            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
+            writer.write(HTTPDate(epochSeconds: min(max(0, timeMs / 1000), lastSecond)))
+            return writer.count
+        }
+    }
+
+    /// The end of the year 9999.
+    private static let lastSecond: Int64 = 253_402_300_799
+
+    /// Reads `Sun, 06 Nov 1994 08:49:37 GMT`. Years begin in March here, so leap days come last.
+    private static func seconds(_ date: String) -> Int64? {
+        let words = date.split { $0 == " " || $0 == ":" }
+        let months = "Mar Apr May Jun Jul Aug Sep Oct Nov Dec Jan Feb".split(separator: " ")
+        guard words.count == 8, let month = months.firstIndex(of: words[2]),
+            case let parts = [1, 3, 4, 5, 6].compactMap({ UInt16(words[$0]).map { Int($0) } }),
+            parts.count == 5
+        else { return nil }
+        let year = parts[1] - (month >= 10 ? 1 : 0)
+        let daysBeforeYear = 365 * year + year / 4 - year / 100 + year / 400
+        let days = daysBeforeYear + (153 * month + 2) / 5 + parts[0] - 719_469
+        return Int64(days * 86_400 + parts[2] * 3600 + parts[3] * 60 + parts[4])
+    }
+
+    private static func number(_ digits: Substring) -> Int? {
+        guard !digits.isEmpty, digits.utf8.allSatisfy({ $0 &- 0x30 < 10 }) else { return nil }
+        return min(Int(digits) ?? .max, 1 << 60)
+    }
+
+    private static func matches(
+        _ field: [UInt8]?, _ version: UInt64, _ stamp: Stamp, allowsWeak: Bool = true
+    ) -> Bool? {
+        guard let field else { return nil }
+        return unsafe EntityTag.matches(
+            field.span.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
+    }
+}

@@ -1,0 +1,193 @@
+import Invariant
+import Keyspace
+public import Wire
+
+/// The query of a list: `?prefix= &limit= &cursor=`.
+///
+/// A parameter that appears twice is refused, because either value might be meant.
+@safe
+public struct ListQuery {
+    /// The most records on one page. Clients request the next page to get more.
+    static let limitMax = 10_000
+    /// Without a limit the whole table is streamed.
+    public static let unlimited = Int.max
+    /// The scratch memory that `parse` needs: a prefix with every byte encoded, and a cursor's key.
+    public static let scratchBytesMin = 3 * Key.bytesMax + 3 * Cursor.bytesMax + Key.bytesMax
+
+    /// Decoded; empty for all keys.
+    public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The query has `prefix=`, even with nothing after it. A bare `prefix` does not count.
+    public private(set) var hasPrefix = false
+    public var limit = unlimited
+    /// The last key of the page before; empty for the first page.
+    public var after = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+
+    public init() {}
+
+    @safe
+    public enum Parsed {
+        case query(ListQuery)
+        /// The error for the client (400).
+        case malformed(StaticString)
+    }
+
+    /// `items` is the query in `bytes`. The result points into `bytes` and `scratch`.
+    public static func parse(
+        _ items: QueryItems, _ bytes: UnsafeRawBufferPointer,
+        scratch: UnsafeMutablePointer<UInt8>, scratchBytes: Int
+    ) -> Parsed {
+        invariant(scratchBytes >= scratchBytesMin, "no room to decode the query of a list")
+        var writer = unsafe ByteWriter(scratch, capacity: scratchBytes)
+        var items = items
+        var query = ListQuery()
+        var namesPrefix = false
+        var hasLimit = false
+        var hasCursor = false
+        while let item = unsafe items.next(in: bytes.bytes) {
+            let name = unsafe bytes.bytes.slice(item.name)
+            let raw = unsafe UnsafeRawBufferPointer(
+                rebasing: bytes[Int(item.value.start)..<Int(item.value.end)])
+            if QueryName.isNamed(name, "prefix") {
+                if namesPrefix { return .malformed("prefix is given more than once") }
+                namesPrefix = true
+                query.hasPrefix = item.hasValue
+                guard let prefix = unsafe decode(raw, bytesMax: Key.bytesMax, &writer) else {
+                    return .malformed("prefix must be at most 1024 bytes, percent-encoded")
+                }
+                unsafe query.prefix = unsafe prefix
+            } else if QueryName.isNamed(name, "limit") {
+                if hasLimit { return .malformed("limit is given more than once") }
+                hasLimit = true
+                guard let limit = unsafe limit(raw) else {
+                    return .malformed("limit must be a number from 1 to 10000")
+                }
+                query.limit = limit
+            } else if QueryName.isNamed(name, "cursor") {
+                if hasCursor { return .malformed("cursor is given more than once") }
+                hasCursor = true
+                guard let text = unsafe decode(raw, bytesMax: Cursor.bytesMax, &writer),
+                    let after = unsafe Cursor.parse(text, into: &writer)
+                else {
+                    return .malformed(
+                        "cursor is not valid: take it from the Link header of the previous page")
+                }
+                unsafe query.after = unsafe after
+            }
+        }
+        return .query(query)
+    }
+
+    private static func limit(_ text: UnsafeRawBufferPointer) -> Int? {
+        guard text.count >= 1, text.count <= 5 else { return nil }
+        var number = 0
+        for index in 0..<text.count {
+            let byte = unsafe text[index]
+            guard byte &- 0x30 < 10 else { return nil }
+            number = number * 10 + Int(byte &- 0x30)
+        }
+        return number >= 1 && number <= limitMax ? number : nil
+    }
+
+    /// Nil if the encoding is broken or the text is longer than `bytesMax`.
+    private static func decode(
+        _ raw: UnsafeRawBufferPointer, bytesMax: Int, _ writer: inout ByteWriter
+    ) -> UnsafeRawBufferPointer? {
+        if raw.count > 3 * bytesMax { return nil }
+        var text = unsafe raw
+        if unsafe !Percent.isPlain(raw.bytes, as: .query) {
+            let before = writer.count
+            guard unsafe Percent.decode(raw.bytes, as: .query, into: &writer) != nil else {
+                return nil
+            }
+            unsafe text = unsafe UnsafeRawBufferPointer(
+                rebasing: UnsafeRawBufferPointer(writer.written)[before...])
+        }
+        return unsafe text.count <= bytesMax ? text : nil
+    }
+}
+
+extension ListQuery {
+    /// Writes the value of a `Link` field that leads to the page after the key `last`. `path` is
+    /// the request's path, as it was sent. `writer` needs as much room as the longest request head.
+    public func writeLink(
+        path: UnsafeRawBufferPointer, last: UnsafeRawBufferPointer, into writer: inout ByteWriter
+    ) {
+        writer.write("<")
+        unsafe writer.write(path)
+        writer.write("?")
+        if unsafe !prefix.isEmpty {
+            writer.write("prefix=")
+            unsafe Percent.encode(prefix.bytes, into: &writer)
+            writer.write("&")
+        }
+        if limit != ListQuery.unlimited {
+            writer.write("limit=")
+            writer.write(decimal: limit)
+            writer.write("&")
+        }
+        writer.write("cursor=")
+        unsafe Cursor.write(last, into: &writer)
+        writer.write(">; rel=\"next\"")
+    }
+}
+
+/// Where the next page of a list begins: after the last key of this page, in base64url. Clients
+/// treat it as opaque.
+public enum Cursor {
+    /// The size of the longest key in base64url.
+    public static let bytesMax = Base64.encodedCount(Key.bytesMax, .urlSafe)
+
+    public static func byteCount(_ key: UnsafeRawBufferPointer) -> Int {
+        Base64.encodedCount(key.count, .urlSafe)
+    }
+
+    public static func write(_ key: UnsafeRawBufferPointer, into writer: inout ByteWriter) {
+        let count = unsafe byteCount(key)
+        let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
+        _ = unsafe Base64.encode(key, .urlSafe, into: room)
+    }
+
+    /// The key, decoded into `writer`. Nil if the text can't come from `write`.
+    public static func parse(
+        _ text: UnsafeRawBufferPointer, into writer: inout ByteWriter
+    ) -> UnsafeRawBufferPointer? {
+        guard unsafe !text.isEmpty, text.count <= bytesMax else { return nil }
+        let before = writer.count
+        let roomCount = Base64.decodedCountMax(text.count)
+        let room = unsafe UnsafeMutableRawBufferPointer(
+            start: writer.reserve(roomCount), count: roomCount)
+        guard let count = unsafe Base64.decode(text, .urlSafe, into: room), count > 0 else {
+            writer.rewind(to: before)
+            return nil
+        }
+        writer.rewind(to: before + count)
+        return unsafe UnsafeRawBufferPointer(rebasing: room[..<count])
+    }
+}
+
+/// The names of query parameters, which clients may percent-encode.
+public enum QueryName {
+    /// `name` is in lower-case letters.
+    public static func isNamed(_ raw: RawSpan, _ name: StaticString) -> Bool {
+        if raw.equals(name) { return true }
+        let count = name.utf8CodeUnitCount
+        guard raw.byteCount > count, raw.byteCount <= 3 * count else { return false }
+        return unsafe raw.withUnsafeBytes { raw in
+            var at = 0
+            for index in 0..<count {
+                guard at < raw.count else { return false }
+                var byte = unsafe raw[at]
+                at += 1
+                if byte == 0x25 {
+                    guard at + 1 < raw.count, let high = unsafe raw[at].hexDigit,
+                        let low = unsafe raw[at + 1].hexDigit
+                    else { return false }
+                    byte = high << 4 | low
+                    at += 2
+                }
+                if unsafe byte != name.utf8Start[index] { return false }
+            }
+            return at == raw.count
+        }
+    }
+}

@@ -1,0 +1,109 @@
+public import Keyspace
+public import Wire
+
+/// Where a reader begins in a log: `start`, `end`, `-20` for the last 20 entries, or an offset.
+public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
+    case start, end
+    case last(Int)
+    case after(LogOffset)
+
+    /// The last entries are found by walking back from the end, in one turn.
+    static let lastMax = 10_000
+
+    public init?(_ text: UnsafeRawBufferPointer) {
+        if unsafe text.bytes.equals("start") {
+            self = .start
+        } else if unsafe text.bytes.equals("end") {
+            self = .end
+        } else if unsafe text.first == UInt8(ascii: "-") {
+            let digits = unsafe UnsafeRawBufferPointer(rebasing: text[1...])
+            guard let count = unsafe WholeNumber.parse(digits.bytes), count <= Self.lastMax
+            else { return nil }
+            self = .last(count)
+        } else {
+            guard let offset = unsafe LogOffset(text) else { return nil }
+            self = .after(offset)
+        }
+    }
+
+    public var offset: LogOffset? { if case .after(let offset) = self { offset } else { nil } }
+
+    /// The offset of `?after=`, from a text that begins with the equals sign.
+    public static func counted(_ text: UnsafeRawBufferPointer) -> LogOffset? {
+        guard unsafe text.first == UInt8(ascii: "=") else { return nil }
+        let value = unsafe UnsafeRawBufferPointer(rebasing: text[1...])
+        return unsafe value.bytes.equals("start") ? .zero : LogOffset(value)
+    }
+
+    /// The parameter of a query that has only `from` or `after`, as it was sent. The equals sign in
+    /// front of the value of `after` tells the two apart.
+    public static func text(in items: QueryItems, _ bytes: UnsafeRawBufferPointer)
+        throws(RequestRefusal) -> UnsafeRawBufferPointer?
+    {
+        var items = items
+        guard let item = unsafe items.next(in: bytes.bytes) else { return nil }
+        guard unsafe items.next(in: bytes.bytes) == nil else {
+            throw .bad("Give either from or after, once")
+        }
+        let isAfter = unsafe QueryName.isNamed(bytes.bytes.slice(item.name), "after")
+        let start = Int(item.value.start) - (isAfter ? 1 : 0)
+        let text = unsafe UnsafeRawBufferPointer(rebasing: bytes[start..<Int(item.value.end)])
+        if isAfter, unsafe counted(text) == nil { throw .bad("after must be an offset, or start") }
+        if !isAfter, unsafe LogFrom(text) == nil { throw .bad(.badFrom) }
+        return unsafe text
+    }
+}
+
+/// What an append asks for besides its entry. It travels to the key's shard as plain bytes.
+public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
+    /// Limits of retention. nil keeps the log's present limit, and 0 lifts it.
+    public var count: Int? = nil
+    public var bytes: Int? = nil
+    public var ageMs: Int64? = nil
+    /// `If-None-Match: *`
+    public var isOnlyIfAbsent = false
+
+    public init() {}
+
+    /// nil: a limit is malformed.
+    public init?(_ items: QueryItems, _ all: RawSpan) {
+        var items = items
+        while let item = items.next(in: all) {
+            let name = all.slice(item.name)
+            let value = all.slice(item.value)
+            if QueryName.isNamed(name, "keep") {
+                guard count == nil, let number = WholeNumber.parse(value) else { return nil }
+                count = number
+            } else if QueryName.isNamed(name, "keep_bytes") {
+                guard bytes == nil, let number = WholeNumber.parse(value) else { return nil }
+                bytes = number
+            } else if QueryName.isNamed(name, "keep_for") {
+                guard ageMs == nil, let milliseconds = Self.age(value) else { return nil }
+                ageMs = milliseconds
+            }
+        }
+    }
+
+    /// The log's retention after the append; nil if it stays the same.
+    public func retention(replacing old: LogRetention) -> LogRetention? {
+        let new = LogRetention(
+            count: count ?? old.count, bytes: bytes ?? old.bytes, ageMs: ageMs ?? old.ageMs)
+        return new == old ? nil : new
+    }
+
+    static func age(_ text: RawSpan) -> Int64? { text.equals("0") ? 0 : TTL.parse(text) }
+}
+
+extension ErrorText {
+    public static var badFrom: ErrorText {
+        "from must be start, end, an offset, or -N for the last N entries, up to 10000"
+    }
+
+    public static var badRetention: ErrorText {
+        "Retention must be a number of entries or bytes, or a duration such as 7d; 0 removes a limit"
+    }
+
+    static var fromNeedsKey: ErrorText {
+        "from works only for logs named by key, and an offset only for a single log"
+    }
+}

@@ -1,0 +1,41 @@
+import Keyspace
+import Wire
+
+/// `?hold=` and `?linger=`: the records that a stream keeps alive.
+public struct PresenceQuery: Sendable {
+    /// The most keys that one connection holds.
+    public static let keysMax = 16
+    public static let tooMany: ErrorText = "A connection may hold at most 16 keys"
+    public static let lingerUsualMs: Int64 = 10_000
+    static let badLinger: ErrorText = "linger must be a duration of at most an hour, such as 10s"
+
+    public private(set) var keys: [RecordPath] = []
+    public var lingerMs = lingerUsualMs
+
+    public init() {}
+
+    mutating func add(_ text: [UInt8]) throws(RequestRefusal) {
+        guard let path = RecordPath(text) else { throw .bad("hold must be table/key") }
+        if !keys.contains(path) { keys.append(path) }
+        if keys.count > Self.keysMax { throw .bad(Self.tooMany) }
+    }
+
+    static func linger(_ text: UnsafeRawBufferPointer) -> Int64? {
+        unsafe TTL.parse(text.bytes).flatMap { $0 <= 3_600_000 ? $0 : nil }
+    }
+}
+
+/// One record, written as `table/key`.
+public struct RecordPath: Equatable, Sendable {
+    public let table: [UInt8]
+    public let key: [UInt8]
+
+    public init?(_ text: [UInt8]) {
+        guard let slash = text.firstIndex(of: UInt8(ascii: "/")) else { return nil }
+        let name = Array(text[..<slash])
+        (table, key) = (name, Array(text[(slash + 1)...]))
+        guard (1...Key.bytesMax).contains(key.count),
+            unsafe name.withUnsafeBytes({ unsafe TableName.judge($0) }) == .good
+        else { return nil }
+    }
+}

@@ -1,0 +1,111 @@
+public import Wire
+
+/// The parameters that a request's query may have. All others are refused by name: if `?expires=5`
+/// were ignored, the record would never expire.
+public struct QueryParameters: OptionSet, Sendable {
+    public let rawValue: UInt32
+
+    @inlinable public init(rawValue: UInt32) { self.rawValue = rawValue }
+
+    @inlinable static var ttl: QueryParameters { QueryParameters(rawValue: 1 << 0) }
+    @inlinable public static var prefix: QueryParameters { QueryParameters(rawValue: 1 << 1) }
+    @inlinable public static var limit: QueryParameters { QueryParameters(rawValue: 1 << 2) }
+    @inlinable public static var cursor: QueryParameters { QueryParameters(rawValue: 1 << 3) }
+    @inlinable public static var key: QueryParameters { QueryParameters(rawValue: 1 << 4) }
+    @inlinable public static var topic: QueryParameters { QueryParameters(rawValue: 1 << 5) }
+    @inlinable public static var initial: QueryParameters { QueryParameters(rawValue: 1 << 6) }
+    @inlinable public static var lastEventID: QueryParameters { QueryParameters(rawValue: 1 << 7) }
+    @inlinable public static var accessToken: QueryParameters { QueryParameters(rawValue: 1 << 8) }
+    @inlinable public static var detail: QueryParameters { QueryParameters(rawValue: 1 << 9) }
+    @inlinable static var period: QueryParameters { QueryParameters(rawValue: 1 << 10) }
+    @inlinable public static var local: QueryParameters { QueryParameters(rawValue: 1 << 11) }
+    @inlinable static var all: QueryParameters { QueryParameters(rawValue: 1 << 12) }
+    @inlinable static var node: QueryParameters { QueryParameters(rawValue: 1 << 13) }
+    @inlinable static var from: QueryParameters { QueryParameters(rawValue: 1 << 14) }
+    /// `keep`, `keep_bytes` and `keep_for`.
+    @inlinable static var retention: QueryParameters { QueryParameters(rawValue: 7 << 15) }
+    @inlinable static var after: QueryParameters { QueryParameters(rawValue: 1 << 18) }
+    @inlinable static var owner: QueryParameters { QueryParameters(rawValue: 1 << 19) }
+    @inlinable static var raw: QueryParameters { QueryParameters(rawValue: 1 << 20) }
+    @inlinable static var event: QueryParameters { QueryParameters(rawValue: 1 << 21) }
+    @inlinable static var hold: QueryParameters { QueryParameters(rawValue: 1 << 22) }
+    @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 23) }
+    @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 24) }
+    @inlinable static var map: QueryParameters { QueryParameters(rawValue: 1 << 25) }
+    private static let count = 26
+
+    /// Accepts everything. Links to pages may carry parameters that another site added.
+    @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
+
+    private static func name(_ place: Int) -> StaticString {
+        switch place {
+        case 0: "ttl"
+        case 1: "prefix"
+        case 2: "limit"
+        case 3: "cursor"
+        case 4: "key"
+        case 5: "topic"
+        case 6: "initial"
+        case 7: "lastEventId"
+        case 8: "access_token"
+        case 9: "detail"
+        case 10: "period"
+        case 11: "local"
+        case 12: "all"
+        case 14: "from"
+        case 15: "keep"
+        case 16: "keep_bytes"
+        case 17: "keep_for"
+        case 18: "after"
+        case 19: "owner"
+        case 20: "raw"
+        case 21: "event"
+        case 22: "hold"
+        case 23: "linger"
+        case 24: "datastar"
+        case 25: "map"
+        default: "node"
+        }
+    }
+
+    /// The names of the parameters, in a fixed order.
+    public var names: [StaticString] {
+        (0..<Self.count).filter { contains(QueryParameters(rawValue: 1 << UInt32($0))) }
+            .map(Self.name)
+    }
+
+    /// The error for the first unknown parameter; nil if all are known.
+    @inlinable
+    public func refusal(of query: QueryItems, in bytes: UnsafeRawBufferPointer) -> ErrorText? {
+        query.isEmpty || self == .any ? nil : unsafe firstUnknown(of: query, in: bytes)
+    }
+
+    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: UnsafeRawBufferPointer)
+        -> ErrorText?
+    {
+        var items = query
+        while let item = unsafe items.next(in: bytes.bytes) {
+            let isKnown = (0..<Self.count).contains { place in
+                unsafe contains(QueryParameters(rawValue: 1 << UInt32(place)))
+                    && QueryName.isNamed(bytes.bytes.slice(item.name), Self.name(place))
+            }
+            if isKnown { continue }
+            let name = unsafe SentText(item.name, in: bytes)
+            return "Unknown parameter \(name): this request takes \(list)"
+        }
+        return nil
+    }
+
+    private var list: ErrorText {
+        if isEmpty { return "none" }
+        if self == .ttl { return "only ttl, as in ?ttl=30s" }
+        var list: ErrorText = "only "
+        var isFirst = true
+        for name in names {
+            if !isFirst { list.appendLiteral(", ") }
+            list.appendLiteral(name)
+            isFirst = false
+        }
+        return list
+    }
+}

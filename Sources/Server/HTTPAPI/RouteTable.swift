@@ -1,0 +1,468 @@
+public import Wire
+
+/// The paths of the HTTP API, with the methods and parameters that each accepts.
+///
+/// Routing, `Allow`, the refusal of unknown parameters, the tests of access and the API reference
+/// read this one table. CONTRIBUTING.md lists the steps for a new path.
+public enum Route: UInt8, CaseIterable, Sendable {
+    case record, keys, records, count, table, subscribeKey, subscribeTable, subscribers
+    case subscribe, socket
+    case publish, append, log
+    case login, signup, session, renewal, revocation, logout, password, users, user
+    case apiKeys, apiKey, usage, usageStats
+    case ownRecord, ownKeys, ownStream, ownStreams
+    case hooks, hook, allHooks, anyHook, pushKey
+    case home, page
+    case health, ready, metrics, stats, membership
+    case snapshot, backup, restore, tables, connections, connection, problems, channels
+    case join
+    case file, filePiece
+
+    /// Who may use an operation.
+    public enum Access: Sendable {
+        case anyone
+        /// Any client that the table's `read` rule allows.
+        case reader
+        /// Any principal that may write, given the table's rule and the record's owner.
+        case writer
+        /// A user who logged in here, acting on their own account.
+        case person
+        /// Any valid token or API key.
+        case signedIn
+        /// A backend, or the admin.
+        case backend
+        case admin
+    }
+
+    /// What a request's body has to be.
+    public enum Body: Sendable {
+        case none
+        /// `{"value":V}`
+        case value
+        /// A JSON merge patch (RFC 7396).
+        case patch
+        /// `["key",…]`
+        case names
+        /// `{"key":V,…}`
+        case values
+        /// `{"read":"public",…}`
+        case settings
+        /// `{"secret":"…"}`
+        case secret
+        /// Nothing, or `{"all":true}`
+        case logout
+        /// `{"secret":"…","new_secret":"…"}`
+        case secrets
+        /// `{"is_active":false}`
+        case state
+        /// `{"email":"…","username":"…","password":"…"}`
+        case signup
+        /// `{"email":"…","password":"…"}`
+        case credentials
+        /// `{"refresh_token":"…"}`
+        case refreshToken
+        /// `{"sub":"…"}`
+        case revocation
+        /// `{"name":"…"}`
+        case apiKey
+        /// `{"topics":[…],"url":"…"}`
+        case hook
+        /// `{"seen":"…","offset":"…"}`
+        case seen
+        /// Anything.
+        case bytes
+        /// `{"sealed":"…"}`
+        case sealed
+    }
+
+    /// What one method does at a path.
+    public struct Operation: Sendable {
+        public let summary: StaticString
+        public let takes: QueryParameters
+        public let body: Body
+        public let access: Access
+
+        @inlinable @inline(__always)
+        init(
+            summary: StaticString, takes: QueryParameters = [], body: Body = .none,
+            access: Access = .anyone
+        ) {
+            self.summary = summary
+            self.takes = takes
+            self.body = body
+            self.access = access
+        }
+    }
+
+    /// A path and its operations, one for each method that it takes. HEAD goes with GET.
+    public struct Row: Sendable {
+        public let path: StaticString
+        public let get: Operation?
+        public let put: Operation?
+        public let post: Operation?
+        public let patch: Operation?
+        public let delete: Operation?
+        /// The path takes GET but not HEAD, because the reply switches protocols.
+        public let isUpgrade: Bool
+
+        @inlinable @inline(__always)
+        init(
+            path: StaticString, get: Operation? = nil, put: Operation? = nil,
+            post: Operation? = nil, patch: Operation? = nil, delete: Operation? = nil,
+            isUpgrade: Bool = false
+        ) {
+            self.path = path
+            (self.get, self.put, self.post) = (get, put, post)
+            (self.patch, self.delete) = (patch, delete)
+            self.isUpgrade = isUpgrade
+        }
+
+        @inlinable @inline(__always)
+        public func operation(_ method: HTTPMethod) -> Operation? {
+            switch method {
+            case .get: get
+            case .head: isUpgrade ? nil : get
+            case .put: put
+            case .post: post
+            case .patch: patch
+            case .delete: delete
+            default: nil
+            }
+        }
+    }
+
+    @inlinable static var stream: QueryParameters {
+        [.initial, .lastEventID, .accessToken, .from, .raw, .event, .hold, .linger, .datastar]
+    }
+
+    @inlinable @inline(__always)
+    public var row: Row {
+        switch self {
+        case .record:
+            Row(
+                path: "/{table}/key/{key}",
+                get: Operation(summary: "Read a record", takes: [.from, .after], access: .reader),
+                put: Operation(
+                    summary: "Write a record", takes: .ttl, body: .value, access: .writer),
+                patch: Operation(
+                    summary: "Change fields of a record", takes: .ttl, body: .patch,
+                    access: .writer),
+                delete: Operation(summary: "Delete a record", access: .writer))
+        case .append:
+            Row(
+                path: "/{table}/append/{key}",
+                post: Operation(
+                    summary: "Append an entry to a log", takes: [.ttl, .retention], body: .value,
+                    access: .writer))
+        case .log:
+            Row(
+                path: "/{table}/log/{key}",
+                get: Operation(summary: "Read or follow a log", takes: .any, access: .reader),
+                put: Operation(summary: "Create a log", takes: .any, body: .bytes, access: .writer),
+                post: Operation(
+                    summary: "Append to a log", takes: .any, body: .bytes, access: .writer),
+                delete: Operation(summary: "Delete a log", takes: .any, access: .writer))
+        case .keys:
+            Row(
+                path: "/{table}/keys",
+                get: Operation(
+                    summary: "List a table's keys", takes: [.prefix, .limit, .cursor],
+                    access: .reader),
+                post: Operation(summary: "Read many records", body: .names, access: .reader),
+                delete: Operation(
+                    summary: "Delete the records with a prefix", takes: .prefix, access: .writer))
+        case .records:
+            Row(
+                path: "/{table}/store",
+                get: Operation(
+                    summary: "List a table's records", takes: [.prefix, .limit, .cursor],
+                    access: .reader),
+                post: Operation(
+                    summary: "Write many records", takes: .ttl, body: .values, access: .writer))
+        case .count:
+            Row(
+                path: "/{table}/count",
+                get: Operation(summary: "Count a table's records", takes: .prefix, access: .reader))
+        case .table:
+            Row(
+                path: "/{table}",
+                get: Operation(summary: "Read a table's settings"),
+                put: Operation(
+                    summary: "Change a table's settings", body: .settings, access: .admin))
+        case .subscribeKey:
+            Row(
+                path: "/{table}/subscribe/{key}",
+                get: Operation(
+                    summary: "Receive every change of a record", takes: Self.stream,
+                    access: .reader))
+        case .subscribeTable:
+            Row(
+                path: "/{table}/subscribe",
+                get: Operation(
+                    summary: "Receive every change in a table, or of some of its keys",
+                    takes: Self.stream.union([.key, .prefix]), access: .reader))
+        case .subscribers:
+            Row(
+                path: "/{table}/subscribers/{key}",
+                get: Operation(summary: "Count a record's listeners", access: .reader))
+        case .subscribe:
+            Row(
+                path: "/subscribe",
+                get: Operation(
+                    summary: "Receive changes of many topics on one connection",
+                    takes: Self.stream.union(.topic), access: .reader))
+        case .publish:
+            Row(
+                path: "/{table}/publish/{key}",
+                post: Operation(
+                    summary: "Send a message that is not stored", body: .value, access: .writer))
+        case .socket:
+            Row(
+                path: "/ws",
+                get: Operation(
+                    summary: "Read, write and subscribe over one WebSocket", takes: .accessToken),
+                isUpgrade: true)
+        case .login:
+            Row(
+                path: "/auth/{user}",
+                post: Operation(summary: "Log in, or create an account", body: .secret))
+        case .signup:
+            Row(
+                path: "/signup",
+                get: Operation(summary: "The sign-up page", takes: .any),
+                post: Operation(
+                    summary: "Create an account with an e-mail address", body: .signup))
+        case .session:
+            Row(
+                path: "/login",
+                get: Operation(summary: "The login page", takes: .any),
+                post: Operation(
+                    summary: "Log in and get an access token and a refresh token",
+                    body: .credentials))
+        case .renewal:
+            Row(
+                path: "/token/refresh",
+                post: Operation(summary: "Refresh the tokens of a login", body: .refreshToken))
+        case .revocation:
+            Row(
+                path: "/token/revoke",
+                post: Operation(
+                    summary: "Revoke the tokens of an application's user", body: .revocation,
+                    access: .backend))
+        case .apiKeys:
+            Row(
+                path: "/apikeys",
+                get: Operation(summary: "List your API keys", access: .person),
+                post: Operation(summary: "Create an API key", body: .apiKey, access: .person))
+        case .apiKey:
+            Row(
+                path: "/apikeys/{id}",
+                delete: Operation(summary: "Delete an API key", access: .person))
+        case .hooks:
+            Row(
+                path: "/hooks",
+                get: Operation(
+                    summary: "List your hooks", takes: [.limit, .cursor], access: .signedIn))
+        case .hook:
+            Row(
+                path: "/hooks/{name}",
+                get: Operation(summary: "Read a hook and its backlog", access: .signedIn),
+                put: Operation(
+                    summary: "Create a webhook or a push hook", body: .hook, access: .signedIn),
+                post: Operation(
+                    summary: "Mark a log's entries as seen", body: .seen, access: .signedIn),
+                delete: Operation(summary: "Delete a hook", access: .signedIn))
+        case .allHooks:
+            Row(
+                path: "/admin/hooks",
+                get: Operation(
+                    summary: "List the hooks of all users", takes: [.limit, .cursor, .owner],
+                    access: .admin))
+        case .anyHook:
+            Row(
+                path: "/admin/hooks/{id}",
+                delete: Operation(summary: "Delete any user's hook", access: .admin))
+        case .pushKey:
+            Row(path: "/push-key", get: Operation(summary: "The public key for Web Push"))
+        case .usage:
+            Row(
+                path: "/usage",
+                get: Operation(
+                    summary: "Read your usage of /v1 over time", takes: .period,
+                    access: .person))
+        case .usageStats:
+            Row(
+                path: "/usage/stats",
+                get: Operation(summary: "Read your usage totals", access: .person))
+        case .ownRecord:
+            Row(
+                path: "/v1/kv/{key}",
+                get: Operation(
+                    summary: "Read bytes from your private space", takes: .local, access: .person),
+                put: Operation(
+                    summary: "Store bytes in your private space", takes: .ttl, body: .bytes,
+                    access: .person),
+                delete: Operation(summary: "Delete from your private space", access: .person))
+        case .ownKeys:
+            Row(
+                path: "/v1/kv",
+                get: Operation(
+                    summary: "List the keys of your private space",
+                    takes: [.prefix, .limit, .cursor],
+                    access: .person))
+        case .ownStream:
+            Row(
+                path: "/v1/subscribe/{key}",
+                get: Operation(
+                    summary: "Receive every change of a key in your private space",
+                    takes: Self.stream, access: .person))
+        case .ownStreams:
+            Row(
+                path: "/v1/subscribe",
+                get: Operation(
+                    summary: "Receive every change in your private space, or of some of its keys",
+                    takes: Self.stream.union([.key, .prefix]), access: .person))
+        case .logout:
+            Row(
+                path: "/logout",
+                post: Operation(
+                    summary: "Log out of this session, or of all", body: .logout, access: .person))
+        case .password:
+            Row(
+                path: "/password",
+                post: Operation(
+                    summary: "Change your secret", body: .secrets, access: .person))
+        case .users:
+            Row(
+                path: "/admin/users",
+                get: Operation(
+                    summary: "List the users", takes: [.limit, .cursor], access: .admin))
+        case .user:
+            Row(
+                path: "/admin/users/{user}",
+                patch: Operation(
+                    summary: "Enable or disable a user", body: .state, access: .admin),
+                delete: Operation(summary: "Delete a user", access: .admin))
+        case .home:
+            Row(
+                path: "/",
+                get: Operation(summary: "The landing page", takes: .any),
+                post: Operation(
+                    summary: "Write many records of the table default", takes: .ttl, body: .values,
+                    access: .writer))
+        case .page:
+            Row(
+                path: "/client",
+                get: Operation(summary: "The built-in pages", takes: .any))
+        case .health:
+            // Probes accept any query: a refused probe would take a healthy node out of service.
+            Row(
+                path: "/health",
+                get: Operation(summary: "Liveness check", takes: .any))
+        case .ready:
+            Row(
+                path: "/ready",
+                get: Operation(summary: "Readiness check", takes: .any))
+        case .metrics:
+            Row(path: "/metrics", get: Operation(summary: "Metrics for Prometheus, or as JSON"))
+        case .stats: Row(path: "/stats", get: Operation(summary: "A summary of the metrics"))
+        case .membership:
+            Row(
+                path: "/membership",
+                get: Operation(summary: "The nodes of the cluster", takes: [.detail, .map]))
+        case .tables:
+            Row(path: "/admin/tables", get: Operation(summary: "List the tables", access: .admin))
+        case .problems:
+            Row(
+                path: "/admin/problems",
+                get: Operation(summary: "List the problems", access: .admin))
+        case .channels:
+            Row(
+                path: "/admin/channels",
+                get: Operation(summary: "List Pusher's channels", takes: .prefix, access: .admin))
+        case .connections:
+            Row(
+                path: "/admin/connections",
+                get: Operation(summary: "List the connections", takes: .all, access: .admin))
+        case .connection:
+            Row(
+                path: "/admin/connections/{address}",
+                delete: Operation(summary: "Close a connection", takes: .node, access: .admin))
+        case .join:
+            Row(
+                path: "/cluster/join",
+                post: Operation(summary: "Join this node's cluster", body: .sealed))
+        case .file:
+            Row(
+                path: "/file/{path}",
+                get: Operation(
+                    summary: "Download a file, or list a folder",
+                    takes: [.limit, .cursor, .accessToken],
+                    access: .reader),
+                put: Operation(
+                    summary: "Upload a file, or make a folder", takes: .ttl, body: .bytes,
+                    access: .writer),
+                delete: Operation(summary: "Delete a file, or an empty folder", access: .writer))
+        case .filePiece:
+            Row(
+                path: "/cluster/file",
+                post: Operation(summary: "Send part of a file to another node", body: .bytes))
+        case .backup:
+            Row(
+                path: "/admin/backup",
+                get: Operation(summary: "Download a backup", access: .admin))
+        case .restore:
+            Row(
+                path: "/admin/restore",
+                post: Operation(
+                    summary: "Restore records from a backup", body: .bytes, access: .admin))
+        case .snapshot:
+            Row(
+                path: "/admin/snapshot",
+                post: Operation(summary: "Take a snapshot now", access: .admin))
+        }
+    }
+
+    /// Whether `--operations` takes the route away from the main listener.
+    public var isForOperators: Bool {
+        switch self {
+        case .ready, .metrics, .stats, .membership: true
+        default: "\(row.path)".hasPrefix("/admin/")
+        }
+    }
+
+    /// Matches the most frequently requested fixed paths, which are compared first.
+    @inlinable @inline(__always)
+    public static func frequent(_ path: RawSpan) -> Route? {
+        if path.equals("/health") { return .health }
+        if path.equals("/ready") { return .ready }
+        if path.begins(with: "/auth/") { return .login }
+        if path.equals("/ws") { return .socket }
+        return nil
+    }
+
+    public static func fixed(_ path: RawSpan) -> Route? {
+        if let frequent = frequent(path) { return frequent }
+        if path.begins(with: "/admin/users/") { return .user }
+        if path.begins(with: "/admin/connections/") { return .connection }
+        if path.begins(with: "/admin/hooks/") { return .anyHook }
+        if path.begins(with: "/hooks/") { return .hook }
+        if path.begins(with: "/file/") { return .file }
+        if path.begins(with: "/apikeys/") { return .apiKey }
+        for route in allCases where path.equals(route.row.path) { return route }
+        return nil
+    }
+}
+
+extension Route.Row {
+    /// Calls `body` with the name of each method that the path takes, as `Allow` lists them.
+    public func forEachMethod(_ body: (StaticString) -> Void) {
+        if get != nil { body("GET") }
+        if get != nil, !isUpgrade { body("HEAD") }
+        if put != nil { body("PUT") }
+        if post != nil { body("POST") }
+        if patch != nil { body("PATCH") }
+        if delete != nil { body("DELETE") }
+        body("OPTIONS")
+    }
+}

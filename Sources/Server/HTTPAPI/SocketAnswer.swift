@@ -1,0 +1,67 @@
+public import Wire
+
+/// An answer on `/ws`: `{"id":1,"status":200,…}`, or `{"id":1,"error":"one
+/// sentence","status":404}`.
+///
+/// The body from a key's shard, which HTTP sends as it is, becomes a part of the answer: a record
+/// becomes the member `record`, an error becomes two members.
+@safe public struct SocketAnswer {
+    /// The id of the request, as it was sent; empty if it had none.
+    public let id: UnsafeRawBufferPointer
+    public let status: HTTPStatus
+    public let body: UnsafeRawBufferPointer
+    private let name: StaticString
+    /// The body is an object, and its members become members of the answer.
+    private let isOpened: Bool
+
+    /// `body` is what HTTP would send with the status: a record, another object, or nothing.
+    public init(
+        id: UnsafeRawBufferPointer, status: HTTPStatus, body: UnsafeRawBufferPointer,
+        isRecord: Bool = false
+    ) {
+        unsafe self.id = unsafe id
+        self.status = status
+        unsafe self.body = unsafe body
+        isOpened = unsafe !isRecord && !body.isEmpty
+        name = unsafe body.isEmpty || isOpened ? "" : ",\"record\":"
+    }
+
+    /// The error for a failed precondition. The body is then the present record, and has no error
+    /// text.
+    private var sentence: StaticString {
+        !isOpened && status == .preconditionFailed
+            ? ",\"error\":\"The precondition failed\"" : ""
+    }
+
+    public var byteCount: Int {
+        var count = 6 + idCount + sentence.utf8CodeUnitCount + 10 + 3 + 1
+        count += name.utf8CodeUnitCount
+        let shown = unsafe body.count - (isOpened ? 1 : 0)
+        return count + shown
+    }
+
+    private var idCount: Int { unsafe id.isEmpty ? 4 : id.count }
+
+    /// Writes what comes before the record; the record and `tail` follow.
+    public func writeHead(into writer: inout ByteWriter) {
+        writer.write("{\"id\":")
+        if unsafe id.isEmpty { writer.write("null") } else { unsafe writer.write(id) }
+        if isOpened {
+            // `{"error":"…"}` without its braces.
+            writer.write(byte: UInt8(ascii: ","))
+            let members = unsafe UnsafeRawBufferPointer(rebasing: body[1..<body.count - 1])
+            unsafe writer.write(members)
+        }
+        writer.write(sentence)
+        writer.write(",\"status\":")
+        writer.write(decimal: UInt64(status.rawValue))
+        writer.write(name)
+    }
+
+    /// What follows the head unchanged; empty if the head contains everything.
+    public var rest: UnsafeRawBufferPointer {
+        isOpened ? unsafe UnsafeRawBufferPointer(start: nil, count: 0) : unsafe body
+    }
+
+    public static let tail: StaticString = "}"
+}

@@ -1,0 +1,180 @@
+public import Keyspace
+public import Wire
+
+/// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
+/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true}`.
+///
+/// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
+/// leave a table open that should be closed. `table` is ignored, so that a client can send back
+/// what it read.
+public enum TableSettingsBody {
+    public enum Parsed: Equatable, Sendable {
+        case settings(TableSettings)
+        case refused(Refusal)
+    }
+
+    public enum Refusal: Equatable, Sendable {
+        case invalid(offset: Int, JSONFault)
+        /// The name, with its quotes.
+        case unknownMember(Range<Int>)
+        case repeatedMember, badRead, badWrite, badConsistency, badSpread
+
+        /// The error for the client.
+        public func sentence(in body: UnsafeRawBufferPointer) -> ErrorText {
+            switch self {
+            case .invalid(_, .notAnObject):
+                return "The body is not an object: it should look like {\"read\":\"owner\"}"
+            case .invalid(let offset, let reason): return .notJSON(at: offset, reason)
+            case .unknownMember(let place):
+                let name = unsafe SentText(member: place, in: body)
+                return
+                    "Unknown field \(name): a table has the settings read, write, consistency and spread"
+            case .repeatedMember: return "A setting is given more than once"
+            case .badRead: return "read must be public, authenticated, owner, granted or admin"
+            case .badWrite: return "write must be owner, authenticated, granted or admin"
+            case .badConsistency: return "consistency must be eventual or strong"
+            case .badSpread: return "spread must be true or false"
+            }
+        }
+    }
+
+    public static func parse(_ body: UnsafeRawBufferPointer) -> Parsed {
+        var members = unsafe JSONMembers(body)
+        var settings = TableSettings()
+        while true {
+            switch members.next() {
+            case .end: return .settings(settings)
+            case .invalid(let offset, let reason):
+                return .refused(.invalid(offset: offset, reason))
+            case .member(let member):
+                let value = unsafe UnsafeRawBufferPointer(rebasing: body[member.value])
+                if unsafe member.isNamed("read", in: body) {
+                    if settings.read != nil { return .refused(.repeatedMember) }
+                    guard let rule = unsafe readRule(value) else { return .refused(.badRead) }
+                    settings.read = rule
+                } else if unsafe member.isNamed("write", in: body) {
+                    if settings.write != nil { return .refused(.repeatedMember) }
+                    guard let rule = unsafe writeRule(value) else { return .refused(.badWrite) }
+                    settings.write = rule
+                } else if unsafe member.isNamed("consistency", in: body) {
+                    if settings.consistency != nil { return .refused(.repeatedMember) }
+                    guard let consistency = unsafe consistency(value) else {
+                        return .refused(.badConsistency)
+                    }
+                    settings.consistency = consistency
+                } else if unsafe member.isNamed("spread", in: body) {
+                    if settings.spread != nil { return .refused(.repeatedMember) }
+                    let isTrue = unsafe value.elementsEqual("true".utf8)
+                    guard unsafe isTrue || value.elementsEqual("false".utf8) else {
+                        return .refused(.badSpread)
+                    }
+                    settings.spread = isTrue
+                } else if unsafe !member.isNamed("table", in: body) {
+                    return .refused(.unknownMember(member.name))
+                }
+            }
+        }
+    }
+
+    /// The most bytes that `write` writes.
+    static func byteCountMax(_ table: UnsafeRawBufferPointer) -> Int {
+        unsafe LooseText.byteCount(table) + 128
+    }
+
+    public static func write(
+        _ table: UnsafeRawBufferPointer, rules: TableRules, consistency: TableConsistency,
+        spread: Bool, into writer: inout ByteWriter
+    ) {
+        writer.write("{\"table\":")
+        unsafe LooseText.write(table, into: &writer)
+        writer.write(",\"read\":\"")
+        writer.write(rules.shownRead.word)
+        writer.write("\",\"write\":\"")
+        writer.write(rules.write.word)
+        writer.write("\",\"consistency\":\"")
+        writer.write(word(consistency))
+        writer.write("\"")
+        writeSpread(spread, into: &writer)
+        writer.write("}")
+    }
+
+    /// Writes a table's settings as they are stored. Inherited settings are left out.
+    public static func writeStored(_ info: TableInfo, into writer: inout ByteWriter) {
+        writer.write("{\"table\":0")
+        if let read = info.own.read { writeMember(",\"read\":\"", read.word, into: &writer) }
+        if let write = info.own.write { writeMember(",\"write\":\"", write.word, into: &writer) }
+        if info.consistency != .inherited {
+            writeMember(",\"consistency\":\"", word(info.consistency), into: &writer)
+        }
+        if let spread = info.spread { writeSpread(spread, into: &writer) }
+        writer.write("}")
+    }
+
+    /// Reads what `writeStored` wrote; nil if it is invalid.
+    public static func readStored(_ value: [UInt8]) -> TableSettings? {
+        guard case .settings(let settings) = unsafe value.withUnsafeBytes({ unsafe parse($0) })
+        else { return nil }
+        return settings
+    }
+
+    private static func writeSpread(_ spread: Bool, into writer: inout ByteWriter) {
+        let member: StaticString = spread ? ",\"spread\":true" : ",\"spread\":false"
+        writer.write(member)
+    }
+
+    private static func writeMember(
+        _ name: StaticString, _ word: StaticString, into writer: inout ByteWriter
+    ) {
+        writer.write(name)
+        writer.write(word)
+        writer.write("\"")
+    }
+
+    // MARK: Words
+
+    private static func readRule(_ value: UnsafeRawBufferPointer) -> ReadRule? {
+        ReadRule.allCases.first { unsafe isString(value, $0.word) }
+    }
+
+    private static func writeRule(_ value: UnsafeRawBufferPointer) -> WriteRule? {
+        WriteRule.allCases.first { unsafe isString(value, $0.word) }
+    }
+
+    private static func consistency(_ value: UnsafeRawBufferPointer) -> TableConsistency? {
+        if unsafe isString(value, "eventual") { return .eventual }
+        if unsafe isString(value, "strong") { return .strong }
+        return nil
+    }
+
+    public static func word(_ consistency: TableConsistency) -> StaticString {
+        consistency == .strong ? "strong" : "eventual"
+    }
+
+    private static func isString(_ value: UnsafeRawBufferPointer, _ word: StaticString) -> Bool {
+        unsafe JSONString.decodes(
+            value, to: UnsafeRawBufferPointer(start: word.utf8Start, count: word.utf8CodeUnitCount))
+    }
+}
+
+extension ReadRule {
+    public var word: StaticString {
+        switch self {
+        case .open: "public"
+        case .authenticated: "authenticated"
+        case .owner, .folder: "owner"
+        case .granted: "granted"
+        case .admin, .channels: "admin"
+        }
+    }
+}
+
+extension WriteRule {
+    public var word: StaticString {
+        switch self {
+        case .owner, .folder: "owner"
+        case .authenticated: "authenticated"
+        case .granted, .channels: "granted"
+        case .admin: "admin"
+        }
+    }
+}

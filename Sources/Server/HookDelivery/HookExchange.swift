@@ -1,0 +1,180 @@
+public import Accounts
+import Buffers
+import Glibc
+public import Hooks
+import Keyspace
+public import Machine
+public import Options
+import Pusher
+public import Replication
+public import Storage
+public import Synchronization
+
+/// Users make push hooks, so these have a backlog of their own and never hold back a webhook.
+struct HookBacklogs {
+    var webhooks = Backlog()
+    var pushes = Backlog()
+    /// A shard has dropped changes before they came here.
+    var hasMissed = false
+    /// Counts the scans. A new one ends the one before.
+    var scan = 0
+
+    subscript(isPush isPush: Bool) -> Backlog {
+        get { isPush ? pushes : webhooks }
+        _modify { if isPush { yield &pushes } else { yield &webhooks } }
+    }
+
+    var needsWholeScan: Bool { hasMissed || !webhooks.dropped.isEmpty }
+    var needsScan: Bool { needsWholeScan || !pushes.dropped.isEmpty }
+}
+
+/// What the shards, the `HookService` on shard 0 and the sender thread share.
+public final class HookExchange: @unchecked Sendable {
+    struct Post {
+        let number: UInt64
+        let delivery: Delivery
+        /// The VAPID key, for a push.
+        let pushKey: [UInt8]
+    }
+
+    struct Answer {
+        let number: UInt64
+        /// 0: there was none, for this reason.
+        var status = 0
+        var reason = ""
+        var retryAfterS: Int64 = 0
+    }
+
+    /// A node that takes over must still find the deletions that the last sender had not stored.
+    private static let tombstoneLifeMs: Int64 = 120_000
+    private static let stopMs: UInt64 = 500
+
+    public let pushContact: String?
+    public let rules: AddressRules
+    public let credentials: SharedCredentials
+    public let cluster: ClusterExchange
+    let log: Logger
+    let pusherApp: PusherApp?
+    let pusherURL: [UInt8]?
+    let startMs = Int64(Clock.wallMs())
+    /// By the monotonic clock. The thread sends them without shard 0.
+    let notices = Guarded(NoticeQueue())
+    let backlogs = Guarded(HookBacklogs())
+    let posts = Guarded<[Post]>([])
+    let answers = Guarded<[Answer]>([])
+    let metrics = Guarded(HookMetrics())
+    /// When the thread calls shard 0 next, by the monotonic clock. So the shards' loop needs no
+    /// timer for hooks.
+    let alarmMs = Atomic(UInt64.max)
+    let isStopping = Atomic(false)
+    let isRunning = Atomic(false)
+    /// Whether the node has hooks.
+    let hasHooks = Atomic(false)
+    public let isCalled = Atomic(false)
+    private let waker = Guarded<Waker?>(nil)
+    /// Only shard 0 uses it.
+    public lazy var service = HookService(self)
+
+    public init(
+        _ configuration: Configuration, _ credentials: SharedCredentials,
+        _ cluster: ClusterExchange, _ log: Logger
+    ) {
+        pushContact = configuration.pushContact
+        rules = AddressRules(allowed: configuration.pushNetworks)
+        (self.credentials, self.cluster, self.log) = (credentials, cluster, log)
+        pusherApp = PusherApp(configuration)
+        pusherURL = pusherApp?.webhookURL.map { Array($0.utf8) }
+        hasHooks.store(pusherURL != nil, ordering: .relaxed)
+    }
+
+    public var currentMetrics: HookMetrics {
+        var all = metrics.withLock { $0 }
+        all.add(notices.withLock { $0.metrics })
+        return all
+    }
+
+    public var isInUse: Bool { hasHooks.load(ordering: .relaxed) }
+
+    public func needlessTombstonesMs(at nowMs: Int64) -> Int64 {
+        isInUse ? nowMs - Self.tombstoneLifeMs : .max
+    }
+
+    /// Makes shard 0 run `tendHooks`.
+    public func call() {
+        guard !isCalled.exchange(true, ordering: .sequentiallyConsistent) else { return }
+        cluster.send(.hooks, to: 0)
+    }
+
+    /// Moves committed changes to the backlog of shard 0.
+    /// Returns the keys of the records of `ReservedTable.hooks` among them.
+    public func forwardChanges(of store: inout Store) -> [[UInt8]] {
+        var ownKeys: [[UInt8]] = []
+        var notes: [HookNote] = []
+        let safe = store.deliverable
+        while notes.count < 1024, let change = store.hooked.changes.first {
+            guard change.position <= safe else {
+                _ = store.makeSafe(change.position)
+                break
+            }
+            store.hooked.removeFirst()
+            if change.table == ReservedTable.hooks {
+                ownKeys.append(change.key)
+            } else {
+                notes.append(store.note(of: change))
+            }
+        }
+        let hasOverflowed = store.hooked.hasOverflowed
+        store.hooked.hasOverflowed = false
+        guard !notes.isEmpty || hasOverflowed else { return ownKeys }
+        let (filter, bytesMax) = (store.hooked.filter, store.replyMemory.client.backlogBytesMax)
+        backlogs.withLock { backlogs in
+            for note in notes {
+                var (hasWebhook, hasPush) = (false, false)
+                _ = unsafe note.subject.withParts { table, key in
+                    unsafe filter?.hasTopic(table, key) {
+                        hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
+                        hasPush = hasPush || backlogs.pushes.topics.contains($0)
+                        return false
+                    }
+                }
+                if hasWebhook { backlogs.webhooks.add(note, bytesMax: bytesMax) }
+                if hasPush { backlogs.pushes.add(note, bytesMax: bytesMax / 2) }
+            }
+            if hasOverflowed { backlogs.hasMissed = true }
+        }
+        call()
+        return ownKeys
+    }
+
+    /// Makes the thread call shard 0 at this time of day, unless it will do so earlier.
+    public func setAlarm(_ dueMs: Int64?, _ store: inout Store) {
+        guard let dueMs else { return }
+        let alarmMs = store.nowMs + UInt64(min(max(0, dueMs - store.wallMs), 60_000))
+        // Not `Atomic.min`: see docs/internals/compiler-workarounds.md.
+        guard alarmMs < self.alarmMs.load(ordering: .sequentiallyConsistent) else { return }
+        self.alarmMs.store(alarmMs, ordering: .sequentiallyConsistent)
+        wakeSender()
+    }
+
+    /// Wakes the thread. The first call starts it.
+    public func wakeSender() {
+        do throws(SystemError) {
+            try waker.withLock { (waker) throws(SystemError) in
+                if waker == nil { waker = try HookSender.start(self) }
+                waker?.wake()
+            }
+        } catch {
+            // The next change tries again.
+            alarmMs.store(.max, ordering: .sequentiallyConsistent)
+            log.error("hooks can't be sent", ("error", "\(error)"))
+        }
+    }
+
+    /// Waits until the thread has left libcurl, whose OpenSSL is torn down at exit.
+    public func stop() {
+        isStopping.store(true, ordering: .sequentiallyConsistent)
+        waker.withLock { $0?.wake() }
+        let endMs = Clock.monotonicMs() + Self.stopMs
+        while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < endMs { usleep(1000) }
+    }
+}

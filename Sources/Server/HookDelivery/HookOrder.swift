@@ -1,0 +1,256 @@
+import Accounts
+import Buffers
+public import HTTPAPI
+public import Hooks
+import Identity
+public import Keyspace
+import Machine
+public import Storage
+public import Wire
+
+/// A request about hooks, as shard 0 carries it out.
+public struct HookOrder: Sendable {
+    public enum Verb: Sendable {
+        case list(after: [UInt8], limit: Int, owner: [UInt8]?)
+        case get, put(Hook), delete
+        case see(Subject, LogOffset)
+        case pushKey
+    }
+
+    public typealias Answer = (status: HTTPStatus, body: ReplyBody)
+
+    /// Users can make no more hooks when the node has this many records of hooks.
+    private static let recordsMax = 1_000_000
+    /// A `seen` may reach the sender before the entry does, or while no node sends.
+    private static let seenLifeMs: Int64 = 3_600_000
+    /// Without a bound, one user's `seen` records could use up `recordsMax`.
+    private static let seenOfPrincipalMax = 256
+
+    /// A page of one owner's hooks looks at this many hooks at most.
+    private static let skippedMax = 20_000
+
+    public var verb: Verb
+    /// The hook's id; for a list, what all ids begin with.
+    let id: [UInt8]
+    let asker: Asker
+    /// It came to `/admin/hooks`.
+    let isOfAll: Bool
+
+    public init(verb: Verb, id: [UInt8], asker: Asker, isOfAll: Bool) {
+        (self.verb, self.id, self.asker, self.isOfAll) = (verb, id, asker, isOfAll)
+    }
+
+    public var writes: Bool {
+        switch verb {
+        case .list, .get, .pushKey: false
+        case .put, .delete, .see: true
+        }
+    }
+
+    /// Whether it needs the key for Web Push, and that is not made yet.
+    public func lacksPushKey(_ store: inout Store) -> Bool {
+        switch verb {
+        case .pushKey: store.record(.pushKey) == nil
+        case .put(let hook): hook.isPush && store.record(.pushKey) == nil
+        default: false
+        }
+    }
+
+    public func run(_ service: HookService, _ store: inout Store) -> Answer {
+        if case .list(let after, let limit, let owner) = verb {
+            return (.ok, ReplyBody(json: list(after, limit: limit, owner: owner, service, &store)))
+        }
+        if case .pushKey = verb {
+            guard let key = store.value(.pushKey).flatMap({ WebPush.Key(secret: $0) }) else {
+                return Self.error(.serviceUnavailable, "The key for Web Push does not exist yet")
+            }
+            return (.ok, .json(Array("{\"key\":\"".utf8) + key.publicText + Array("\"}".utf8)))
+        }
+        let old = service.living(store.hook(id), &store)
+        if case .put(let hook) = verb { return put(hook, replacing: old?.hook, service, &store) }
+        guard let old, isShown(old.hook, &store) else {
+            return Self.error(.notFound, "There is no hook with this name")
+        }
+        switch verb {
+        case .delete: return Self.refusal(service.delete(id, &store)) ?? (.noContent, .json([]))
+        case .see(let log, let offset):
+            guard old.hook.covers(log) else {
+                return Self.error(.badRequest, "The hook's topics do not name this log")
+            }
+            let name = HookRecord.seen(id: id, digest: log.digest)
+            guard offset > service.seen(name, &store)?.offset ?? .zero else {
+                return (.noContent, .json([]))
+            }
+            if store.record(name) == nil { makeRoomForSeen(&store) }
+            let status =
+                isFull(&store)
+                ? .outOfMemory
+                : store.write(
+                    name, Array(offset.text.utf8) + log.text, of: asker.principal,
+                    expiry: .at(store.wallMs + old.hook.waitMs + Self.seenLifeMs))
+            service.adopt(name.key, &store)
+            return Self.refusal(status) ?? (.noContent, .json([]))
+        default: return (.ok, ReplyBody(json: text(old, service, &store)))
+        }
+    }
+
+    private func put(
+        _ hook: Hook, replacing old: Hook?, _ service: HookService, _ store: inout Store
+    )
+        -> Answer
+    {
+        if let why = refusal(of: hook, &store) { return Self.error(.forbidden, why) }
+        if let old, old.isPush != hook.isPush || !isShown(old, &store) {
+            return Self.error(
+                .conflict,
+                "A hook of another kind, or with other topics, has this name: choose another"
+            )
+        }
+        if old == nil, !asker.mayAdminister {
+            var after: [UInt8] = []
+            let own = HookRecord.hook(id: Array(id.prefix(Identifier.textCount + 1))).key
+            let count = (store.hookKeys(own, after: &after, count: Hook.ofPrincipalMax) ?? []).count
+            {
+                guard case .hook(let id) = HookRecord($0) else { return false }
+                return service.living(store.hook(id), &store) != nil
+            }
+            let hasRoom = count < Hook.ofPrincipalMax || asker.isBackend
+            guard hasRoom, !isFull(&store) else {
+                return Self.error(
+                    .tooManyRequests,
+                    hasRoom ? "The node has too many hooks" : "You have 32 hooks: delete one")
+            }
+        }
+        if !asker.mayAdminister, hook.topics.count > old?.topics.count ?? 0,
+            service.indexBytes > store.replyMemory.client.bytesMax / 4
+        {
+            return Self.error(.tooManyRequests, "The node has too many hooks for --client-memory")
+        }
+        var hook = hook
+        hook.begin(atMs: store.wallMs, replacing: old)
+        let status = store.write(
+            .hook(id: id), hook.encoded, of: asker.principal,
+            expiry: hook.isPush ? .at(hook.putMs + Hook.pushLifeMs) : .never)
+        if let refusal = Self.refusal(status) { return refusal }
+        service.adopt(HookRecord.hook(id: id).key, &store)
+        var text = text(
+            StoredHook(id: id, number: store.hookNumber(id), hook: hook), service, &store)
+        if old == nil, !hook.isPush {
+            text = text.dropLast() + ",\"secret\":\"\(Delivery.text(ofSecret: hook.secret))\"}"
+        }
+        return (old == nil ? .created : .ok, ReplyBody(json: text))
+    }
+
+    /// Deletes the asker's oldest `seen` if there are too many. The sender has long heard of it.
+    private func makeRoomForSeen(_ store: inout Store) {
+        guard !asker.hasNoUserLimits else { return }
+        var after: [UInt8] = []
+        let own = HookRecord.seen(id: Array(id.prefix(Identifier.textCount + 1)), digest: []).key
+        let keys = store.hookKeys(own.dropLast(), after: &after, count: Self.seenOfPrincipalMax)
+        guard let keys, keys.count == Self.seenOfPrincipalMax else { return }
+        let dated = keys.compactMap { HookRecord($0) }.compactMap { name in
+            store.record(name).map { (name: name, stamp: $0.stamp) }
+        }
+        if let oldest = dated.min(by: { $0.stamp < $1.stamp }) { store.write(oldest.name, nil) }
+    }
+
+    private func isFull(_ store: inout Store) -> Bool {
+        !asker.mayAdminister && store.keyspace.count(of: ReservedTable.hooks) >= Self.recordsMax
+    }
+
+    /// Why the asker could not make this hook. The rule is that of `subscribe`.
+    private func refusal(of hook: Hook, _ store: inout Store) -> StaticString? {
+        guard hook.isPush || asker.mayAdminister else { return "Only the admin may make a webhook" }
+        for topic in hook.topics + [hook.unless].compactMap(\.self) {
+            let why: StaticString? = unsafe topic.withParts(asTopic: true) { name, key in
+                let table = unsafe store.table(name, adding: false)
+                let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
+                let lists = store.topicLists(of: asker) ?? []
+                let isNamed = unsafe lists.withUnsafeBytes {
+                    topic.isPrefix
+                        ? unsafe Grants.touch($0, .read, table: name, prefix: key)
+                        : unsafe Grants.name($0, .read, table: name, key: key)
+                }
+                let access = table.map { store.reading($0, asker) }
+                let isAdmitted =
+                    access.map { unsafe topic.isPrefix ? $0.admits(prefix: key) : $0.admits(key) }
+                    ?? rules.reading(asker).admits(isNamed: isNamed)
+                return isAdmitted ? nil : Store.mayNotRead(rules, asker)
+            }
+            if let why { return why }
+        }
+        return nil
+    }
+
+    /// A narrowed credential sees only the hooks that it could make.
+    private func isShown(_ hook: Hook, _ store: inout Store) -> Bool {
+        let isNarrowed = asker.grants != 0 || asker.rights.contains(.readsNothing) || !hook.isPush
+        return asker.mayAdminister || !isNarrowed || refusal(of: hook, &store) == nil
+    }
+
+    private func list(
+        _ after: [UInt8], limit: Int, owner: [UInt8]?, _ service: HookService, _ store: inout Store
+    )
+        -> String
+    {
+        let prefix = HookRecord.hook(id: id).key
+        var place = after.isEmpty ? [] : prefix + after
+        var texts: [String] = []
+        var left = owner == nil ? limit : Self.skippedMax
+        while left > 0, texts.count < limit,
+            let keys = store.hookKeys(prefix, after: &place, count: limit - texts.count)
+        {
+            left -= limit - texts.count
+            for key in keys {
+                guard case .hook(let id) = HookRecord(key),
+                    owner == nil || owner == store.ownerName(ofHook: id),
+                    let stored = service.living(store.hook(id), &store),
+                    isShown(stored.hook, &store)
+                else { continue }
+                texts.append(text(stored, service, &store))
+            }
+        }
+        let last = String(decoding: place.dropFirst(prefix.count), as: UTF8.self)
+        let isMore = !place.isEmpty && store.hookKeys(prefix, after: &place, count: 1) != nil
+        return
+            "{\"hooks\":[\(texts.joined(separator: ","))],\"next\":\(isMore ? "\"\(last)\"" : "null")}"
+    }
+
+    private func text(_ stored: StoredHook, _ service: HookService, _ store: inout Store) -> String
+    {
+        func quoted(_ text: [UInt8]?) -> String {
+            text.map { String(decoding: LooseText.quoted($0), as: UTF8.self) } ?? "null"
+        }
+        let hook = stored.hook
+        let status = service.status(of: stored, &store)
+        let owner = service.asker(of: hook, &store).map {
+            unsafe Array(store.owners.name(of: $0.principal.rawValue))
+        }
+        // The path of an endpoint is the browser's secret.
+        let url = hook.isPush ? Destination(hook.url)?.origin : hook.url
+        let wait = hook.waitMs % 1000 == 0 ? "\(hook.waitMs / 1000)s" : "\(hook.waitMs)ms"
+        return """
+            {\(isOfAll ? "\"id\":\(quoted(stored.id))," : "")"name":"\(HookService.name(stored.id))",\
+            "owner":\(quoted(owner)),"kind":"\(hook.isPush ? "push" : "webhook")",\
+            "topics":[\(hook.topics.map { quoted($0.text) }.joined(separator: ","))],\
+            "url":\(quoted(url)),"wait":"\(wait)","unless":\(quoted(hook.unless?.text)),\
+            "owed":\(status.owed),"last_error":\(quoted(status.lastError.map { Array($0.utf8) })),\
+            "last_error_at":\(status.lastError == nil ? "null" : "\(status.lastErrorMs)"),\
+            "stopped":\(status.isStopped(hook)),\
+            "expires_at":\(hook.isPush ? "\(hook.putMs + Hook.pushLifeMs)" : "null")}
+            """
+    }
+
+    public static func error(_ status: HTTPStatus, _ sentence: StaticString) -> Answer {
+        (status, .error(ErrorText(sentence)))
+    }
+
+    private static func refusal(_ status: Reply.Status) -> Answer? {
+        switch status {
+        case _ where status.isStored: nil
+        case .unwritable: error(.serviceUnavailable, "The disk refuses writes: see /ready")
+        case .overQuota: error(.insufficientStorage, "This would exceed your quota: delete records")
+        default: error(.insufficientStorage, "The node is at --max-memory")
+        }
+    }
+}

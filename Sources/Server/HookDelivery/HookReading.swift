@@ -1,0 +1,198 @@
+import Buffers
+public import Hooks
+import Identity
+public import Keyspace
+import Pusher
+public import Storage
+import Wire
+
+/// Reads what one attempt sends, on the shard of its key.
+public struct HookReading: Sendable {
+    public enum Result: Sendable {
+        /// `followsGap`: retention has dropped entries that were pending.
+        case message(Delivery, DeliveryQueue.Part, followsGap: Bool)
+        /// Nothing is sent now.
+        case outcome(DeliveryQueue.Outcome)
+    }
+
+    /// How soon to look again when a key is locked, a page has not arrived, or memory is short.
+    public static let retryMs: Int64 = 50
+    /// A longer value does not fit a push, even if it is a string of escapes.
+    private static let pushedBytesMax = 6 * WebPush.messageBytesMax + 2
+
+    public let number: UInt64
+    public let hook: Hook
+    public let asker: Asker
+    public let subject: Subject
+    let event: HookEvent
+    let isRestored: Bool
+    /// The entries up to here are not sent: they were seen, or are older than the hook.
+    let floor: LogOffset
+    /// A client is present at the key of `unless`, so what is due is dropped.
+    public var isUnwanted = false
+
+    public func read(_ store: inout Store, _ key: Key?) -> Result {
+        guard let key, let record = store.keyspace.get(key, at: store.wallMs) else {
+            return readEnd(key.flatMap { store.keyspace.lastVersion(of: $0) })
+        }
+        guard store.shows(record, to: asker) else { return .outcome(.dropped(.all)) }
+        if record.kind != .log || hook.isForPusher { return readValue(record, &store) }
+        guard let entries = event.entries else {
+            // The log's own note follows.
+            return event.kind == .updated ? .outcome(.dropped(.all)) : readEnd(nil)
+        }
+        return readEntry(of: record, entries, &store)
+    }
+
+    private func readEnd(_ last: Record?) -> Result {
+        var end = event
+        if isRestored, let last, last.isTombstone, event.kind == .updated {
+            end = HookEvent(
+                last.expiry == nil ? .deleted : .expired, revision: last.stamp.rawValue,
+                version: last.version)
+        } else if isRestored, last == nil, event.kind == .updated {
+            (end.kind, end.version) = (.deleted, event.version + 1)
+        }
+        // If the key has changed again, the note of that change follows.
+        guard !hook.isPush, !isUnwanted, end.kind != .updated,
+            isRestored || last?.stamp.rawValue ?? 0 <= end.revision
+        else { return .outcome(.dropped(.all)) }
+        if hook.isForPusher { return pusherMessage(isHeld: false, .all) }
+        let text = unsafe subject.withParts { table, key in
+            let text = unsafe EventText(gone: key, table: table, version: end.version, as: end.kind)
+            return Self.bytes(text.byteCount, text.write)
+        }
+        return message(text, "\(end.revision) gone", .all)
+    }
+
+    private func readValue(_ record: Record, _ store: inout Store) -> Result {
+        let part = DeliveryQueue.Part.value(revision: record.revision)
+        if isUnwanted { return .outcome(.dropped(part)) }
+        if hook.isForPusher { return pusherMessage(isHeld: true, part) }
+        var text = unsafe EventText(
+            .updated, table: store.tableName(record.table), record: record,
+            owner: store.owners.name(of: record.owner.rawValue), version: record.version)
+        var body: [UInt8]?
+        if !hook.isPush {
+            switch store.render(text, record, of: record.table, .exactLength, mayWait: true) {
+            case .length(let count) where store.hasRoom(forText: count): break
+            case .tooLong: text.isTooLong = true
+            case .length, .later, .text: return later(store.wallMs)
+            }
+            body = Self.bytes(text.byteCount, text.write)
+        } else if record.valueCount <= Self.pushedBytesMax {
+            body =
+                record.kind == .bytes
+                ? unsafe Array(record.value)
+                : JSONObject(Self.bytes(text.byteCount, text.write))?["value"].flatMap(Self.raw)
+        }
+        return message(
+            fitting(body, "Updated"), "\(record.revision)", part, expiresAtMs: record.expiresAt)
+    }
+
+    private func readEntry(of record: Record, _ entries: HookEvent.Entries, _ store: inout Store)
+        -> Result
+    {
+        let (log, after) = (Log(record), max(entries.after, floor))
+        var cursor = store.seek(log, hook.isPush ? .end : .after(after))
+        var found: LogEntry?
+        if hook.isPush {
+            // Only the newest entries are pending.
+            var left = entries.count
+            while left > 0, let entry = store.previous(&cursor), entry.offset > after {
+                if entry.offset <= entries.end { (found, left) = (entry, left - 1) }
+            }
+        } else if after < entries.end {
+            // Retention has dropped the entry at `after`, or the cluster has lost it.
+            if cursor.state == .gone {
+                cursor = store.seek(log, .since(ms: after.stamp.milliseconds))
+            }
+            repeat { found = store.next(&cursor) } while found.map({ $0.offset <= after }) == true
+        }
+        if cursor.state == .missing { return later(store.wallMs) }
+        guard let entry = found, entry.offset <= entries.end else {
+            guard entries.closes, log.isClosed, !isUnwanted else { return .outcome(.dropped(.all)) }
+            return message(text(.closed, nil, log), "\(record.created.rawValue) closed", .all)
+        }
+        let (dueMs, part) = (
+            entry.timeMs + hook.waitMs, DeliveryQueue.Part.entries(upTo: entry.offset)
+        )
+        if hook.waitMs > 0, dueMs > store.wallMs { return .outcome(.postponed(untilMs: dueMs)) }
+        if isUnwanted { return .outcome(.dropped(part)) }
+        var body: [UInt8]?
+        if !hook.isPush {
+            guard unsafe store.hasRoom(forText: entry.bytes.count) else {
+                return later(store.wallMs)
+            }
+            body = text(.appended, entry, log)
+        } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
+            body =
+                entry.kind == .data && !log.holdsJSON
+                ? unsafe Array(entry.bytes) : Self.raw(text(.appended, entry, log))
+        }
+        return message(
+            fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
+            expiresAtMs: record.expiresAt, followsGap: !hook.isPush && after < log.start)
+    }
+
+    private func pusherMessage(isHeld: Bool, _ part: DeliveryQueue.Part) -> Result {
+        let text = unsafe subject.withParts {
+            unsafe Webhook.text(ofKey: Array($1), isHeld: isHeld)
+        }
+        return text.map { message($0, "", part) } ?? .outcome(.dropped(.all))
+    }
+
+    private func later(_ nowMs: Int64) -> Result {
+        .outcome(.postponed(untilMs: nowMs + Self.retryMs))
+    }
+
+    private func message(
+        _ body: [UInt8], _ change: String, _ part: DeliveryQueue.Part, expiresAtMs: Int64 = 0,
+        followsGap: Bool = false
+    ) -> Result {
+        let isEntry = if case .entries = part { true } else { false }
+        return .message(
+            Delivery(
+                hook, body, about: subject, change: change, isEntry: isEntry,
+                expiresAtMs: expiresAtMs), part, followsGap: followsGap)
+    }
+
+    /// The body, or the event without its value if the body is too long for a push.
+    private func fitting(_ body: [UInt8]?, _ event: String, offset: LogOffset? = nil) -> [UInt8] {
+        if let body, !hook.isPush || body.count <= WebPush.messageBytesMax { return body }
+        let names = unsafe subject.withParts { table, key in
+            unsafe "\"table\":\(Self.quoted(table)),\"key\":\(Self.quoted(key))"
+        }
+        let place = offset.map { ",\"offset\":\"\($0.text)\"" } ?? ""
+        let text = Array("{\"event\":\"\(event)\",\(names)\(place)}".utf8)
+        // A key of a thousand control characters is too long by itself.
+        return text.count <= WebPush.messageBytesMax ? text : Array("{\"event\":\"\(event)\"}".utf8)
+    }
+
+    private func text(_ kind: LogEventHead.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
+        unsafe subject.withParts { table, key in
+            let text = unsafe LogEventText(
+                LogEventHead(kind, at: entry?.offset ?? log.end), table: table, key: key,
+                entry: entry,
+                isJSON: log.holdsJSON)
+            return Self.bytes(text.byteCount, text.write)
+        }
+    }
+
+    /// The field `value` of an object: a string as it is, other JSON as its text.
+    private static func raw(_ object: [UInt8]) -> [UInt8]? {
+        JSONObject(object)?["value"].map { JSONObject.string($0) ?? $0 }
+    }
+
+    private static func quoted(_ text: UnsafeRawBufferPointer) -> String {
+        unsafe String(decoding: LooseText.quoted(Array(text)), as: UTF8.self)
+    }
+
+    private static func bytes(_ count: Int, _ write: (inout ByteWriter) -> Void) -> [UInt8] {
+        unsafe Array(unsafeUninitializedCapacity: count) { place, written in
+            var writer = unsafe ByteWriter(place.baseAddress.unsafelyUnwrapped, capacity: count)
+            write(&writer)
+            written = writer.count
+        }
+    }
+}

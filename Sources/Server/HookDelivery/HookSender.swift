@@ -1,0 +1,143 @@
+import CCurl
+import Glibc
+import Hooks
+import Identity
+import Machine
+import Pusher
+import Synchronization
+
+/// The thread that signs, encrypts and sends the requests of hooks. It decides nothing: every
+/// answer goes back to the `HookService` or the `NoticeQueue`.
+@safe final class HookSender: @unchecked Sendable {
+    private static let timeoutMs = 15_000
+    /// A push takes about 0.2 ms to encrypt. Answers are read between two such batches.
+    private static let batchMax = 32
+
+    private let exchange: HookExchange
+    private let posts: OpaquePointer
+    private var tokens: PushTokens
+
+    static func start(_ exchange: HookExchange) throws(SystemError) -> Waker {
+        let waker = try Waker.make()
+        let check: posts_check = { context, kind, high, low, isIPv6 in
+            let exchange = unsafe Unmanaged<HookExchange>.fromOpaque(context!).takeUnretainedValue()
+            let isAllowed = exchange.rules.allows(
+                IPAddress(high: high, low: low), isIPv6: isIPv6 != 0,
+                isPush: Int(kind) & POSTS_PUSH != 0, isSecure: Int(kind) & POSTS_SECURE != 0)
+            return isAllowed ? 1 : 0
+        }
+        let context = unsafe Unmanaged.passUnretained(exchange).toOpaque()
+        guard let posts = unsafe posts_make(waker.descriptor, check, context) else {
+            waker.close()
+            throw SystemError("epoll_create", EMFILE, hint: "raise ulimit -n")
+        }
+        let sender = unsafe HookSender(exchange, posts)
+        _ = try Thread.start(name: "hooks") { sender.run() }
+        return waker
+    }
+
+    private init(_ exchange: HookExchange, _ posts: OpaquePointer) {
+        self.exchange = exchange
+        unsafe self.posts = posts
+        tokens = PushTokens(contact: exchange.pushContact ?? "")
+    }
+
+    private func run() {
+        exchange.isRunning.store(true, ordering: .sequentiallyConsistent)
+        defer { exchange.isRunning.store(false, ordering: .releasing) }
+        var waiting: ArraySlice<HookExchange.Post> = []
+        while !exchange.isStopping.load(ordering: .sequentiallyConsistent) {
+            exchange.posts.withLock {
+                waiting += $0
+                $0 = []
+            }
+            var answers: [HookExchange.Answer] = []
+            for post in waiting.prefix(Self.batchMax) {
+                guard let reason = begin(post) else { continue }
+                answers.append(HookExchange.Answer(number: post.number, reason: reason))
+            }
+            waiting = waiting.count > Self.batchMax ? waiting.dropFirst(Self.batchMax) : []
+            let alarmMs = exchange.alarmMs.load(ordering: .sequentiallyConsistent)
+            let wakeMs = min(alarmMs, beginNotices())
+            let leftMs = wakeMs - min(wakeMs, Clock.monotonicMs())
+            unsafe posts_wait(
+                posts, answers.isEmpty && waiting.isEmpty ? Int32(clamping: leftMs) : 0)
+            var result = unsafe posts_result()
+            while unsafe posts_next(posts, &result) != 0 {
+                let answer = unsafe answer(result)
+                if NoticeQueue.isNotice(answer.number) {
+                    endNotice(answer.number, isDelivered: (200..<300).contains(answer.status))
+                } else {
+                    answers.append(answer)
+                }
+            }
+            exchange.answers.withLock { $0 += answers }
+            let isDue =
+                alarmMs <= Clock.monotonicMs()
+                && exchange.alarmMs.compareExchange(
+                    expected: alarmMs, desired: .max, ordering: .sequentiallyConsistent
+                ).exchanged
+            if isDue || !answers.isEmpty { exchange.call() }
+        }
+    }
+
+    /// Returns when the next one is due, by the monotonic clock.
+    private func beginNotices() -> UInt64 {
+        guard let url = exchange.pusherURL else { return .max }
+        let nowMs = Int64(Clock.monotonicMs())
+        while let (number, message) = exchange.notices.withLock({ $0.next(atMs: nowMs) }) {
+            let delivery = Delivery(
+                Hook(pusherURL: url), message, about: Subject([]), change: "", isEntry: false,
+                expiresAtMs: 0)
+            let post = HookExchange.Post(number: number, delivery: delivery, pushKey: [])
+            if begin(post) != nil { endNotice(number, isDelivered: false) }
+        }
+        return exchange.notices.withLock { $0.nextDueMs }.map { UInt64($0) } ?? .max
+    }
+
+    private func endNotice(_ number: UInt64, isDelivered: Bool) {
+        let nowMs = Int64(Clock.monotonicMs())
+        exchange.notices.withLock { $0.finish(number, isDelivered: isDelivered, atMs: nowMs) }
+    }
+
+    /// Returns why the request could not begin.
+    private func begin(_ post: HookExchange.Post) -> String? {
+        let (hook, nowMs) = (post.delivery.hook, Int64(Clock.wallMs()))
+        guard let url = Destination(hook.url) else { return "The URL is not valid" }
+        var request = (fields: [String](), body: post.delivery.message)
+        if hook.isPush {
+            guard
+                let token = tokens.authorization(
+                    for: url.origin, secret: post.pushKey, atS: UInt64(nowMs / 1000)),
+                let sender = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes)),
+                let encrypted = post.delivery.encrypted(
+                    sender: sender, salt: Randomness.bytes(WebPush.saltBytes), authorization: token,
+                    atMs: nowMs)
+            else { return "The push could not be encrypted" }
+            request = encrypted
+        } else if hook.isForPusher {
+            guard let app = exchange.pusherApp else { return "The node has no PUSHER_APP_SECRET" }
+            request = Webhook.request(about: post.delivery.message, of: app, atMs: nowMs)
+        } else {
+            request.fields = post.delivery.signedFields(atS: nowMs / 1000)
+        }
+        let kind = (hook.isPush ? POSTS_PUSH : 0) | (url.isSecure ? POSTS_SECURE : 0)
+        let reason = unsafe posts_start(
+            posts, post.number, Int32(kind), String(decoding: hook.url, as: UTF8.self),
+            request.fields.joined(separator: "\0") + "\0", request.body, request.body.count,
+            Self.timeoutMs)
+        return unsafe reason.map { unsafe String(cString: $0) }
+    }
+
+    private func answer(_ result: posts_result) -> HookExchange.Answer {
+        var answer = unsafe HookExchange.Answer(
+            number: result.number, status: result.status, retryAfterS: result.retry_after_s)
+        guard answer.status < 200 else { return answer }
+        answer.status = 0
+        answer.reason =
+            unsafe result.is_refused != 0
+            ? "The receiver's address is not allowed: see docs/reference/hooks.md"
+            : String(cString: result.reason)
+        return answer
+    }
+}

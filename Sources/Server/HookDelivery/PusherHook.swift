@@ -1,0 +1,74 @@
+import Buffers
+import Hooks
+import Identity
+import Keyspace
+import Machine
+public import Pusher
+import Replication
+public import Storage
+
+/// The hook of PUSHER_WEBHOOK_URL. It watches the held records of members and of occupied channels.
+extension Hook {
+    /// No request can make a hook of this user.
+    static let pusherID = HookRecord.id(OwnerNumbers.nobody, Array("pusher".utf8))
+
+    init(pusherURL url: [UInt8]) {
+        let maker = Maker(
+            user: .admin, apiKey: nil, rights: Asker.admin.rights.rawValue, grants: nil,
+            era: EndedLogins.Era(password: 0, loggedOutS: 0))
+        self.init(topics: Webhook.topics.map { Subject($0) }, url: url, maker: maker)
+        // Several nodes may make it at once. What is pending belongs to each of these.
+        createdMs = 1
+    }
+}
+
+extension HookService {
+    /// At its start a node makes the stored hook agree with its environment. Later it only replaces
+    /// a missing one, so that nodes with different URLs do not fight.
+    public func keepPusherHook(_ store: inout Store) {
+        let url = exchange.pusherURL
+        guard url != nil || !isPusherHookSet else { return }
+        if store.isInCluster, exchange.cluster.view.withLock({ $0?.isCaughtUp }) != true { return }
+        let old = store.hook(Hook.pusherID)
+        if let old,
+            isPusherHookSet || old.hook.url == url && !status(of: old, &store).isStopped(old.hook)
+        {
+            isPusherHookSet = true
+            return
+        }
+        guard let url else {
+            isPusherHookSet = old == nil || delete(Hook.pusherID, &store).isStored
+            return
+        }
+        var hook = Hook(pusherURL: url)
+        hook.sinceMs = old?.hook.sinceMs ?? exchange.startMs
+        hook.putMs = max(store.wallMs, (old?.hook.putMs ?? 0) + 1)
+        let name = HookRecord.hook(id: Hook.pusherID)
+        isPusherHookSet = store.write(name, hook.encoded).isStored
+        adopt(name.key, &store)
+    }
+
+    /// Anybody can occupy channels. That must not fill the hook until it stops, and so drops the
+    /// events of members too.
+    func dropsForPusher(_ note: HookNote, _ stored: StoredHook, _ store: inout Store) -> Bool {
+        // A pending key takes at most 512 bytes.
+        let owedMax = min(DeliveryQueue.keysMax / 2, store.replyMemory.client.bytesMax / 8 / 512)
+        guard stored.hook.isForPusher, queue.status(of: stored.number).owed >= owedMax,
+            unsafe note.subject.withParts({ unsafe $1.starts(with: ChannelKey.occupiedPrefix) })
+        else { return false }
+        metrics.drops += 1
+        return true
+    }
+}
+
+extension HookExchange {
+    /// Sends one of Pusher's webhooks from this node. Any shard may call it.
+    public func post(_ event: WebhookEvent) {
+        guard pusherURL != nil else { return }
+        let (message, nowMs) = (Webhook.text(of: event), Int64(Clock.monotonicMs()))
+        let isOfStranger = if case .cacheMiss = event { true } else { false }
+        if notices.withLock({ $0.add(message, isOfStranger: isOfStranger, atMs: nowMs) }) {
+            wakeSender()
+        }
+    }
+}

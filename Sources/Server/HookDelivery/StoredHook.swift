@@ -1,0 +1,137 @@
+import Cluster
+public import Hooks
+import Identity
+public import Keyspace
+import Machine
+public import Storage
+
+/// A hook as shard 0 has it.
+struct StoredHook {
+    let id: [UInt8]
+    /// The hash of its record's key.
+    let number: UInt64
+    let hook: Hook
+    /// Orders the puts of all nodes.
+    var stamp = Stamp(rawValue: 0)
+}
+
+extension Store {
+    mutating func record(_ name: HookRecord) -> Record? {
+        unsafe name.key.withUnsafeBytes {
+            unsafe keyspace.get(Key(ReservedTable.hooks, $0, keyspace.hashing), at: wallMs)
+        }
+    }
+
+    mutating func value(_ name: HookRecord) -> [UInt8]? {
+        record(name).map { unsafe Array($0.value) }
+    }
+
+    /// Writes a record; nil deletes it. One with an owner counts for their quota.
+    @discardableResult
+    mutating func write(
+        _ name: HookRecord, _ value: [UInt8]?, of owner: RecordOwner = .system,
+        expiry: Expiry = .never
+    ) -> Reply.Status {
+        keyspace.sparesReserve = owner != .system
+        defer { keyspace.sparesReserve = false }
+        return unsafe name.key.withUnsafeBytes { key in
+            unsafe (value ?? []).withUnsafeBytes { bytes in
+                unsafe change(
+                    Command(
+                        value == nil ? .delete : .put,
+                        Key(ReservedTable.hooks, key, keyspace.hashing), by: owner, reach: .all,
+                        value: Value(.bytes, bytes), expiry: expiry)
+                ).status
+            }
+        }
+    }
+
+    mutating func hookNumber(_ id: [UInt8]) -> UInt64 {
+        unsafe HookRecord.hook(id: id).key.withUnsafeBytes {
+            unsafe keyspace.hashing.hash(ReservedTable.hooks, $0)
+        }
+    }
+
+    mutating func hook(_ id: [UInt8]) -> StoredHook? { hook(number: hookNumber(id)) }
+
+    mutating func hook(number: UInt64) -> StoredHook? {
+        guard let record = keyspace.record(withHash: number, at: wallMs),
+            record.table == ReservedTable.hooks, case .hook(let id) = unsafe HookRecord(record.key),
+            let hook = unsafe Hook(encoded: Array(record.value))
+        else { return nil }
+        return StoredHook(id: id, number: number, hook: hook, stamp: record.stamp)
+    }
+
+    mutating func ownerName(ofHook id: [UInt8]) -> [UInt8]? {
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        guard let user = unsafe Identifier(id.span.bytes, 0..<Identifier.textCount),
+            let number = unsafe owners.number(adding: user, name: nameless)
+        else { return nil }
+        return unsafe Array(owners.name(of: number))
+    }
+
+    /// The next keys of `ReservedTable.hooks` with a prefix. nil: there are no more.
+    mutating func hookKeys(_ prefix: [UInt8], after: inout [UInt8], count: Int) -> [[UInt8]]? {
+        var keys: [[UInt8]] = []
+        let last = unsafe prefix.withUnsafeBytes { prefix in
+            var page = unsafe after.withUnsafeBytes {
+                unsafe keyspace.list(ReservedTable.hooks, prefix: prefix, after: $0, steps: count)
+            }
+            while let record = keyspace.next(&page, at: wallMs) {
+                keys.append(unsafe Array(record.key))
+            }
+            return page.last.map { unsafe Array($0.key) }
+        }
+        guard let last else { return nil }
+        after = last
+        return keys
+    }
+
+    /// The table of a key, if it exists, and the key.
+    public mutating func with<Result>(
+        _ subject: Subject, asTopic: Bool = false,
+        _ body: (inout Store, TableNumber?, UnsafeRawBufferPointer) -> Result
+    ) -> Result {
+        unsafe subject.withParts(asTopic: asTopic) { name, key in
+            let table = unsafe table(name, adding: false)
+            return unsafe body(&self, table, key)
+        }
+    }
+
+    public mutating func shows(_ subject: Subject, to asker: Asker) -> Bool {
+        unsafe with(subject) { store, table, key in
+            let key = table.map { unsafe Key($0, key, store.keyspace.hashing) }
+            let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
+            return record.map { store.shows($0, to: asker) } ?? false
+        }
+    }
+
+    mutating func note(of change: HookedChange) -> HookNote {
+        let subject = unsafe change.key.withUnsafeBytes {
+            unsafe Subject(table: tableName(change.table), key: $0)
+        }
+        let entries = change.entries.map {
+            HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)
+        }
+        return HookNote(
+            subject,
+            HookEvent(
+                change.kind, revision: change.revision, version: change.version, entries: entries),
+            owner: change.owner.rawValue, stamp: change.stamp, expiry: change.expiry,
+            isFound: change.isFound)
+    }
+
+    /// Makes the key for Web Push unless there is one. False: it could not be stored.
+    public mutating func makePushKey() -> Bool {
+        while record(.pushKey) == nil {
+            guard let key = WebPush.Key(secret: Randomness.bytes(WebPush.Key.secretBytes))
+            else { continue }
+            guard write(.pushKey, key.secret).isStored else { return false }
+        }
+        return true
+    }
+}
+
+extension Reply.Status {
+    var isStored: Bool { [.created, .updated, .deleted, .missing].contains(self) }
+}

@@ -1,0 +1,177 @@
+public import Identity
+import Keyspace
+
+/// A subscription that the node keeps for somebody who is not connected.
+public struct Hook: Equatable, Sendable {
+    /// The most hooks of one principal, but for the admin and backends.
+    public static let ofPrincipalMax = 32
+    /// A push hook ends this long after its last PUT. Browsers leave without notice.
+    public static let pushLifeMs: Int64 = 30 * 86_400_000
+
+    /// The credential of the last PUT, as far as it outlives its token.
+    public struct Maker: Equatable, Sendable {
+        public var user: Identifier
+        public var apiKey: Identifier?
+        /// The bits of `Asker.Rights`.
+        public var rights: UInt32
+        /// The packed topic lists; nil if the credential has none.
+        public var grants: [UInt8]?
+        public var era: EndedLogins.Era
+        /// `ApplicationClaims.session`, if the token had a `sid`.
+        public var session: Identifier?
+
+        public init(
+            user: Identifier, apiKey: Identifier?, rights: UInt32, grants: [UInt8]?,
+            era: EndedLogins.Era
+        ) {
+            (self.user, self.apiKey, self.rights) = (user, apiKey, rights)
+            (self.grants, self.era) = (grants, era)
+        }
+    }
+
+    public var topics: [Subject]
+    public var url: [UInt8]
+    /// The key of a webhook's signatures, or a push subscription's `auth`.
+    public var secret: [UInt8]
+    /// A push subscription's `p256dh`. Empty for a webhook.
+    public var point: [UInt8]
+    public var waitMs: Int64
+    public var unless: Subject?
+    public var maker: Maker
+    /// Tells this hook from an earlier one of the same name.
+    public var createdMs: Int64 = 0
+    /// After a crash, changes before this time are not sent.
+    public var sinceMs: Int64 = 0
+    public var putMs: Int64 = 0
+
+    public var isPush: Bool { !point.isEmpty }
+
+    /// It sends Pusher's events, signed with the app's secret, which is not stored.
+    public var isForPusher: Bool { !isPush && secret.isEmpty }
+
+    public func covers(_ subject: Subject) -> Bool { topics.contains { $0.covers(subject) } }
+
+    /// Sets the times of a hook that is put. One that replaces `old` keeps its identity, and a
+    /// webhook its secret.
+    public mutating func begin(atMs nowMs: Int64, replacing old: Hook?) {
+        // Changes of this millisecond may have come before the hook.
+        (createdMs, sinceMs, putMs) = (nowMs, nowMs + 1, nowMs)
+        guard let old else { return }
+        createdMs = old.createdMs
+        putMs = max(nowMs, old.putMs + 1)
+        // The last changes of the old topics may not be stored as pending yet.
+        sinceMs = topics == old.topics ? old.sinceMs : max(old.sinceMs, nowMs - Checkpoint.lagMsMax)
+        if !isPush { secret = old.secret }
+    }
+
+    public var encoded: [UInt8] {
+        var packer = Packer()
+        packer.add(topics.count)
+        for topic in topics { packer.add(topic.text) }
+        for text in [url, secret, point, unless?.text ?? [], maker.grants ?? []] {
+            packer.add(text)
+        }
+        for number in [waitMs, createdMs, sinceMs, putMs] { packer.add(number) }
+        let key = maker.apiKey ?? Identifier(high: 0, low: 0)
+        for word in [maker.user.high, maker.user.low, key.high, key.low] { packer.add(word) }
+        packer.add(maker.rights)
+        packer.add(maker.grants != nil)
+        packer.add(maker.era.password)
+        packer.add(maker.era.loggedOutS)
+        if let session = maker.session {
+            packer.add(session.high)
+            packer.add(session.low)
+        }
+        return packer.bytes
+    }
+}
+
+extension Hook {
+    /// A hook that `isForPusher`.
+    public init(topics: [Subject], url: [UInt8], maker: Maker) {
+        (self.topics, self.url, self.maker) = (topics, url, maker)
+        (secret, point, waitMs) = ([], [], 0)
+    }
+
+    public init?(encoded: [UInt8]) {
+        var read = Unpacker(encoded)
+        topics = (0..<read.count()).map { _ in Subject(read.text()) }
+        (url, secret, point) = (read.text(), read.text(), read.text())
+        let (held, grants) = (read.text(), read.text())
+        unless = held.isEmpty ? nil : Subject(held)
+        (waitMs, createdMs, sinceMs, putMs) = (
+            read.number(), read.number(), read.number(), read.number()
+        )
+        let user = Identifier(high: read.number(), low: read.number())
+        let key = Identifier(high: read.number(), low: read.number())
+        maker = Maker(
+            user: user, apiKey: key.high | key.low == 0 ? nil : key, rights: read.number(),
+            grants: read.flag() ? grants : nil,
+            era: EndedLogins.Era(password: read.number(), loggedOutS: read.number()))
+        if !read.isAtEnd { maker.session = Identifier(high: read.number(), low: read.number()) }
+        guard read.isValid else { return nil }
+    }
+}
+
+/// `table/key`. As a topic it may end in `*`, and then names all keys with that prefix.
+public struct Subject: Hashable, Sendable {
+    public let text: [UInt8]
+
+    public init(_ text: [UInt8]) { self.text = text }
+
+    public init(table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer) {
+        var text: [UInt8] = []
+        text.reserveCapacity(table.count + 1 + key.count)
+        unsafe text.append(contentsOf: table)
+        text.append(UInt8(ascii: "/"))
+        unsafe text.append(contentsOf: key)
+        self.text = text
+    }
+
+    public var isPrefix: Bool { text.last == UInt8(ascii: "*") }
+
+    /// Calls `body` with the table's name and the key. `asTopic` leaves out the star of a prefix.
+    public func withParts<Result>(
+        asTopic: Bool = false,
+        _ body: (_ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer) -> Result
+    ) -> Result {
+        let end = text.count - (asTopic && isPrefix ? 1 : 0)
+        let slash = text.firstIndex(of: UInt8(ascii: "/")) ?? end
+        return unsafe text.withUnsafeBytes {
+            unsafe body(
+                UnsafeRawBufferPointer(rebasing: $0[..<slash]),
+                UnsafeRawBufferPointer(rebasing: $0[min(slash + 1, end)..<end]))
+        }
+    }
+
+    public func covers(_ key: Subject) -> Bool {
+        isPrefix ? key.text.starts(with: text.dropLast()) : key.text == text
+    }
+
+    /// The placement group of the key.
+    public var group: Int {
+        unsafe withParts { table, key in
+            unsafe Slot.group(Slot.of(key, offset: Slot.offset(.shared, table: table)))
+        }
+    }
+
+    /// A short name that fits into the key of another record.
+    public var digest: [UInt8] { shortDigest(text) }
+
+    /// Hashes the text in one call. `Array` would hash its bytes one by one.
+    public func hash(into hasher: inout Hasher) {
+        unsafe text.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
+    }
+}
+
+/// 128 bits of SHA-256, as 26 letters and digits.
+func shortDigest(_ message: [UInt8]) -> [UInt8] {
+    var bytes: [UInt8] = []
+    unsafe Digest.sha256(message.span.bytes).append(to: &bytes)
+    func word(_ start: Int) -> UInt64 {
+        bytes[start..<start + 8].reduce(0) { $0 << 8 | UInt64($1) }
+    }
+    var text: [UInt8] = []
+    Identifier(high: word(0), low: word(8)).append(to: &text)
+    return text
+}

@@ -1,0 +1,102 @@
+import HTTPAPI
+import Identity
+public import Keyspace
+import Wire
+
+/// Why the body or the address of a hook is refused.
+public struct HookFault: Error, Sendable {
+    public let sentence: StaticString
+
+    init(_ sentence: StaticString) { self.sentence = sentence }
+}
+
+/// The bodies of `PUT /hooks/{name}` and `POST /hooks/{name}`.
+public enum HookBody {
+    public static let bytesMax = 16 << 10
+    static let nameBytesMax = 64
+    static let waitMsMax: Int64 = 86_400_000
+
+    public static func isName(_ name: some Collection<UInt8>) -> Bool {
+        (1...nameBytesMax).contains(name.count) && name.allSatisfy(isHostByte)
+    }
+
+    /// `secret` is for a webhook. The hook's times are not set yet.
+    public static func hook(
+        _ body: [UInt8], by maker: Hook.Maker, secret: [UInt8]
+    ) throws(HookFault) -> Hook {
+        guard let object = object(body, of: ["topics", "url", "push", "wait", "unless"]) else {
+            throw HookFault("The body needs topics, and url or push; wait and unless are optional")
+        }
+        func given(_ name: String) -> [UInt8]? {
+            object[name].flatMap { $0.elementsEqual("null".utf8) ? nil : $0 }
+        }
+        let texts = given("topics").flatMap(JSONObject.array) ?? []
+        let topics = texts.compactMap { subject(JSONObject.string($0)) }
+        guard (1...TopicList.topicsMax).contains(texts.count), topics.count == texts.count else {
+            throw HookFault("topics must be a list of 1 to 64 strings: table/key, or table/prefix*")
+        }
+        var hook = Hook(
+            topics: topics, url: object.text("url") ?? [], secret: secret, point: [], waitMs: 0,
+            maker: maker)
+        guard (given("url") == nil) != (given("push") == nil) else {
+            throw HookFault("A hook needs either url or push")
+        }
+        if let push = given("push") {
+            let subscription = JSONObject(push, membersMax: 16)
+            let keys = subscription?["keys"].flatMap { JSONObject($0, membersMax: 16) }
+            guard let endpoint = subscription?.text("endpoint"),
+                let receiver = WebPush.Receiver(
+                    p256dh: keys?.text("p256dh") ?? [], auth: keys?.text("auth") ?? [])
+            else {
+                throw HookFault(
+                    "push must be a browser's PushSubscription: endpoint, and keys with p256dh and auth"
+                )
+            }
+            (hook.url, hook.secret, hook.point) = (endpoint, receiver.secret, receiver.point)
+        }
+        if let wait = given("wait") {
+            hook.waitMs = try milliseconds(JSONObject.string(wait) ?? wait)
+        }
+        if let unless = given("unless") {
+            hook.unless = subject(JSONObject.string(unless))
+            guard hook.unless?.isPrefix == false else {
+                throw HookFault("unless must be one table/key")
+            }
+        }
+        return hook
+    }
+
+    public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
+        guard let object = object(body, of: ["seen", "offset"]),
+            let log = subject(object.text("seen")), let text = object.text("offset"),
+            let offset = unsafe text.withUnsafeBytes({ unsafe LogOffset($0) })
+        else {
+            throw HookFault(
+                "The body needs seen (a log's table/key) and offset (an entry's offset)")
+        }
+        return (log, offset)
+    }
+
+    private static func object(_ body: [UInt8], of names: [String]) -> JSONObject? {
+        let object = JSONObject(body, membersMax: names.count)
+        return object?.names.allSatisfy(names.contains) == true ? object : nil
+    }
+
+    private static func subject(_ text: [UInt8]?) -> Subject? {
+        guard let text, text.contains(UInt8(ascii: "/")) else { return nil }
+        let subject = Subject(text)
+        let isValid = unsafe subject.withParts(asTopic: true) { table, key in
+            unsafe TableName.judge(table) == .good && key.count <= Key.bytesMax
+                && (key.count > 0 || subject.isPrefix) && UTF8Text.isValid(key)
+        }
+        return isValid ? subject : nil
+    }
+
+    private static func milliseconds(_ text: [UInt8]) throws(HookFault) -> Int64 {
+        if ["0", "0s", "0ms"].contains(String(decoding: text, as: UTF8.self)) { return 0 }
+        guard let waitMs = unsafe TTL.parse(text.span.bytes), waitMs <= waitMsMax else {
+            throw HookFault("wait must be a duration such as 10s or 5m, at most 24h")
+        }
+        return waitMs
+    }
+}

@@ -1,0 +1,156 @@
+import Identity
+import Keyspace
+
+/// What one hook has yet to deliver of one key.
+public final class PendingDelivery: Scheduled {
+    public let subject: Subject
+    public internal(set) var event: HookEvent
+    /// It dates from before a crash or a takeover, so the note of the key's end may never come.
+    public internal(set) var isRestored = false
+    /// Entries of a log from before this time are not delivered.
+    public internal(set) var sinceMs: Int64 = 0
+    /// When it was first due. Retries are not stored, so a restart tries again at once.
+    var firstDueMs: Int64
+    /// Orders the deliveries of a hook by age.
+    var number: UInt64 = 0
+    var failures: UInt8 = 0
+    var isSending = false
+    /// When the key changed again, while a request was under way.
+    var changedMs: Int64?
+    var isSettled = false
+    var isStored = false
+    var isUnsaved = false
+
+    init(_ subject: Subject, _ event: HookEvent, dueMs: Int64) {
+        (self.subject, self.event, firstDueMs) = (subject, event, dueMs)
+    }
+
+    /// Its memory, and that of its places in the queue.
+    var bytes: Int { 320 + subject.text.count }
+
+    func encoded(createdMs: Int64) -> [UInt8] {
+        var packer = Packer()
+        packer.add(subject.text)
+        for number in [createdMs, firstDueMs, sinceMs] { packer.add(number) }
+        packer.add(event.kind.rawValue)
+        packer.add(event.revision)
+        packer.add(event.version)
+        packer.add(event.entries != nil)
+        if let entries = event.entries {
+            packer.add(entries.after)
+            packer.add(entries.end)
+            packer.add(entries.count)
+            packer.add(entries.closes)
+        }
+        return packer.bytes
+    }
+
+    /// The key of a stored delivery.
+    public static func subject(of encoded: [UInt8]) -> Subject {
+        var read = Unpacker(encoded)
+        return Subject(read.text())
+    }
+
+    /// nil also for a delivery of an earlier hook with the same name.
+    convenience init?(encoded: [UInt8], createdMs: Int64) {
+        var read = Unpacker(encoded)
+        let subject = Subject(read.text())
+        guard read.number() == createdMs else { return nil }
+        let (dueMs, sinceMs): (Int64, Int64) = (read.number(), read.number())
+        guard let kind = Change.Kind(rawValue: read.number()) else { return nil }
+        var event = HookEvent(kind, revision: read.number(), version: read.number())
+        if read.flag() {
+            event.entries = HookEvent.Entries(
+                after: read.offset(), end: read.offset(), count: read.number(), closes: read.flag())
+        }
+        guard read.isValid else { return nil }
+        self.init(subject, event, dueMs: dueMs)
+        (self.sinceMs, isRestored, isStored) = (sinceMs, true, true)
+    }
+}
+
+/// How a hook is doing. It is stored, so that every node can show it.
+public struct HookStatus: Equatable, Sendable {
+    public var owed = 0
+    public var lastError: String?
+    public var lastErrorMs: Int64 = 0
+    /// The first failure since the last success; 0: none.
+    var failingSinceMs: Int64 = 0
+    /// The `putMs` of the hook when it stopped, so that another PUT starts it again; 0: it runs.
+    var stoppedPutMs: Int64 = 0
+
+    public init() {}
+
+    public func isStopped(_ hook: Hook) -> Bool { stoppedPutMs == hook.putMs }
+
+    /// Adds the status at another node that sends. The hook shows as stopped if it is so anywhere.
+    public mutating func add(_ other: HookStatus) {
+        owed += other.owed
+        if (other.stoppedPutMs, other.lastErrorMs) > (stoppedPutMs, lastErrorMs) {
+            (lastError, lastErrorMs) = (other.lastError, other.lastErrorMs)
+            stoppedPutMs = other.stoppedPutMs
+        }
+    }
+
+    func encoded(createdMs: Int64) -> [UInt8] {
+        var packer = Packer()
+        for number in [createdMs, Int64(owed), lastErrorMs, failingSinceMs, stoppedPutMs] {
+            packer.add(number)
+        }
+        packer.add(Array((lastError ?? "").utf8))
+        return packer.bytes
+    }
+
+    public init?(encoded: [UInt8], of hook: Hook) {
+        var read = Unpacker(encoded)
+        guard read.number() == hook.createdMs else { return nil }
+        (owed, lastErrorMs) = (read.number(), read.number())
+        (failingSinceMs, stoppedPutMs) = (read.number(), read.number())
+        let error = read.text()
+        lastError = error.isEmpty ? nil : String(decoding: error, as: UTF8.self)
+        guard read.isValid else { return nil }
+    }
+}
+
+/// The deliveries of one hook. A hook with nothing pending and no error has no account.
+final class HookAccount: Scheduled {
+    let number: UInt64
+    let id: [UInt8]
+    let isPush: Bool
+    let maker: Identifier
+    let createdMs: Int64
+    var putMs: Int64 = 0
+    var waitMs: Int64 = 0
+    var lane: Lane
+    var deliveries: [Subject: PendingDelivery] = [:]
+    /// The deliveries that are not under way.
+    var waiting = Schedule<PendingDelivery>()
+    var sendingCount = 0
+    /// The memory of a webhook's deliveries.
+    var bytes = 0
+    var keysMax = DeliveryQueue.keysMax
+    /// When a push hook has its whole burst again.
+    var restedMs: Int64 = 0
+    var status = HookStatus()
+    var isClosed = false
+    var isStored = false
+    var isUnsaved = false
+
+    init(_ number: UInt64, id: [UInt8], _ hook: Hook, lane: Lane) {
+        (self.number, self.id, self.lane) = (number, id, lane)
+        (isPush, maker, createdMs) = (hook.isPush, hook.maker.user, hook.createdMs)
+    }
+
+    var isStopped: Bool { status.stoppedPutMs != 0 }
+}
+
+/// The hooks that share a receiver: all push hooks of one push service, or one webhook.
+final class Lane: Scheduled {
+    let name: [UInt8]
+    let isPush: Bool
+    var accounts = Schedule<HookAccount>()
+    var accountCount = 0
+    var sendingCount = 0
+
+    init(_ name: [UInt8], isPush: Bool) { (self.name, self.isPush) = (name, isPush) }
+}

@@ -1,0 +1,181 @@
+/// One metric that every shard has, with its name and help text. The Prometheus text and the
+/// documentation follow this list.
+struct MetricRow: Sendable {
+    enum Kind: String {
+        case counter, gauge
+    }
+
+    /// Without `_total`, which is added to a counter's samples.
+    let name: StaticString
+    let kind: Kind
+    let help: StaticString
+    /// A label besides `shard`, and its value.
+    let label: (name: StaticString, value: StaticString)?
+    /// Whether the value is shown for each shard, not only as a sum.
+    let isPerShard: Bool
+    let value: @Sendable (ShardCounters) -> UInt64
+
+    private init(
+        _ name: StaticString, _ kind: Kind, _ help: StaticString,
+        _ label: (name: StaticString, value: StaticString)? = nil, isPerShard: Bool = true,
+        _ value: @escaping @Sendable (ShardCounters) -> UInt64
+    ) {
+        self.name = name
+        self.kind = kind
+        self.help = help
+        self.label = label
+        self.isPerShard = isPerShard
+        self.value = value
+    }
+
+    /// Rows with the same name must follow each other: the exposition format wants all samples of a
+    /// metric in one block.
+    static let all: [MetricRow] =
+        requests("1xx") { $0.answers1xx } + requests("2xx") { $0.answers2xx }
+        + requests("3xx") { $0.answers3xx } + requests("4xx") { $0.answers4xx }
+        + requests("5xx") { $0.answers5xx } + requests("resp") { $0.commands }
+        + [
+            MetricRow("needletail_received_bytes", .counter, "Bytes received from clients.") {
+                $0.receivedBytes
+            },
+            MetricRow("needletail_sent_bytes", .counter, "Bytes sent to clients.") {
+                $0.sentBytes
+            },
+            MetricRow("needletail_connections_open", .gauge, "Connections open now.") {
+                $0.connectionsOpen
+            },
+            MetricRow("needletail_connections_accepted", .counter, "Connections served.") {
+                $0.connectionsAccepted
+            },
+            MetricRow(
+                "needletail_connections_refused", .counter,
+                "Connections refused at --max-connections or while shutting down."
+            ) { $0.connectionsRefused },
+            MetricRow(
+                "needletail_tls_connections", .counter, "Connections that started a TLS handshake."
+            ) {
+                $0.tlsConnections
+            },
+            MetricRow(
+                "needletail_tls_failures", .counter,
+                "Connections closed by a TLS error, such as a bad version or certificate."
+            ) { $0.tlsFailures },
+            MetricRow("needletail_websockets_open", .gauge, "WebSocket connections open now.") {
+                $0.webSocketsOpen
+            },
+            MetricRow(
+                "needletail_websockets_opened", .counter, "WebSocket connections served."
+            ) { $0.webSocketsOpened },
+            MetricRow("needletail_ftp_sessions_open", .gauge, "FTP sessions open now.") {
+                $0.ftpSessionsOpen
+            },
+            MetricRow(
+                "needletail_ftp_transfers_completed", .counter,
+                "FTP uploads, downloads and listings that ended with 226."
+            ) { $0.ftpTransfersCompleted },
+            MetricRow(
+                "needletail_ftp_transfers_failed", .counter,
+                "FTP transfers that started but did not end with 226."
+            ) { $0.ftpTransfersFailed },
+            MetricRow(
+                "needletail_ftp_strangers", .counter,
+                "Data connections refused because their address was not the FTP client's."
+            ) { $0.ftpStrangers },
+        ]
+        + logins("accepted") { $0.loginsAccepted } + logins("refused") { $0.loginsRefused }
+        + logins("throttled") { $0.loginsThrottled }
+        + logins("turned_away") { $0.loginsTurnedAway }
+        + [
+            MetricRow(
+                "needletail_shard_messages", .counter, "Messages received from other shards."
+            ) { $0.messages },
+            MetricRow(
+                "needletail_shard_wakeups", .counter, "Sleeping shards woken for a message."
+            ) { $0.wakeUps },
+            MetricRow(
+                "needletail_shard_long_steps", .counter,
+                "Steps of long commands that are split across event loop turns."
+            ) { $0.longSteps },
+            MetricRow("needletail_log_written_bytes", .counter, "Bytes written to the journal.") {
+                $0.journalBytes
+            },
+            MetricRow("needletail_log_syncs", .counter, "Completed journal syncs.") {
+                $0.syncs
+            },
+            MetricRow(
+                "needletail_log_trouble", .gauge,
+                "Why writes are refused: 0 none, 1 disk full, 2 journal stuck, 3 disk failed."
+            ) { $0.diskTrouble },
+            MetricRow(
+                "needletail_slow_turns", .counter,
+                "Event loop turns over 0.1 s of CPU time, except for admin requests."
+            ) { $0.slowTurns },
+            MetricRow("needletail_keys", .gauge, "Live records.", isPerShard: false) { $0.keys },
+            MetricRow("needletail_shard_keys", .gauge, "Live records of a shard.") { $0.keys },
+            MetricRow(
+                "needletail_keyspace_bytes", .gauge, "Memory used by records and their index."
+            ) { $0.keyspaceBytes },
+            MetricRow(
+                "needletail_memory_limit_reached", .gauge,
+                "1 while the memory limit causes refused writes or evictions."
+            ) { $0.memoryLimitReached },
+            MetricRow(
+                "needletail_writes_refused_for_memory", .counter,
+                "Writes refused at the memory limit."
+            ) { $0.refusedForMemory },
+            MetricRow(
+                "needletail_records_evicted", .counter, "Records evicted at the memory limit."
+            ) { $0.evicted },
+            MetricRow("needletail_records_expired", .counter, "Records that expired.") {
+                $0.expired
+            },
+            MetricRow(
+                "needletail_tombstones", .gauge, "Tombstones of deleted records.",
+                isPerShard: false
+            ) { $0.tombstones },
+            MetricRow(
+                "needletail_streams_open", .gauge, "Streams of live updates open now."
+            ) { $0.streamsOpen },
+            MetricRow("needletail_streams_opened", .counter, "Streams opened.") {
+                $0.streamsOpened
+            },
+            MetricRow("needletail_streams_closed", .counter, "Streams ended.") {
+                $0.streamsClosed
+            },
+            MetricRow(
+                "needletail_streams_reset", .counter,
+                "Streams that were reset to the current state."
+            ) { $0.streamsReset },
+            MetricRow("needletail_events_pushed", .counter, "Events sent to streams.") {
+                $0.eventsPushed
+            },
+            MetricRow(
+                "needletail_events_conflated", .counter,
+                "Events skipped because a newer event for the same key replaced them."
+            ) { $0.eventsConflated },
+            MetricRow("needletail_stream_bytes", .counter, "Bytes sent on streams.") {
+                $0.streamBytes
+            },
+        ]
+
+    private static func requests(
+        _ digits: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
+    ) -> [MetricRow] {
+        [
+            MetricRow(
+                "needletail_requests", .counter,
+                "HTTP requests by status class, and RESP commands.",
+                ("class", digits), value)
+        ]
+    }
+
+    private static func logins(
+        _ outcome: StaticString, _ value: @escaping @Sendable (ShardCounters) -> UInt64
+    ) -> [MetricRow] {
+        [
+            MetricRow(
+                "needletail_logins", .counter, "Logins, by outcome.", ("outcome", outcome),
+                isPerShard: false, value)
+        ]
+    }
+}

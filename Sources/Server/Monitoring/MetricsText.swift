@@ -1,0 +1,333 @@
+import Cluster
+import Files
+import Hooks
+import Keyspace
+import Replication
+import Storage
+import Machine
+
+/// A snapshot in the text format of Prometheus 0.0.4 or of OpenMetrics 1.0.
+///
+/// The two differ little: OpenMetrics omits `_total` from the name of a counter's family, and adds
+/// a line for the unit, a type for information, and an end marker.
+public struct MetricsText {
+    private(set) var text = ""
+    private let isOpenMetrics: Bool
+
+    public static func render(_ snapshot: NodeSnapshot, openMetrics: Bool) -> String {
+        var form = MetricsText(isOpenMetrics: openMetrics)
+        form.text.reserveCapacity(24 << 10)
+        form.add(snapshot)
+        return form.text
+    }
+
+    private init(isOpenMetrics: Bool) { self.isOpenMetrics = isOpenMetrics }
+
+    private mutating func add(_ snapshot: NodeSnapshot) {
+        addFacts(snapshot)
+        addRows(snapshot)
+        begin("needletail_problem", "gauge", "1 for each problem that the node has now.")
+        for entry in snapshot.problems {
+            text += "needletail_problem{name=\"\(entry.problem.rawValue)\"} 1\n"
+        }
+        counter(
+            "needletail_writes_refused_for_quota", "Writes refused at a user's quota.",
+            UserLimit.quota.refusals)
+        counter(
+            "needletail_requests_refused_for_rate", "Requests refused at a client's rate limit.",
+            UserLimit.rate.refusals)
+        gauge(
+            "needletail_memory_limit_bytes", "Memory limit for records and their index.",
+            snapshot.memoryBytesMax)
+        gauge("needletail_tables", "Named tables.", snapshot.tables)
+        gauge(
+            "needletail_block_pool_used_bytes", "Memory used for replies and partial requests.",
+            snapshot.blockPoolUsedBytes)
+        gauge(
+            "needletail_block_pool_limit_bytes", "Memory limit for replies and partial requests.",
+            snapshot.blockPoolBytes * snapshot.shards.count)
+        gauge(
+            "needletail_body_budget_used_bytes", "Memory used for incoming request bodies.",
+            snapshot.bodyBytes)
+        gauge(
+            "needletail_body_budget_limit_bytes", "Memory limit for incoming request bodies.",
+            snapshot.bodyBytesMax)
+        gauge(
+            "needletail_client_memory_used_bytes",
+            "Memory used for clients, except for short replies.", snapshot.clientBytes)
+        gauge(
+            "needletail_client_memory_limit_bytes",
+            "Memory limit for clients, except for short replies.",
+            snapshot.clientBytesMax)
+        gauge(
+            "needletail_memory_unexplained_bytes",
+            "Memory in use that the node cannot account for.",
+            snapshot.memory.unexplainedBytes)
+        gauge(
+            "needletail_memory_unexplained_limit_bytes",
+            "Limit of unexplained memory. After 2 s above it, users' requests are refused.",
+            snapshot.memory.marginBytes)
+        gauge(
+            "needletail_connections_limit", "Maximum number of open connections.",
+            snapshot.connectionsMax)
+        gauge(
+            "needletail_log_uncovered_bytes", "Journal bytes written since the last snapshot.",
+            snapshot.journalBytes)
+        gauge("needletail_snapshot_bytes", "Size of the last snapshot.", snapshot.snapshots.bytes)
+        begin(
+            "needletail_snapshot_duration_seconds", "gauge", "How long the last snapshot took.",
+            unit: "seconds")
+        text += "needletail_snapshot_duration_seconds "
+        text += "\(Decimals.text(snapshot.snapshots.durationMs, places: 3))\n"
+        counter("needletail_snapshots_taken", "Snapshots taken.", snapshot.snapshots.taken)
+        counter("needletail_snapshots_failed", "Snapshots that failed.", snapshot.snapshots.failed)
+        gauge(
+            "needletail_last_backup_time_seconds",
+            "Unix time of the last complete backup from this node; 0 if never.",
+            snapshot.lastBackupS)
+        if let endsS = snapshot.certificateEndsS {
+            gauge(
+                "needletail_certificate_expiry_time_seconds",
+                "Unix time at which the TLS certificate expires.", endsS)
+        }
+        histogram(
+            "needletail_snapshot_slice_seconds", "Time spent on a snapshot in one event loop turn.",
+            snapshot.slices,
+            sumNs: snapshot.sum(\.sliceNs))
+        histogram(
+            "needletail_turn_duration_seconds",
+            "Duration of one turn of a shard's event loop, from input to last reply.",
+            snapshot.turns,
+            sumNs: snapshot.sum(\.turnNs))
+        histogram(
+            "needletail_request_duration_seconds",
+            "Duration of the turn that answered a request.", snapshot.requests,
+            sumNs: snapshot.sum(\.serviceNs))
+        histogram(
+            "needletail_push_duration_seconds",
+            "Time from a change until a shard's last subscriber is sent it.", snapshot.pushes,
+            sumNs: snapshot.sum(\.pushNs))
+        addHooksAndFiles(snapshot)
+        if let lagMs = snapshot.outboxLagMs {
+            begin(
+                "needletail_outbox_lag_seconds", "gauge",
+                "Age of the oldest pending call in the PostgreSQL outbox.", unit: "seconds")
+            text += "needletail_outbox_lag_seconds \(Decimals.text(lagMs, places: 3))\n"
+        }
+        if let cluster = snapshot.cluster { add(cluster) }
+        if isOpenMetrics { text += "# EOF\n" }
+    }
+
+    private mutating func addHooksAndFiles(_ snapshot: NodeSnapshot) {
+        let (hooks, files) = (snapshot.hooks, snapshot.files)
+        gauge("needletail_hooks", "Hooks that this node sends.", hooks.count)
+        gauge("needletail_hooks_owed", "Pending changes of all hooks.", hooks.owed)
+        gauge("needletail_hooks_stopped", "Hooks that have stopped.", hooks.stopped)
+        counter(
+            "needletail_hook_deliveries", "Webhooks and pushes that were accepted.",
+            hooks.deliveries)
+        counter("needletail_hook_failures", "Webhooks and pushes that failed.", hooks.failures)
+        counter(
+            "needletail_hook_drops", "Pusher webhooks that were dropped.",
+            hooks.drops)
+        gauge("needletail_files_stored_bytes", "Bytes of files on this disk.", files.storedBytes)
+        gauge(
+            "needletail_files_missing", "Files whose contents are missing on this node.",
+            files.missing)
+        gauge(
+            "needletail_files_missing_bytes", "Size of the files that are missing on this node.",
+            files.missingBytes)
+        gauge(
+            "needletail_files_partial", "Interrupted uploads that can be resumed.", files.partials)
+        counter(
+            "needletail_hook_gaps",
+            "Times that retention dropped entries which a webhook had yet to send.",
+            hooks.gaps)
+    }
+
+    private mutating func add(_ cluster: ClusterView) {
+        gauge("needletail_cluster_members", "Nodes in the cluster.", cluster.nodes.count)
+        gauge(
+            "needletail_cluster_members_alive", "Nodes that this node can reach, itself included.",
+            cluster.nodes.count(where: \.isAlive))
+        gauge(
+            "needletail_cluster_has_majority", "1 while this node can reach a majority.",
+            2 * cluster.nodes.count(where: \.isAlive) > cluster.nodes.count ? 1 : 0)
+        gauge(
+            "needletail_cluster_members_behind", "Nodes that cannot keep up, or cannot write.",
+            cluster.behindCount)
+        gauge(
+            "needletail_cluster_clock_is_far",
+            "1 while this node refuses writes because of clock skew.",
+            cluster.isClockFar ? 1 : 0)
+        counter(
+            "needletail_cluster_lost_writes",
+            "Writes of this node that another node overwrote during a partition.",
+            cluster.lostWrites)
+        gauge(
+            "needletail_cluster_engine_connected", "1 while the node is connected to NATS.",
+            cluster.hasEngine ? 1 : 0)
+        gauge(
+            "needletail_cluster_engine_healthy", "1 while NATS has a leader and is up to date.",
+            cluster.engine.isHealthy ? 1 : 0)
+        gauge(
+            "needletail_cluster_engine_memory_bytes", "Resident memory of this node's NATS server.",
+            cluster.engine.memoryBytes)
+        counter(
+            "needletail_cluster_elections", "Times that this node has found a leader.",
+            cluster.engine.leaderChanges)
+        gauge(
+            "needletail_cluster_pending_changes", "Changes that NATS has not stored yet.",
+            cluster.unstored)
+        gauge(
+            "needletail_cluster_lag_seconds", "Age of the state that all nodes have on disk.",
+            (cluster.nodes.map(\.lagMs).max() ?? 0) / 1000)
+        counter("needletail_cluster_sent_changes", "Changes sent to other nodes.", cluster.sent)
+        counter(
+            "needletail_cluster_sent_bytes", "Bytes of the changes sent to other nodes.",
+            cluster.sentBytes)
+        counter(
+            "needletail_cluster_merged_changes", "Changes received from other nodes.",
+            cluster.merged)
+        counter(
+            "needletail_cluster_home_moves", "Times this node became the write leader.",
+            cluster.arrivals)
+        counter(
+            "needletail_cluster_audits", "Replica audits that this node has led.",
+            cluster.audits.finished)
+        counter(
+            "needletail_cluster_audit_differences",
+            "Record copies that differed in this node's audits.", cluster.audits.differing)
+        counter(
+            "needletail_cluster_moved_bytes", "Bytes copied to this node for group moves.",
+            cluster.movedBytes)
+        let mapView = cluster.mapView
+        gauge(
+            "needletail_cluster_map_number", "Version of the cluster map; 0 without one.",
+            mapView?.map.number ?? 0)
+        gauge(
+            "needletail_cluster_groups_held", "Groups that this node serves, of 128.",
+            mapView?.served.count ?? Slot.groups)
+        gauge(
+            "needletail_cluster_groups_moving", "Groups that are moving between nodes.",
+            mapView?.map.unsettled ?? 0)
+        gauge(
+            "needletail_cluster_groups_short_of_copies",
+            "Groups with fewer live replicas than --replicas.", cluster.copies.shortGroups.count)
+        gauge(
+            "needletail_cluster_groups_unreachable", "Groups without a live replica.",
+            mapView?.orphans.count ?? 0)
+    }
+
+    private mutating func addFacts(_ snapshot: NodeSnapshot) {
+        let facts = snapshot.facts
+        if isOpenMetrics {
+            begin("needletail_build", "info", "The running program.")
+        } else {
+            begin("needletail_build_info", "gauge", "The running program.")
+        }
+        text += "needletail_build_info{version=\"\(escaped(facts.version))\","
+        text += "io_driver=\"\(facts.driver)\",node_id=\"\(escaped(facts.nodeID))\"} 1\n"
+        begin("needletail_io_driver", "gauge", "1 for the I/O backend in use.")
+        for driver in ["uring", "epoll"] {
+            let value = driver == facts.driver ? 1 : 0
+            text += "needletail_io_driver{driver=\"\(driver)\"} \(value)\n"
+        }
+        begin(
+            "needletail_start_time_seconds", "gauge", "Unix time at which the node started.",
+            unit: "seconds")
+        text += "needletail_start_time_seconds "
+        text += "\(Decimals.text(UInt64(clamping: facts.startedMs), places: 3))\n"
+        gauge("needletail_shards", "Shards: one thread each.", snapshot.shards.count)
+    }
+
+    private mutating func addRows(_ snapshot: NodeSnapshot) {
+        var family = ""
+        for row in MetricRow.all {
+            let name = "\(row.name)"
+            let isCounter = row.kind == .counter
+            if name != family {
+                family = name
+                begin(
+                    isOpenMetrics || !isCounter ? name : name + "_total", row.kind.rawValue,
+                    "\(row.help)", unit: name.hasSuffix("_bytes") ? "bytes" : nil)
+            }
+            let sample = isCounter ? name + "_total" : name
+            let label = row.label.map { "\($0.name)=\"\($0.value)\"" }
+            if row.isPerShard {
+                for (number, counters) in snapshot.shards.enumerated() {
+                    text += "\(sample){shard=\"\(number)\""
+                    if let label { text += ",\(label)" }
+                    text += "} \(row.value(counters))\n"
+                }
+            } else {
+                text += label.map { "\(sample){\($0)}" } ?? sample
+                text += " \(snapshot.sum(row.value))\n"
+            }
+        }
+    }
+
+    // MARK: The format
+
+    private mutating func begin(
+        _ family: String, _ type: String, _ help: String, unit: String? = nil
+    ) {
+        text += "# HELP \(family) \(help)\n# TYPE \(family) \(type)\n"
+        if isOpenMetrics, let unit { text += "# UNIT \(family) \(unit)\n" }
+    }
+
+    private mutating func gauge(_ name: String, _ help: String, _ value: some BinaryInteger) {
+        begin(name, "gauge", help, unit: ["bytes", "seconds"].first { name.hasSuffix("_" + $0) })
+        text += "\(name) \(UInt64(clamping: value))\n"
+    }
+
+    /// `name` comes without `_total`, as in `MetricRow`.
+    private mutating func counter(_ name: String, _ help: String, _ value: UInt64) {
+        begin(isOpenMetrics ? name : name + "_total", "counter", help)
+        text += "\(name)_total \(value)\n"
+    }
+
+    private mutating func histogram(
+        _ name: String, _ help: String, _ counts: [UInt64], sumNs: UInt64
+    ) {
+        begin(name, "histogram", help, unit: "seconds")
+        var total: UInt64 = 0
+        for (bucket, count) in counts.enumerated() {
+            total &+= count
+            let bound = DurationBuckets.boundNs(bucket).map { Decimals.seconds(ns: $0) } ?? "+Inf"
+            text += "\(name)_bucket{le=\"\(bound)\"} \(total)\n"
+        }
+        text += "\(name)_sum \(Decimals.seconds(ns: sumNs))\n\(name)_count \(total)\n"
+    }
+
+    private func escaped(_ value: String) -> String {
+        var text = ""
+        for character in value.unicodeScalars {
+            switch character {
+            case "\\": text += "\\\\"
+            case "\"": text += "\\\""
+            case "\n": text += "\\n"
+            default: text.unicodeScalars.append(character)
+            }
+        }
+        return text
+    }
+}
+
+/// Writes whole numbers of a small unit as decimals of a larger one. This is exact, where a
+/// `Double` would round.
+enum Decimals {
+    static func seconds(ns: UInt64) -> String { text(ns, places: 9) }
+    static func milliseconds(ns: UInt64) -> String { text(ns, places: 6) }
+
+    static func text(_ value: UInt64, places: Int) -> String {
+        var digits = String(value)
+        if digits.utf8.count <= places {
+            digits = String(repeating: "0", count: places + 1 - digits.utf8.count) + digits
+        }
+        let point = digits.index(digits.endIndex, offsetBy: -places)
+        var fraction = digits[point...]
+        while fraction.utf8.count > 1, fraction.last == "0" { fraction = fraction.dropLast() }
+        return "\(digits[..<point]).\(fraction)"
+    }
+}

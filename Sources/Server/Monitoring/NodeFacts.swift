@@ -1,0 +1,22 @@
+/// Facts about the node that are fixed at its start.
+public struct NodeFacts: Sendable {
+    public let version: String
+    public let nodeID: String
+    /// `uring` or `epoll`.
+    public let driver: String
+    /// The `host:port` that clients and other nodes should use.
+    public let address: String
+    public let startedMs: Int64
+    /// The absolute path of `--dir`.
+    public let directory: String
+
+    public init(
+        version: String, nodeID: String, driver: String, address: String, startedMs: Int64,
+        directory: String
+    ) {
+        (self.version, self.nodeID, self.driver) = (version, nodeID, driver)
+        (self.address, self.startedMs, self.directory) = (address, startedMs, directory)
+    }
+
+    public var port: String { String(address.split(separator: ":").last ?? "0") }
+}

@@ -1,0 +1,248 @@
+import Glibc
+import Keyspace
+import Machine
+public import Storage
+import Synchronization
+public import Wire
+
+/// The text of INFO: metrics under the names that Redis' tools expect. A metric that does not exist
+/// here is left out, not invented.
+public struct RedisInfo {
+    /// The counters of all shards, as of their last turns.
+    public struct Counts: Sendable {
+        fileprivate let shards: [ShardCounters]
+        /// In the order of the command table's rows.
+        fileprivate var commands = [UInt64](repeating: 0, count: CommandTable.rows.count)
+
+        public init(_ metrics: [ShardMetrics]) {
+            shards = metrics.map(\.counters)
+            for shard in metrics { shard.addCommands(to: &commands) }
+        }
+
+        fileprivate func sum(_ value: (ShardCounters) -> UInt64) -> UInt64 {
+            shards.reduce(0) { $0 &+ value($1) }
+        }
+    }
+
+    /// The version of Redis whose commands and replies are supported. Clients use it to decide
+    /// which commands to send.
+    public static let redisVersion = "7.4.0"
+
+    private let facts: NodeFacts
+    private let counts: Counts
+    /// The counts at the last CONFIG RESETSTAT.
+    private let before: Counts
+    private let clients: (open: Int, max: Int, blocked: Int)
+    private let isLoading: Bool
+    private let redirects: Bool
+
+    public init(
+        _ facts: NodeFacts, _ metrics: [ShardMetrics], since before: Counts,
+        clients: (open: Int, max: Int, blocked: Int), isLoading: Bool, redirects: Bool
+    ) {
+        (self.facts, counts, self.before) = (facts, Counts(metrics), before)
+        (self.clients, self.isLoading, self.redirects) = (clients, isLoading, redirects)
+    }
+
+    private static var sections: [String] {
+        [
+            "server", "clients", "memory", "persistence", "stats", "replication", "cpu",
+            "commandstats", "cluster", "keyspace",
+        ]
+    }
+    /// The default sections of INFO: all except `commandstats`.
+    private static var usualSections: [String] { sections.filter { $0 != "commandstats" } }
+
+    private static func sections(_ words: RESPWords) -> [String] {
+        var wanted: [String] = []
+        for place in 1..<max(1, words.count) {
+            let name = unsafe String(decoding: words[place], as: UTF8.self).lowercased()
+            if ["all", "everything"].contains(name) { return Self.sections }
+            wanted += name == "default" ? Self.usualSections : [name]
+        }
+        return wanted.isEmpty ? Self.usualSections : Self.sections.filter(wanted.contains)
+    }
+
+    /// Whether INFO needs the metrics of the other shards' databases.
+    public static func asksForDatabases(_ words: RESPWords) -> Bool {
+        sections(words).contains("keyspace")
+    }
+
+    public func text(
+        _ words: RESPWords, _ databases: [DatabaseMetrics], _ store: inout Store
+    ) -> String {
+        var text = ""
+        for section in Self.sections(words) {
+            if !text.isEmpty { text += "\r\n" }
+            let title =
+                section == "cpu" ? "CPU" : section.prefix(1).uppercased() + section.dropFirst()
+            text += "# \(title)\r\n"
+            for (name, value) in metrics(section, databases, &store) {
+                text += "\(name):\(value)\r\n"
+            }
+        }
+        return text
+    }
+
+    private func metrics(
+        _ section: String, _ databases: [DatabaseMetrics], _ store: inout Store
+    ) -> [(String, String)] {
+        switch section {
+        case "server": serverMetrics(atMs: store.wallMs)
+        case "clients":
+            [
+                ("connected_clients", "\(clients.open)"), ("maxclients", "\(clients.max)"),
+                ("blocked_clients", "\(clients.blocked)"),
+                (
+                    "tracking_clients",
+                    "\(unsafe store.shared.pointee.trackers.load(ordering: .relaxed))"
+                ),
+            ]
+        case "memory": Self.memoryMetrics(counts, &store)
+        case "persistence": persistenceMetrics(&store)
+        case "stats": statsMetrics(atMs: store.wallMs)
+        case "replication":
+            [
+                ("role", "master"), ("connected_slaves", "0"),
+                ("master_replid", facts.nodeID),
+                ("master_repl_offset", "\(store.keyspace.position)"),
+            ]
+        case "cpu": processorMetrics()
+        case "commandstats": commandMetrics()
+        case "cluster": [("cluster_enabled", redirects ? "1" : "0")]
+        default:
+            databases.map { one in
+                (
+                    "db\(one.database)",
+                    "keys=\(one.keys),expires=\(one.expiring),avg_ttl=\(one.meanTTLMs(at: store.wallMs))"
+                )
+            }
+        }
+    }
+
+    private func serverMetrics(atMs nowMs: Int64) -> [(String, String)] {
+        let seconds = max(0, (nowMs - facts.startedMs) / 1000)
+        return [
+            ("redis_version", Self.redisVersion),
+            ("redis_mode", redirects ? "cluster" : "standalone"),
+            ("needletail_version", facts.version), ("os", ProcessFacts.system),
+            ("arch_bits", "\(Int.bitWidth)"),
+            ("multiplexing_api", facts.driver), ("process_id", "\(getpid())"),
+            ("run_id", facts.nodeID),
+            ("tcp_port", facts.port),
+            ("server_time_usec", "\(nowMs * 1000)"), ("uptime_in_seconds", "\(seconds)"),
+            ("uptime_in_days", "\(seconds / 86400)"),
+            ("shards", "\(counts.shards.count)"),
+            ("executable", ProcessFacts.executable), ("config_file", ""),
+        ]
+    }
+
+    /// MEMORY STATS shows these too.
+    public static func memoryMetrics(_ counts: Counts, _ store: inout Store) -> [(String, String)] {
+        let used = counts.sum(\.keyspaceBytes)
+        let resident = ProcessFacts.residentBytes
+        let machine = Memory.available() ?? 0
+        let most = store.limits.memoryBytesMax
+        return [
+            ("used_memory", "\(used)"), ("used_memory_human", human(Int(used))),
+            ("used_memory_rss", "\(resident)"),
+            ("used_memory_rss_human", human(resident)),
+            ("total_system_memory", "\(machine)"),
+            ("total_system_memory_human", human(machine)),
+            ("maxmemory", "\(most)"), ("maxmemory_human", human(most)),
+            ("maxmemory_policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
+        ]
+    }
+
+    /// INFO reports the journal as Redis' append-only file, and a snapshot as a rewrite of that file.
+    private func persistenceMetrics(_ store: inout Store) -> [(String, String)] {
+        let dumps =
+            store.durability.dumper?.metrics
+            ?? Dumper.Metrics(lastSaveS: facts.startedMs / 1000)
+        let snapshots = store.durability.snapshotter?.metrics ?? Snapshotter.Metrics()
+        let isRewriting = unsafe store.durability.signals.pointee.isRunning
+        let base = unsafe store.durability.signals.pointee.bytes.load(ordering: .relaxed)
+        let log = unsafe store.durability.signals.pointee.journalBytes.load(ordering: .relaxed)
+        let changes = counts.sum(\.changes)
+        let runningS = dumps.beganMs.map { "\((store.nowMs &- min($0, store.nowMs)) / 1000)" }
+        let tookS = dumps.lastTookMs.map { "\($0 / 1000)" }
+        let hasSnapshot = snapshots.taken + snapshots.failed > 0
+        return [
+            ("loading", isLoading ? "1" : "0"), ("async_loading", "0"),
+            ("rdb_changes_since_last_save", "\(changes &- min(dumps.changesSaved, changes))"),
+            ("rdb_bgsave_in_progress", dumps.beganMs == nil ? "0" : "1"),
+            ("rdb_last_save_time", "\(dumps.lastSaveS)"),
+            ("rdb_last_bgsave_status", dumps.lastFailed ? "err" : "ok"),
+            ("rdb_last_bgsave_time_sec", tookS ?? "-1"),
+            ("rdb_current_bgsave_time_sec", runningS ?? "-1"), ("rdb_saves", "\(dumps.saves)"),
+            ("aof_enabled", "1"), ("aof_rewrite_in_progress", isRewriting ? "1" : "0"),
+            ("aof_rewrite_scheduled", "0"),
+            ("aof_last_rewrite_time_sec", hasSnapshot ? "\(snapshots.durationMs / 1000)" : "-1"),
+            ("aof_last_bgrewrite_status", snapshots.lastFailed ? "err" : "ok"),
+            ("aof_rewrites", "\(snapshots.taken)"),
+            ("aof_last_write_status", counts.sum(\.diskTrouble) == 0 ? "ok" : "err"),
+            ("aof_current_size", "\(base + log)"), ("aof_base_size", "\(base)"),
+        ]
+    }
+
+    private func statsMetrics(atMs nowMs: Int64) -> [(String, String)] {
+        func since(_ value: (ShardCounters) -> UInt64) -> String {
+            "\(counts.sum(value) - min(before.sum(value), counts.sum(value)))"
+        }
+        // A sleeping shard still shows its rate from before it fell asleep, so an old rate does
+        // not count.
+        let nowS = UInt64(max(0, nowMs / 1000))
+        let rate = counts.sum { $0.ratedS &+ 1 >= nowS ? $0.commandsPerSecond : 0 }
+        return [
+            ("total_connections_received", since(\.connectionsAccepted)),
+            ("total_commands_processed", since(\.commands)),
+            ("instantaneous_ops_per_sec", "\(rate)"),
+            ("total_net_input_bytes", since(\.receivedBytes)),
+            ("total_net_output_bytes", since(\.sentBytes)),
+            ("rejected_connections", since(\.connectionsRefused)),
+            ("expired_keys", since(\.expired)), ("evicted_keys", since(\.evicted)),
+            ("keyspace_hits", since(\.keyspaceHits)),
+            ("keyspace_misses", since(\.keyspaceMisses)),
+        ]
+    }
+
+    /// How often each command was executed. The time it took is not measured.
+    private func commandMetrics() -> [(String, String)] {
+        CommandTable.rows.enumerated().compactMap { number, row in
+            let calls = counts.commands[number] &- before.commands[number]
+            guard calls > 0 else { return nil }
+            return (
+                "cmdstat_\(row.name)",
+                "calls=\(calls),usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls=0"
+            )
+        }
+    }
+
+    private func processorMetrics() -> [(String, String)] {
+        var usage = rusage()
+        unsafe getrusage(__rusage_who_t(RUSAGE_SELF.rawValue), &usage)
+        func seconds(_ time: timeval) -> String {
+            let micros = "\(time.tv_usec)"
+            let zeros = String(repeating: "0", count: max(0, 6 - micros.count))
+            return "\(time.tv_sec).\(zeros)\(micros)"
+        }
+        return [
+            ("used_cpu_sys", seconds(usage.ru_stime)), ("used_cpu_user", seconds(usage.ru_utime)),
+        ]
+    }
+
+    /// A size as Redis writes it for people: `512B`, `1.50K`, `2.00G`.
+    private static func human(_ bytes: Int) -> String {
+        guard bytes >= 1024 else { return "\(bytes)B" }
+        var unit = 1024
+        var letters = "KMGTP"[...]
+        while letters.count > 1, bytes / unit >= 1024 {
+            unit *= 1024
+            letters = letters.dropFirst()
+        }
+        let (whole, rest) = bytes.quotientAndRemainder(dividingBy: unit)
+        let hundredths = Int((Double(rest) / Double(unit) * 100).rounded())
+        let value = whole * 100 + hundredths
+        return "\(value / 100).\(value % 100 < 10 ? "0" : "")\(value % 100)\(letters.prefix(1))"
+    }
+}

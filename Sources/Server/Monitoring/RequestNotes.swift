@@ -1,0 +1,86 @@
+/// What the log says about a request, should it be refused. It holds no query, field or body.
+public struct RequestNote {
+    public var method: String
+    public var path = "-"
+    public var principal: String
+    /// The slot in which the reply is awaited.
+    public var ticket: UInt64?
+    /// The `id` of an operation on `/ws`.
+    public let id: [UInt8]
+
+    private static let shownBytesMax = 256
+
+    public init(method: String = "-", principal: String = "-", id: [UInt8] = []) {
+        (self.method, self.principal, self.id) = (method, principal, id)
+    }
+
+    /// Reads method and path from the start of an HTTP request, which may be malformed.
+    public init(requestLine raw: UnsafeRawBufferPointer) {
+        self.init()
+        let words = unsafe Array(raw.prefix(2 * Self.shownBytesMax)).split(separator: 0x20)
+        guard words.count > 1, words[0].allSatisfy({ (0x41...0x5A).contains($0) }),
+            words[1].first == UInt8(ascii: "/")
+        else { return }
+        method = Self.shown(Array(words[0]))
+        path = Self.shown(Array(words[1].prefix { !"?#\r\n".utf8.contains($0) }))
+    }
+
+    /// A client's bytes as printable ASCII: all others are percent-encoded.
+    public static func shown(_ bytes: [UInt8]) -> String {
+        var text = ""
+        for byte in bytes.prefix(shownBytesMax) {
+            if (0x20..<0x7F).contains(byte) {
+                text.unicodeScalars.append(Unicode.Scalar(byte))
+            } else {
+                text += (byte < 16 ? "%0" : "%") + String(byte, radix: 16, uppercase: true)
+            }
+        }
+        return text.isEmpty ? "-" : bytes.count > shownBytesMax ? text + "…" : text
+    }
+
+    /// An error's sentence without the words that it quotes from the client: those may
+    /// come from a query or a body.
+    public static func withoutQuotes(_ sentence: String) -> String {
+        var text = Array(sentence.utf8)
+        let quote = UInt8(ascii: "'")
+        if let first = text.indices.first(where: {
+            text[$0] == quote && ($0 == 0 || text[$0 - 1] == 0x20)
+        }), let last = text.lastIndex(of: quote) {
+            text.replaceSubrange(first..<(last > first ? last + 1 : text.count), with: "'…'".utf8)
+        }
+        return String(decoding: text, as: UTF8.self)
+    }
+}
+
+/// The requests of one shard's connections that have no reply yet, oldest first. A reply from
+/// another thread comes when the request's bytes are gone.
+public struct RequestNotes {
+    public var byLine: [UInt32: [RequestNote]] = [:]
+    /// A request is being served. It is the last note of its connection.
+    public var isOpen = false
+
+    public init() {}
+}
+
+/// Keeps a flood of refusals from filling the disk. The node has one for all shards.
+public struct LineAllowance: Sendable {
+    static let linesPerSecondMax = 100
+
+    private var second: UInt64 = 0
+    private var lines = 0
+    private var skipped = 0
+
+    public init() {}
+
+    /// nil: the line is left out. Otherwise, how many were left out before it.
+    public mutating func take(nowMs: UInt64) -> Int? {
+        if nowMs / 1000 != second { (second, lines) = (nowMs / 1000, 0) }
+        guard lines < Self.linesPerSecondMax else {
+            skipped += 1
+            return nil
+        }
+        lines += 1
+        defer { skipped = 0 }
+        return skipped
+    }
+}

@@ -1,0 +1,123 @@
+/// Finds out who has used the processor time of a shard's turn.
+///
+/// Reading a thread's processor time is a system call, which is too dear for each request. So
+/// requests are timed by the processor's cycle counter, and the processor time is read only after a
+/// long one. Time in which the thread did not run is then in no request's cost.
+public struct TimeCheck {
+    #if DEBUG
+    /// Unoptimised code is about ten times slower.
+    @inlinable public static var turnNsMax: UInt64 { 1_000_000_000 }
+    #else
+    @inlinable public static var turnNsMax: UInt64 { 100_000_000 }
+    #endif
+    /// Shorter requests are not looked at: between a tenth and half of a millisecond.
+    @inlinable public static var longTicksMin: UInt64 { 1 << 19 }
+    /// A turn begins with a new reading if the last one is older.
+    @inlinable public static var readingAgeNsMax: UInt64 { 10_000_000 }
+    static let waitMsMax: UInt64 = 1000
+    /// A client that causes slow turns gets at most a fifth of a shard.
+    private static let waitFactor: UInt64 = 4
+
+    /// Three clocks at one moment.
+    public struct Reading {
+        public let ticks: UInt64
+        public let ns: UInt64
+        public let processorNs: UInt64
+
+        @inlinable
+        public init(ticks: UInt64, ns: UInt64, processorNs: UInt64) {
+            (self.ticks, self.ns, self.processorNs) = (ticks, ns, processorNs)
+        }
+    }
+
+    /// The processor time of one client in this turn.
+    public struct Cost {
+        /// The number of the client that pays; nil: all strangers whose address this shard does not know.
+        public let payer: UInt64?
+        public let principal: String
+        /// The command or route that took longest.
+        public var request: String
+        var longestNs: UInt64 = 0
+        public var ns: UInt64 = 0
+
+        public var waitMs: UInt64 {
+            min(TimeCheck.waitMsMax, TimeCheck.waitFactor * ns / 1_000_000)
+        }
+    }
+
+    public var last = Reading(ticks: 0, ns: 0, processorNs: 0)
+    /// The thread's processor time at the start of the turn was at most this.
+    @usableFromInline var turnBaseNs: UInt64 = 0
+    /// The turn that the following belong to. They are reset when they are next needed.
+    private var turn: UInt32 = 0
+    private var costs: [Cost] = []
+    private var adminNs: UInt64 = 0
+    private var adminLongest: (request: String, ns: UInt64) = ("-", 0)
+
+    public init() {}
+
+    @inlinable @inline(__always)
+    public mutating func beginTurn(startNs: UInt64) {
+        turnBaseNs = last.processorNs &+ startNs &- last.ns
+    }
+
+    /// The least and the most processor time that was used since the tick `start`. What an earlier
+    /// call has returned is not returned again.
+    public mutating func measure(since start: UInt64, now: Reading) -> ClosedRange<UInt64> {
+        defer { last = now }
+        // A thread may move to a processor whose counter is behind.
+        guard now.ticks > last.ticks, now.ns > last.ns, now.processorNs > last.processorNs else {
+            return 0...0
+        }
+        let begun = min(max(start, last.ticks), now.ticks)
+        let (wallNs, usedNs) = (now.ns - last.ns, now.processorNs - last.processorNs)
+        let part = Double(begun - last.ticks) / Double(now.ticks - last.ticks)
+        let beforeNs = min(wallNs, UInt64(part * Double(wallNs)))
+        let most = min(usedNs, wallNs - beforeNs)
+        return min(most, usedNs - min(usedNs, beforeNs))...most
+    }
+
+    /// Adds a user's or a stranger's request. Returns that client's cost so far.
+    public mutating func charge(
+        _ ns: UInt64, to payer: UInt64?, principal: String, request: String, turn: UInt32
+    ) -> Cost {
+        enter(turn)
+        let known = costs.firstIndex { $0.payer == payer }
+        if known == nil { costs.append(Cost(payer: payer, principal: principal, request: request)) }
+        let place = known ?? costs.count - 1
+        costs[place].ns += ns
+        if ns > costs[place].longestNs {
+            (costs[place].longestNs, costs[place].request) = (ns, request)
+        }
+        return costs[place]
+    }
+
+    public mutating func chargeAdmin(_ ns: UInt64, request: String, turn: UInt32) {
+        enter(turn)
+        adminNs += ns
+        if ns > adminLongest.ns { adminLongest = (request, ns) }
+    }
+
+    public enum Verdict {
+        case fast
+        /// Without the admin's requests the turn would have been fast.
+        case admin(ns: UInt64, request: String)
+        /// `dearest` is nil if the node's own work, such as delivery, took the time.
+        case slow(ns: UInt64, dearest: Cost?)
+    }
+
+    public mutating func endTurn(_ turn: UInt32, processorNs: UInt64) -> Verdict {
+        enter(turn)
+        guard processorNs > turnBaseNs + Self.turnNsMax else { return .fast }
+        let ns = processorNs - turnBaseNs
+        if ns <= adminNs + Self.turnNsMax { return .admin(ns: ns, request: adminLongest.request) }
+        let dearest = costs.filter { $0.ns > Self.turnNsMax / 2 }.max { $0.ns < $1.ns }
+        return .slow(ns: ns, dearest: dearest)
+    }
+
+    private mutating func enter(_ turn: UInt32) {
+        guard turn != self.turn else { return }
+        (self.turn, adminNs, adminLongest) = (turn, 0, ("-", 0))
+        costs.removeAll(keepingCapacity: true)
+    }
+}

@@ -1,0 +1,133 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Monitoring
+import Wire
+
+/// The reply to a login. RESP and FTP use its status and its token.
+struct LoginReply {
+    let status: HTTPStatus
+    let extras: AnswerExtras
+    let body: ReplyBody
+    /// Identifies the user, if the login has succeeded.
+    private(set) var token: [UInt8] = []
+
+    /// The cluster could not confirm the request.
+    init(unavailable sentence: StaticString) {
+        (status, extras) = (.serviceUnavailable, AnswerExtras(retryAfterS: 1))
+        body = .error(ErrorText(sentence))
+    }
+
+    /// `signup`: a refusal must not reveal which names exist.
+    init(_ answer: LoginAnswer, signup: Signup = .open, isDatabaseAway: Bool = false) {
+        var wait = 0
+        switch answer {
+        case .created(let token):
+            status = .ok
+            self.token = token
+            body = .json(
+                Array("{\"status\":\"User created\",\"token\":\"".utf8) + token + Array("\"}".utf8))
+        case .accepted(let token), .changed(let token):
+            status = .ok
+            self.token = token
+            body = .json(Array("{\"token\":\"".utf8) + token + Array("\"}".utf8))
+        case .signedUp(let account):
+            status = .created
+            body = .json(account.shownToUser)
+        case .nameTaken:
+            status = .conflict
+            body = .error("This username is taken: choose another")
+        case .emailTaken:
+            status = .conflict
+            body = .error(
+                "There is an account with this e-mail address: log in with POST /login")
+        case .opened(let tokens):
+            status = .ok
+            let text = """
+                {"access_token":"\(String(decoding: tokens.access, as: UTF8.self))",\
+                "refresh_token":"\(String(decoding: tokens.refresh, as: UTF8.self))",\
+                "token_type":"Bearer","expires_in":\(tokens.expiresInS),\
+                "user":\(String(decoding: tokens.user, as: UTF8.self))}
+                """
+            body = ReplyBody(json: text)
+        case .notRenewed:
+            status = .unauthorized
+            body = .error(
+                "The refresh token was used before, or its login has ended: log in with POST /login"
+            )
+        case .tooManyLogins:
+            status = .conflict
+            body = .error(
+                "You have renewed or ended \(EndedLogins.ofUserMax) logins in 30 days: send all: true to POST /logout, and log in again"
+            )
+        case .loggedOut:
+            status = .ok
+            body = ReplyBody(json: "{\"message\":\"Logged out\"}")
+        case .user(let account):
+            status = .ok
+            body = .json(account.shown)
+        case .users(let page):
+            status = .ok
+            body = .json(page)
+        case .noSuchUser:
+            status = .notFound
+            body = .error("There is no user with this name")
+        case .wrongSecret:
+            status = .unauthorized
+            body =
+                switch signup {
+                case .open: .error("The secret is wrong for this name")
+                case .local:
+                    .error(
+                        "The name or the secret is wrong. Make new accounts with curl on the node's own machine"
+                    )
+                case .closed:
+                    .error(
+                        "The name or the secret is wrong. New accounts are made by the admin, unless the node runs with --signup open"
+                    )
+                }
+        case .badName:
+            status = .badRequest
+            body = .error(
+                """
+                A name is 1 to 64 of A-Z, a-z, 0-9, dot, dash and underscore, and begins with a \
+                letter or digit
+                """)
+        case .badSecret:
+            status = .badRequest
+            body = .error("A secret must be 1 to 1024 bytes")
+        case .notAllowed:
+            status = .unauthorized
+            body = .error(
+                "Nobody can log in with this name; for admin, start the node with ADMIN_PASSWORD in its environment"
+            )
+        case .busy:
+            status = .serviceUnavailable
+            wait = LoginAnswer.busyRetryAfterS
+            body = .error(
+                isDatabaseAway
+                    ? ErrorText.databaseAway
+                    : "Too many logins are pending: try again in a few seconds")
+        case .throttled(let seconds):
+            status = .tooManyRequests
+            wait = seconds
+            body = .error("Too many failed logins or new accounts: see Retry-After")
+        case .full:
+            status = .insufficientStorage
+            body = .error("The node has reached its limit of accounts")
+        }
+        extras = AnswerExtras(retryAfterS: UInt32(clamping: wait), noStore: true)
+    }
+}
+
+extension ShardCounters {
+    mutating func count(_ answer: LoginAnswer) {
+        switch answer {
+        case .created, .accepted, .signedUp, .opened: loginsAccepted &+= 1
+        case .wrongSecret, .notAllowed, .badName, .badSecret, .notRenewed: loginsRefused &+= 1
+        case .throttled: loginsThrottled &+= 1
+        case .busy, .full, .tooManyLogins: loginsTurnedAway &+= 1
+        case .changed, .loggedOut, .user, .users, .noSuchUser, .nameTaken, .emailTaken: break
+        }
+    }
+}

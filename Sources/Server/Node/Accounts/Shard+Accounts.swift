@@ -1,0 +1,312 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Storage
+import Glibc
+import Identity
+import Keyspace
+import Machine
+import Synchronization
+import Wire
+
+extension Message {
+    /// Carries a login to `AccountService` on shard 0. The name and the secret follow this head.
+    struct Login {
+        var kind = Kind.login
+        var ticket: UInt64
+        var address: IPAddress
+        var nameCount: UInt32
+        var secretCount: UInt32
+        /// The length of the new secret in a password change. It follows the current secret.
+        var newSecretCount: UInt32
+        /// The length of the e-mail address, which follows the secrets.
+        var emailCount: UInt32
+        var form: LoginForm
+        /// Whether an unknown name is refused. Otherwise the login creates the account.
+        var onlyKnown: Bool
+        var isLocal: Bool
+    }
+
+    /// The client that waited with this ticket is gone.
+    struct ForgetLogin {
+        var kind = Kind.forgetLogin
+        var ticket: UInt64
+    }
+
+    /// Carries an account operation other than a login to shard 0.
+    struct Order {
+        var kind = Kind.order
+        var ticket: UInt64
+        var order: AccountOrder
+    }
+}
+
+/// Every shard sends its logins to the `AccountService` on shard 0. The answer may have to wait for
+/// a password hash. It then returns to the slot of the pending reply.
+extension Shard {
+    /// Identifies a client with a login in progress, by its shard and the ticket of its pending
+    /// reply.
+    struct LoginAsker {
+        let shard: Int
+        let ticket: UInt64
+
+        init(shard: Int, ticket: UInt64) {
+            self.shard = shard
+            self.ticket = ticket
+        }
+
+        /// In a ticket, the number of the slot takes 16 bits and its serial 32.
+        var number: UInt64 {
+            UInt64(shard) << 48 | (ticket >> 32) << 16 | ticket & 0xffff
+        }
+
+        init(number: UInt64) {
+            shard = Int(number >> 48)
+            ticket = (number >> 16 & 0xffff_ffff) << 32 | number & 0xffff
+        }
+    }
+
+    /// The most login answers sent at a time: about a millisecond of work.
+    private static var loginsAnsweredMax: Int { 128 }
+
+    var signup: Signup {
+        unsafe state.pointee.options.signup(isLocalMode: settings.isLocalMode)
+    }
+
+    func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
+
+    /// The address that the login throttle and `--rate` count: the peer's address, or the client's
+    /// address that a trusted proxy forwards.
+    mutating func client(of request: borrowing Request, from peer: IPAddress) -> IPAddress {
+        guard isTrustedProxy(peer) else { return peer }
+        return request.client(behind: peer, trusted: accounts.trustedProxies)
+    }
+
+    mutating func client(of request: borrowing Request, on line: Line) -> IPAddress {
+        client(of: request, from: PeerAddress.of(transport.fd(of: line)))
+    }
+
+    /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
+    mutating func sendLogin(
+        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
+        ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
+        newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
+        form: LoginForm = .token
+    ) -> Bool {
+        if let place = mail.pending.place(of: ticket) {
+            unsafe mail.pending.places[Int(place)].recipient = .login
+        }
+        if unsafe accounts.service != nil {
+            unsafe login(
+                name, secret, from: address, asker: LoginAsker(shard: number, ticket: ticket),
+                onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
+                form: form)
+            return true
+        }
+        return unsafe post(
+            name, secret, from: address, ticket: ticket, onlyKnown: onlyKnown, isLocal: isLocal,
+            newSecret: newSecret, email: email, form: form)
+    }
+
+    /// Cancels the login of a closed connection, so that its password need not be hashed.
+    mutating func forgetLogin(_ ticket: UInt64) {
+        if unsafe accounts.service != nil {
+            return forgetLogin(LoginAsker(shard: number, ticket: ticket))
+        }
+        var message = Message.ForgetLogin(ticket: ticket)
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: 0) }
+    }
+
+    mutating func forgetLogin(_ asker: LoginAsker) {
+        guard let service = unsafe accounts.service else { return }
+        unsafe service.pointee.forget(asker: asker.number)
+    }
+
+    mutating func order(_ order: AccountOrder, _ line: Line, _ shape: ReplyShape) {
+        let ticket = awaitAnswer(line, shape)
+        if unsafe accounts.service != nil {
+            return runOrder(order, for: LoginAsker(shard: number, ticket: ticket))
+        }
+        var message = Message.Order(ticket: ticket, order: order)
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: 0) }
+    }
+
+    mutating func receiveOrder(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        let head = unsafe message.load(as: Message.Order.self)
+        runOrder(head.order, for: LoginAsker(shard: shard, ticket: head.ticket))
+    }
+
+    private mutating func runOrder(_ order: AccountOrder, for asker: LoginAsker) {
+        guard let service = unsafe accounts.service else { return }
+        let answer = unsafe service.pointee.carryOut(
+            order, asker: asker.number, nowMs: UInt64(turn.wallMs))
+        if let answer { deliver(answer, to: asker) }
+        storeAccounts()
+    }
+
+    // MARK: The service's side
+
+    private mutating func login(
+        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
+        asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: UnsafeRawBufferPointer?,
+        email: EMailAddress?, form: LoginForm
+    ) {
+        guard let service = unsafe accounts.service else { return }
+        let answer = unsafe service.pointee.login(
+            name: name, secret: secret, from: address, asker: asker.number,
+            onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
+            nowMs: UInt64(turn.wallMs),
+            monotonicNs: Clock.monotonicNs())
+        if let answer { deliver(answer, to: asker) }
+        storeAccounts()
+    }
+
+    /// Sends the answers that are ready. Their number is bounded, because each costs a signature
+    /// and a crowd of clients may have waited for one hash.
+    mutating func readLogins() {
+        guard let service = unsafe accounts.service, unsafe service.pointee.hasWork else { return }
+        var left = Self.loginsAnsweredMax
+        while left > 0,
+            let (asker, answer) = unsafe service.pointee.nextAnswer(
+                nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
+        {
+            deliver(answer, to: LoginAsker(number: asker))
+            left -= 1
+        }
+        storeAccounts()
+        if left == 0 { unsafe state.pointee.wakers[number].wake() }
+    }
+
+    /// Sends new accounts to the shards that store them. `AccountService` gets a reply when an account
+    /// is durable.
+    mutating func storeAccounts() {
+        guard let service = unsafe accounts.service else { return }
+        while let record = unsafe service.pointee.nextToStore() {
+            if storeInDatabase(record) { continue }
+            if store.isInCluster, record.table == ReservedTable.accounts {
+                storeShared(record)
+            } else {
+                store(record)
+            }
+        }
+    }
+
+    mutating func store(_ record: AccountRecord) {
+        store(
+            record.key, record.value, in: record.table, onlyNew: record.onlyNew,
+            ttlMs: record.ttlMs, usesReserve: record.usesReserve
+        ) { [serial = record.serial] in
+            $0.accountStored(serial, $1?.status ?? .serviceUnavailable)
+        }
+        // Streams of ended logins must end at once, even on a sleeping shard.
+        if record.table == ReservedTable.logins { unsafe state.pointee.wakeAll() }
+    }
+
+    /// The store has written an account or refused it.
+    mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
+        guard let service = unsafe accounts.service else { return }
+        if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
+        let needless = unsafe service.pointee.needless.removeValue(forKey: serial) ?? []
+        if status == .created { accounts.needlessLogins += needless }
+        removeNeedlessLogins()
+        let account = unsafe service.pointee.storeEnded(
+            serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
+            monotonicNs: Clock.monotonicNs())
+        if let account { announce(account) }
+        readLogins()
+        // Storing one record may produce another: disabling a user revokes all their logins.
+        storeAccounts()
+    }
+
+    /// Makes a stored account known to all shards. Its records show its name, wherever they were
+    /// written, and the streams that were opened with a former password end.
+    mutating func announce(_ account: Account) {
+        store.owners.name(account)
+        if accounts.authenticator.hasEnds { unsafe state.pointee.wakeAll() }
+    }
+
+    /// Applies an end that `AccountService` has not decided. The records that it replaces are
+    /// deleted in the next turn.
+    mutating func applyEnd(_ end: EndedLogins.End) {
+        let needless = accounts.authenticator.apply(end, nowS: turn.wallMs / 1000)
+        accounts.needlessLogins += needless
+        unsafe state.pointee.wakeAll()
+    }
+
+    /// Deletes the records that a stored revocation has replaced. If a mailbox is full, the rest
+    /// waits for the next call.
+    mutating func removeNeedlessLogins() {
+        while let id = accounts.needlessLogins.popLast() {
+            let isSent = remove(Array(id.text.utf8), from: ReservedTable.logins)
+            if !isSent { return accounts.needlessLogins.append(id) }
+        }
+    }
+
+    mutating func receiveLogin(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        let head = unsafe message.load(as: Message.Login.self)
+        let start = MemoryLayout<Message.Login>.size
+        let middle = start + Int(head.nameCount)
+        let end = middle + Int(head.secretCount)
+        let newSecret = unsafe UnsafeRawBufferPointer(
+            rebasing: message[end..<end + Int(head.newSecretCount)])
+        let address = end + Int(head.newSecretCount)
+        let email = unsafe Array(message[address..<address + Int(head.emailCount)])
+        unsafe login(
+            UnsafeRawBufferPointer(rebasing: message[start..<middle]),
+            UnsafeRawBufferPointer(rebasing: message[middle..<end]),
+            from: head.address, asker: LoginAsker(shard: shard, ticket: head.ticket),
+            onlyKnown: head.onlyKnown, isLocal: head.isLocal,
+            newSecret: newSecret.isEmpty ? nil : newSecret, email: EMailAddress(email),
+            form: head.form)
+        // Erases the secret now: the mailbox is a ring, which overwrites this memory only much
+        // later.
+        unsafe explicit_bzero(
+            UnsafeMutableRawPointer(mutating: message.baseAddress.unsafelyUnwrapped) + middle,
+            Int(head.secretCount + head.newSecretCount))
+    }
+
+    private mutating func post(
+        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
+        ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: UnsafeRawBufferPointer?,
+        email: EMailAddress?, form: LoginForm
+    ) -> Bool {
+        let newCount = unsafe newSecret?.count ?? 0
+        let emailText = email?.text ?? []
+        let size =
+            MemoryLayout<Message.Login>.size + name.count + secret.count + newCount
+            + emailText.count
+        guard let place = unsafe mailbox(to: 0).reserve(size) else { return false }
+        unsafe place.storeBytes(
+            of: Message.Login(
+                ticket: ticket, address: address, nameCount: UInt32(name.count),
+                secretCount: UInt32(secret.count), newSecretCount: UInt32(newCount),
+                emailCount: UInt32(emailText.count), form: form,
+                onlyKnown: onlyKnown, isLocal: isLocal),
+            as: Message.Login.self)
+        let names = unsafe place + MemoryLayout<Message.Login>.size
+        unsafe UnsafeMutableRawBufferPointer(start: names, count: name.count).copyMemory(from: name)
+        unsafe UnsafeMutableRawBufferPointer(start: names + name.count, count: secret.count)
+            .copyMemory(from: secret)
+        if let newSecret = unsafe newSecret {
+            unsafe UnsafeMutableRawBufferPointer(
+                start: names + name.count + secret.count, count: newCount
+            ).copyMemory(from: newSecret)
+        }
+        unsafe UnsafeMutableRawBufferPointer(
+            start: names + name.count + secret.count + newCount, count: emailText.count
+        ).copyBytes(from: emailText)
+        return true
+    }
+
+    mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {
+        metrics.counters.count(answer)
+        let reply = LoginReply(
+            answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
+        if store.isInCluster { return sendShared(reply, for: answer, to: asker) }
+        send(reply, to: asker)
+    }
+
+    mutating func send(_ reply: LoginReply, to asker: LoginAsker) {
+        run(on: asker.shard) { $0.deliver(asker.ticket) { $0.loginAnswered($1, $2, reply) } }
+    }
+}

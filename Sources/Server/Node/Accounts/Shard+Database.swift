@@ -1,0 +1,87 @@
+import Accounts
+import HTTPAPI
+import Storage
+import Identity
+import Wire
+
+/// A shard's side of `DATABASE_URL`: it sends requests to the database's thread and takes the answers.
+extension Shard {
+    /// Queues a request for the database thread. False: it was refused, and the client gets a 503.
+    @discardableResult
+    mutating func ask(
+        _ database: DatabaseExchange, _ work: DatabaseExchange.Work, for user: Identifier,
+        _ line: Line, _ shape: ReplyShape
+    ) -> Bool {
+        let ticket = awaitAnswer(line, shape)
+        if database.submit(.init(work: work, user: user, shard: number, ticket: ticket)) {
+            return true
+        }
+        let sentence = database.isAway ? ErrorText.databaseAway : .tooBusy
+        sendAnswer(
+            .serviceUnavailable, AnswerExtras(retryAfterS: 1), .error(sentence), ticket: ticket)
+        return false
+    }
+
+    /// Sends a record of `AccountService` to the database. False: it belongs in the node's own store.
+    mutating func storeInDatabase(_ record: AccountRecord) -> Bool {
+        guard let database = accounts.database, record.table == ReservedTable.accounts,
+            let service = unsafe accounts.service
+        else { return false }
+        let encoded = record.value
+        guard let account = unsafe Account(encoded: encoded.span.bytes) else {
+            fatalError("the service has made an account that can't be read")
+        }
+        let former = unsafe service.pointee.logins.account(named: account.name)
+        let request = DatabaseExchange.Request(
+            work: .store(account, former: former), user: account.id, shard: number,
+            ticket: record.serial)
+        if !database.submit(request) { accountStored(record.serial, .serviceUnavailable) }
+        return true
+    }
+
+    @inline(never)
+    mutating func readDatabaseAnswers() {
+        guard let database = accounts.database else { return }
+        for answer in database.takeAnswers(for: number) {
+            switch answer {
+            case .reply(let request, let reply): sendAnswer(to: request, reply)
+            case .stored(let serial, let isStored):
+                accountStored(serial, isStored ? .created : .serviceUnavailable)
+            case .adopt(let changed): adoptFromDatabase(changed)
+            }
+        }
+    }
+
+    private mutating func sendAnswer(
+        to request: DatabaseExchange.Request, _ reply: DatabaseExchange.Reply
+    ) {
+        let (status, body): (HTTPStatus, ReplyBody) =
+            switch reply {
+            case .keyAdded(let key): (.created, .json(key))
+            case .keyRefused: (.badRequest, .error(.keyNotStorable))
+            case .keyDeleted: (.noContent, .json([]))
+            case .noSuchKey: (.notFound, .error(.noSuchAPIKey))
+            case .usage(let history): (.ok, .json(history))
+            case .away: (.serviceUnavailable, .error(.databaseAway))
+            }
+        var extras = AnswerExtras(retryAfterS: status == .serviceUnavailable ? 1 : 0, noStore: true)
+        if case .showUsage(_, let owner) = request.work { extras.quotaOwner = owner }
+        sendAnswer(status, extras, body, ticket: request.ticket)
+    }
+
+    private mutating func adoptFromDatabase(_ changed: [Account]) {
+        guard let service = unsafe accounts.service else { return }
+        // Apply the accounts that were loaded at start first, because these changes are newer.
+        if isLoading { takeLoaded() }
+        for account in changed {
+            let former = unsafe service.pointee.logins.account(named: account.name)
+            unsafe service.pointee.adopt(account)
+            announce(account)
+            guard account.state != .active, account.state != former?.state else { continue }
+            unsafe service.pointee.end(
+                nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
+                asker: LoginAnswer.nobody)
+        }
+        storeAccounts()
+    }
+}

@@ -1,0 +1,51 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Replication
+import Wire
+
+/// Accounts in a cluster. A name or an e-mail address must be unique. So only the write leader
+/// writes an account, and only with a majority. The client gets its reply when the other nodes have
+/// applied the change.
+extension Shard {
+    /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
+    mutating func storeShared(_ record: AccountRecord) {
+        guard let service = unsafe accounts.service,
+            let account = unsafe Account(encoded: record.value.span.bytes)
+        else { return accountStored(record.serial, .serviceUnavailable) }
+        let before = unsafe service.pointee.logins.account(named: account.name)
+        withMajority { shard, hasMajority in
+            let owner = account.email.flatMap {
+                unsafe service.pointee.logins.account(named: service.pointee.logins.name(of: $0))
+            }
+            guard hasMajority, unsafe service.pointee.logins.account(named: account.name) == before,
+                owner == nil || owner?.id == account.id
+            else {
+                shard.accounts.lacksMajority = !hasMajority
+                shard.accountStored(record.serial, .serviceUnavailable)
+                shard.accounts.lacksMajority = false
+                return
+            }
+            shard.accounts.storedAsLeader.insert(record.serial)
+            shard.pinLease()
+            shard.store(record)
+        }
+    }
+
+    /// Sends the reply to an account request. A reply that reports a change waits for the other
+    /// nodes.
+    mutating func sendShared(_ reply: LoginReply, for answer: LoginAnswer, to asker: LoginAsker) {
+        switch answer {
+        case .busy where accounts.lacksMajority:
+            send(LoginReply(unavailable: Self.noMajority), to: asker)
+        case .created, .changed, .signedUp, .user:
+            afterReceipts { shard, receipts in
+                let unconfirmed = LoginReply(unavailable: Self.unconfirmed)
+                shard.send(receipts.isMajority ? reply : unconfirmed, to: asker)
+            }
+        case .loggedOut, .notRenewed, .opened:
+            afterReceipts { shard, _ in shard.send(reply, to: asker) }
+        default: send(reply, to: asker)
+        }
+    }
+}

@@ -1,0 +1,43 @@
+import Machine
+import Monitoring
+import Synchronization
+
+/// The state of the checks of memory, time and rest that all shards share.
+struct NodeChecks: ~Copyable {
+    let memory: Guarded<MemoryCheck>
+    /// The first shard that has a turn after this time takes the next sample.
+    let nextSampleMs = Atomic<UInt64>(0)
+    let refusesForMemory = Atomic(false)
+    /// Until when each `MemoryPayer` waits after a slow turn.
+    let waits = Guarded([UInt64: UInt64]())
+    /// Until then some requests wait or are refused.
+    let restrictedUntilMs = Atomic<UInt64>(0)
+    /// What each shard had left at its last look, once all clients had gone.
+    let leftovers = Guarded([Int: Leftovers]())
+    let isRestChecked = Atomic(false)
+
+    init(limitBytes: Int) { memory = Guarded(MemoryCheck(limitBytes: limitBytes)) }
+
+    func restrict(untilMs: UInt64) { restrictedUntilMs.max(untilMs, ordering: .relaxed) }
+}
+
+/// One shard's state of those checks.
+struct ShardChecks {
+    var time = TimeCheck()
+    /// The first turn after this time runs `runChecks`.
+    var dueMs: UInt64 = 0
+    /// Set only while a client waits or the memory is above its margin, so an idle node sleeps.
+    var wakeMs: UInt64? = nil
+    /// Lines whose client waits. They have the flag `runnable`, but are not in that queue.
+    var waiting: Set<UInt32> = []
+    /// When the check of rest gives up.
+    var restDueMs: UInt64? = nil
+}
+
+/// What a shard still holds for requests.
+struct Leftovers {
+    /// Only the kinds of which there are some.
+    var counts: [(kind: String, count: Int)] = []
+    /// Client memory that outlives clients by design.
+    var lastingBytes = 0
+}

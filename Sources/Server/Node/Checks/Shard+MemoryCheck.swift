@@ -1,0 +1,85 @@
+import Accounts
+import Buffers
+import Files
+import HTTPAPI
+import Keyspace
+import Machine
+import Monitoring
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// Feeds `MemoryCheck`, and refuses the new work of users and strangers while it says so.
+extension Shard {
+    /// A shard spends at most this fraction of its time on samples.
+    private static var samplingPart: UInt64 { 50 }
+
+    /// Takes a sample if one is due. Returns when the next one is, and whether it must not wait for
+    /// a request.
+    mutating func checkMemory() -> (dueMs: UInt64, isUrgent: Bool) {
+        let dueMs = unsafe state.pointee.checks.nextSampleMs.load(ordering: .relaxed)
+        let memory = unsafe state.pointee.checks.memory
+        var nextMs = turn.nowMs + MemoryCheck.periodMs
+        guard store.durability.isLoaded, !isLoading else { return (nextMs, false) }
+        guard turn.nowMs >= dueMs,
+            unsafe state.pointee.checks.nextSampleMs.compareExchange(
+                expected: dueMs, desired: nextMs, ordering: .relaxed
+            ).exchanged
+        else { return (dueMs, memory.withLock { $0.isOverMargin }) }
+
+        let startNs = Clock.processorNs()
+        let (records, heap) = explainedBytes()
+        var check = memory.withLock { $0 }
+        let refusedBefore = check.refuses
+        let trims = check.sample(
+            residentExcess: (Memory.resident() ?? .max / 2) - records - heap,
+            heapExcess: { Memory.heapInUse() - heap }, nowMs: turn.nowMs)
+        memory.withLock { [check] in $0 = check }
+        if trims { Memory.giveBackFreed() }
+        nextMs += Self.samplingPart * (Clock.processorNs() - startNs) / 1_000_000
+        unsafe state.pointee.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
+        unsafe state.pointee.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
+        if check.refuses {
+            unsafe state.pointee.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
+            problems.begin(
+                .unexplainedMemory,
+                "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "
+                    + "so it refuses users' requests.")
+        } else if refusedBefore {
+            problems.end(.unexplainedMemory)
+        }
+        return (nextMs, check.isOverMargin)
+    }
+
+    /// What the accounts explain: the records, which have mappings of their own, and the heap.
+    private mutating func explainedBytes() -> (records: Int, heap: Int) {
+        typealias Allowance = MemoryCheck.Allowance
+        let shards = unsafe state.pointee.shardCount
+        var records = 0
+        var heap = Allowance.base(shards: shards) + clientMemory.heldBytes
+        for shard in 0..<shards {
+            let counters = unsafe state.pointee.metrics[shard].counters
+            records += Int(counters.keyspaceBytes)
+            heap += Int(counters.indexBytes + counters.sessionBytes)
+            heap += Int(counters.connectionsOpen) * Allowance.socket
+        }
+        heap +=
+            AccountService.hashBytes + accounts.grants.bytes
+            + accounts.authenticator.revocationBytes
+        heap += fileStore.metrics.memoryBytes
+        if store.isInCluster { heap += Allowance.cluster }
+        if unsafe store.durability.signals.pointee.isRunning
+            || store.durability.signals.pointee.isDumping
+        {
+            heap += Allowance.snapshot + 2 * store.limits.valueBytesMax
+        }
+        return (records, heap)
+    }
+
+    // MARK: Refusals
+
+    func refusesForMemory(_ asker: Asker) -> Bool {
+        unsafe state.pointee.checks.refusesForMemory.load(ordering: .relaxed) && !asker.isTrusted
+    }
+}

@@ -1,0 +1,181 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+import Storage
+import Synchronization
+import Wire
+
+/// Feeds `TimeCheck`, logs slow turns, and makes the client that caused one wait.
+///
+/// Code that works for a request notes `Clock.ticks()` before, and calls `charge` afterwards if
+/// `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
+extension Shard {
+    @inline(__always)
+    mutating func beginChecks() {
+        if turn.startNs &- metrics.checks.time.last.ns > TimeCheck.readingAgeNsMax {
+            metrics.checks.time.last = Self.reading(ns: turn.startNs)
+        }
+        metrics.checks.time.beginTurn(startNs: turn.startNs)
+        if turn.nowMs >= metrics.checks.dueMs { runChecks() }
+        turn.isRestricted =
+            unsafe turn.nowMs < state.pointee.checks.restrictedUntilMs.load(ordering: .relaxed)
+    }
+
+    @inline(never)
+    private mutating func runChecks() {
+        // Those that must wait longer come back.
+        for number in metrics.checks.waiting { transport.runnable.append(number) }
+        metrics.checks.waiting.removeAll()
+        problems.checkSoon()
+        closeSessionsOverLimit()
+        let (dueMs, isUrgent) = checkMemory()
+        (metrics.checks.dueMs, metrics.checks.wakeMs) = (dueMs, isUrgent ? dueMs : nil)
+    }
+
+    private static func reading(ns: UInt64) -> TimeCheck.Reading {
+        TimeCheck.Reading(ticks: Clock.ticks(), ns: ns, processorNs: Clock.processorNs())
+    }
+
+    // MARK: Charging
+
+    @inline(__always)
+    func tookLong(since start: UInt64) -> Bool { Clock.ticks() &- start > TimeCheck.longTicksMin }
+
+    /// The processor time since `start`; nil: too little to count.
+    private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {
+        let nowNs = Clock.monotonicNs()
+        guard nowNs &- turn.startNs > TimeCheck.turnNsMax / 100 else { return nil }
+        return metrics.checks.time.measure(since: start, now: Self.reading(ns: nowNs))
+    }
+
+    /// Keeps a delivery to listeners out of the cost of the request that is being served.
+    @inline(__always)
+    mutating func chargeNobody(since start: UInt64) {
+        if tookLong(since: start) { _ = measure(since: start) }
+    }
+
+    /// `client` is needed only for a stranger. Returns how long the client must wait.
+    @inline(never) @discardableResult
+    mutating func charge(
+        _ asker: Asker, since start: UInt64, for request: @autoclosure () -> String,
+        at client: IPAddress? = nil
+    ) -> UInt64 {
+        guard let ns = measure(since: start) else { return 0 }
+        guard !asker.isTrusted else {
+            metrics.checks.time.chargeAdmin(ns.upperBound, request: request(), turn: turn.number)
+            return 0
+        }
+        let address = asker.isSignedIn ? IPAddress(high: 0, low: 0) : client
+        let name = asker.isSignedIn ? principalName(asker) : address?.text ?? "-"
+        let cost = metrics.checks.time.charge(
+            ns.lowerBound, to: address.flatMap { MemoryPayer(asker, at: $0)?.number },
+            principal: name,
+            request: request(), turn: turn.number)
+        guard cost.ns > TimeCheck.turnNsMax else { return 0 }
+        // At once, because the client's other connections may have requests in this turn.
+        if let payer = cost.payer { delay(payer, forMs: cost.waitMs) }
+        // A cheap request must not pay for those of other strangers.
+        return ns.lowerBound > TimeCheck.turnNsMax / 10 ? cost.waitMs : 0
+    }
+
+    @inline(__always)
+    mutating func charge(_ asker: Asker, since start: UInt64, for command: RESPCommand) {
+        if tookLong(since: start) {
+            charge(asker, since: start, for: command.rawValue.uppercased())
+        }
+    }
+
+    @inline(never)
+    mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
+        guard Clock.monotonicNs() &- turn.startNs > TimeCheck.turnNsMax / 100 else { return }
+        // All requests share one head, and serving this one may have resumed another connection.
+        guard unsafe Int(http.head.pointee.headByteCount) <= request.bytes.count else { return }
+        let (sender, client) = (asker(of: request), self.client(of: request, on: line))
+        let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
+        charge(sender, since: start, for: name, at: client)
+        watchShare(line)
+    }
+
+    /// For work on a key that came in a message. Call it before the answer is sent: only the shard
+    /// that waits for the answer knows a stranger's address.
+    @inline(never)
+    mutating func charge(_ work: TableWork, ticket: UInt64, from shard: Int, since start: UInt64) {
+        let key = unsafe RequestNote.shown(Array(work.key))
+        let waitMs = charge(work.asker, since: start, for: "\(work.kind) \(key)")
+        guard waitMs > 0, !work.asker.isSignedIn else { return }
+        run(on: shard) { shard in
+            guard let line = shard.line(of: ticket) else { return }
+            let peer =
+                unsafe line.webSocket?.pointee.address
+                ?? PeerAddress.of(shard.transport.fd(of: line))
+            // A proxy named its client in the request, which is gone.
+            if !shard.isTrustedProxy(peer) { shard.delay(peer.network, forMs: waitMs) }
+        }
+    }
+
+    @inline(never)
+    mutating func endLongTurn() {
+        guard !isLoading, !acceptsNoMoreRequests else { return }
+        switch metrics.checks.time.endTurn(turn.number, processorNs: Clock.processorNs()) {
+        case .fast: break
+        case .admin(let ns, let request):
+            log.info("slow turn of the admin", ("ms", ns / 1_000_000), ("request", request))
+        case .slow(let ns, let dearest):
+            metrics.counters.slowTurns &+= 1
+            if let dearest, let payer = dearest.payer { delay(payer, forMs: dearest.waitMs) }
+            log.warn(
+                "slow turn", ("ms", ns / 1_000_000), ("request", dearest?.request ?? "-"),
+                ("principal", dearest?.principal ?? "-"),
+                ("request_ms", (dearest?.ns ?? 0) / 1_000_000))
+            problems.begin(
+                .slowTurn, "A shard was busy for \(ns / 1_000_000) ms while clients waited.",
+                forMs: Problem.recentMs)
+        }
+    }
+
+    // MARK: Waiting
+
+    private mutating func delay(_ payer: UInt64, forMs waitMs: UInt64) {
+        let nowMs = Clock.monotonicMs()
+        unsafe state.pointee.checks.waits.withLock { waits in
+            waits = waits.filter { $0.value > nowMs }
+            waits[payer] = max(waits[payer] ?? 0, nowMs + waitMs)
+        }
+        unsafe state.pointee.checks.restrict(untilMs: nowMs + waitMs)
+        (turn.isRestricted, turn.isClockDue) = (true, true)
+    }
+
+    /// Whether the client of a session must wait. Its input then stays unread until the wait ends.
+    @inline(never)
+    mutating func mustWaitAfterSlowTurn(_ line: Line) -> Bool {
+        if let socket = unsafe line.webSocket {
+            let asker = unsafe socket.pointee.credential.asker(atMs: turn.wallMs)
+            return unsafe wait(line, as: MemoryPayer(asker, at: socket.pointee.address))
+        }
+        if let ftp = line.ftp {
+            return wait(line, as: MemoryPayer(ftp.credential.asker, at: ftp.peer))
+        }
+        return wait(line, as: payer(ofRedis: line))
+    }
+
+    mutating func wait(_ line: Line, as client: MemoryPayer?) -> Bool {
+        guard let payer = client?.number, !acceptsNoMoreRequests,
+            let untilMs = unsafe state.pointee.checks.waits.withLock({ $0[payer] }),
+            untilMs > turn.nowMs
+        else { return false }
+        guard !line.flags.contains(.runnable) else { return true }
+        line.flags.insert(.runnable)
+        metrics.checks.waiting.insert(line.number)
+        metrics.checks.dueMs = min(metrics.checks.dueMs, untilMs)
+        metrics.checks.wakeMs = metrics.checks.dueMs
+        return true
+    }
+
+    /// A line has closed. The next client in its slot must not wait.
+    mutating func endWaitAfterSlowTurn(_ line: Line) {
+        if metrics.checks.waiting.remove(line.number) != nil { line.flags.remove(.runnable) }
+    }
+}

@@ -1,0 +1,140 @@
+import HTTPAPI
+import Monitoring
+import Storage
+import Buffers
+import Journal
+import Keyspace
+import Machine
+import Wire
+
+/// The commit point: the moment from which the changes of a turn may be revealed.
+extension Shard {
+    /// The commit point of a turn: writes the journal, and releases the replies that waited for the
+    /// disk. No reply that reveals a write leaves before this.
+    mutating func commit() {
+        guard let journal = unsafe store.journal else { return }
+        if !store.writeJournal() { withholdTurn() }
+        if unsafe !mail.revealingAnswers.isEmpty {
+            unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
+        }
+        unsafe journal.pointee.startWork(
+            at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
+            stamp: store.keyspace.clock.last)
+        let isAwaited = unsafe journal.pointee.isAwaited
+        if isAwaited != store.isSyncing {
+            store.isSyncing = isAwaited
+            transport.driver.sendInSlices(isAwaited)
+        }
+        store.noteJournalGrowth()
+        noteTrouble()
+        store.relieveDisk()
+        guard store.commitPoint.heldCount > 0 else { return }
+        let committed = store.keyspace.position
+        releaseHeld()
+        refuseHeld()
+        // Releasing a held answer can resume a multi-key request, which may then write and reply.
+        if store.keyspace.position != committed { commit() }
+    }
+
+    /// The journal's file did not take the turn's writes, so no reply may confirm them. If the client
+    /// is connected to this shard, its connection is closed, which correctly leaves open whether
+    /// the write was made. On other shards the reply becomes an error.
+    private mutating func withholdTurn() {
+        closeRevealed()
+        withholdFlows()
+        for place in unsafe mail.revealingAnswers.indices {
+            unsafe withholdAnswer(mail.revealingAnswers[place])
+        }
+    }
+
+    /// Closes the connections that have a reply which reveals a write of this turn.
+    private mutating func closeRevealed() {
+        for index in transport.lineNumbers {
+            if transport.line(index).revealedTurn == turn.number {
+                close(transport.line(index))
+            }
+        }
+    }
+
+    /// After the disk has failed, the writes that wait for it will never be durable. Their clients
+    /// get an error.
+    private mutating func refuseHeld() {
+        guard let journal = unsafe store.journal, unsafe journal.pointee.trouble == .failed else {
+            return
+        }
+        while let (target, bytes) = unsafe store.commitPoint.nextHeld() {
+            unsafe withholdAnswer(bytes.baseAddress.unsafelyUnwrapped)
+            unsafe release(bytes, to: target)
+        }
+    }
+
+    /// Replaces an answer that reveals a write with an error.
+    private mutating func withholdAnswer(_ answer: UnsafeMutableRawPointer) {
+        if unsafe answer.load(as: Message.Kind.self) == .commandReply {
+            return unsafe withholdReply(answer)
+        }
+        let head = unsafe answer.assumingMemoryBound(to: Message.Answer.self)
+        let body = Array("The disk failed: this write may or may not have been applied".utf8)
+        if let long = unsafe head.pointee.long { _ = unsafe SharedBytes.taken(long) }
+        let text = SharedBytes(body.count, countedIn: clientMemory) { writer in
+            unsafe body.withUnsafeBytes { unsafe writer.write($0) }
+        }
+        unsafe head.pointee.long = unsafe text.retained
+        unsafe head.pointee.bodyCount = UInt32(body.count)
+        unsafe head.pointee.hasTag = false
+        unsafe head.pointee.reason = .error
+        unsafe head.pointee.status = HTTPStatus.serviceUnavailable.rawValue
+    }
+
+    private mutating func releaseHeld() {
+        while let (target, bytes) = unsafe store.commitPoint.nextReleased() {
+            unsafe release(bytes, to: target)
+        }
+    }
+
+    /// Hands a message to a shard, which may be this one, and frees it.
+    mutating func release(_ bytes: UnsafeMutableRawBufferPointer, to target: Int) {
+        let message = UnsafeRawBufferPointer(bytes)
+        if target == number {
+            unsafe receive(message, from: number)
+        } else {
+            unsafe postCopy(message, to: target)
+        }
+        unsafe bytes.deallocate()
+    }
+
+    /// Reports a change of the disk's state: once in the node's log, and in the metrics.
+    private mutating func noteTrouble() {
+        guard let journal = unsafe store.journal else { return }
+        let trouble = unsafe journal.pointee.trouble
+        unsafe metrics.counters.journalBytes = journal.pointee.writer.bytesWritten
+        unsafe metrics.counters.syncs = journal.pointee.syncs
+        let isSyncing = unsafe journal.pointee.isSyncing
+        metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
+        guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
+        metrics.counters.diskTrouble = trouble?.rawValue ?? 0
+        DiskTrouble.report(trouble, ofShard: number)
+        switch trouble {
+        case nil: log.info("disk takes writes again", ("shard", number))
+        case .full:
+            log.error(
+                "disk full", ("shard", number), ("error", diskError),
+                ("hint", "free disk space: writes are refused until then"))
+        case .stuck:
+            log.error(
+                "journal stuck", ("shard", number), ("error", diskError),
+                ("hint", "the journal cannot grow: writes are refused until it can"))
+        case .failed:
+            log.error(
+                "disk failed", ("shard", number), ("error", diskError),
+                ("hint", "check the disk, then restart the node: it refuses writes until then"))
+        }
+    }
+
+    private var diskError: String {
+        guard let journal = unsafe store.journal,
+            let failure = unsafe journal.pointee.writer.failure
+        else { return "" }
+        return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
+    }
+}

@@ -1,0 +1,147 @@
+import Cluster
+import HTTPAPI
+import Identity
+import Journal
+import Keyspace
+import Machine
+import Options
+import Replication
+import Storage
+import Wire
+
+/// Records from a backup, in the journal's format. They are of one table, or parts of its logs.
+/// Each is written anew, with a stamp of this cluster.
+struct RestoreJob: GatherJob {
+    static let kind = FlowKind.restore
+    static let writes = true
+
+    struct Item: Sendable {
+        let name: RecordName
+        let group: Int
+        let bytes: [UInt8]
+    }
+
+    let table: TableNumber
+    var groups: GroupSet?
+    private var items: ArraySlice<Item>
+    private var tally = PrefixTally(count: 0)
+    /// Set while a strong write waits for the cluster.
+    private var verdict: Guarded<PrefixTally?>?
+
+    /// nil: the bytes are no such records, or the node has too many tables.
+    static func take(_ read: inout Unpacker, on shard: inout Shard) -> Self? {
+        let (space, name) = (Space(rawValue: read.take(UInt64.self)), read.takeBytes())
+        let records = (0..<read.takeCount(bytesMin: 4)).map { _ in read.takeBytes() }
+        guard read.isWhole, read.left == 0, !records.isEmpty,
+            (1...Tables.nameBytesMax).contains(name.count),
+            let table = shard.table(name, in: space, adding: true),
+            table >= ReservedTable.count || ReservedTable.restored.contains(table)
+        else { return nil }
+        let logs = ReservedTable.name(ReservedTable.logs)
+        let items: [Item] = records.compactMap { bytes in
+            unsafe bytes.withUnsafeBytes {
+                guard let record = unsafe JournalRecord(travelled: $0), record.kind == .updated
+                else { return nil }
+                let isPart = unsafe record.space == .shared && record.table.elementsEqual(logs)
+                guard unsafe isPart || record.space == space && record.table.elementsEqual(name)
+                else { return nil }
+                let own = isPart ? ReservedTable.logs : table
+                return unsafe Item(
+                    name: RecordName(table: own, key: Array(record.key)),
+                    group: shard.store.group(of: record.key, in: own), bytes: bytes)
+            }
+        }
+        return items.count == records.count ? Self(table: table, items: items[...]) : nil
+    }
+
+    static func take(_ read: inout Unpacker, _: Flow, on shard: inout Shard) -> Self? {
+        take(&read, on: &shard)
+    }
+
+    /// The groups that it has records of.
+    var ownGroups: GroupSet { items.reduce(into: []) { $0.insert(group: $1.group) } }
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        let wanted = items.filter { groups?.has($0.group) ?? true }
+        shard.pack(table: table, into: &packer)
+        packer.put(UInt32(wanted.count))
+        for item in wanted { packer.put(item.bytes) }
+    }
+
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+        if let verdict { return verdict.withLock { $0 }.map { .done($0) } ?? .waits }
+        let (number, count) = (shard.number, shard.store.shardCount)
+        func isMine(_ item: Item) -> Bool {
+            Slot.shard(ofGroup: item.group, shards: count) == number
+        }
+        items = items.drop { !isMine($0) }
+        guard let item = items.first else {
+            if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
+            return unsafe shard.store.journal?.pointee.trouble == nil
+                ? .waits : .done(PrefixTally(shard.store.journalRefusal))
+        }
+        if let refusal = shard.writeRefusal { return .done(PrefixTally(refusal)) }
+        if shard.store.isStrong(table) {
+            verdict = shard.propose(items.filter(isMine))
+            return .waits
+        }
+        if shard.hasLocks, shard.mustWait(shard.store.hash(of: item.name)) { return .waits }
+        guard shard.store.hasJournalRoom(changes: 2, valueBytes: item.bytes.count) else {
+            return .done(PrefixTally(shard.store.journalRefusal))
+        }
+        guard shard.store.mayGrow(by: item.bytes.count), shard.restore(item) else {
+            return .done(PrefixTally(.outOfMemory))
+        }
+        items.removeFirst()
+        tally.count += 1
+        return .more
+    }
+}
+
+extension Shard {
+    /// False: there is no room for the record or its owner.
+    fileprivate mutating func restore(_ item: RestoreJob.Item) -> Bool {
+        unsafe item.bytes.withUnsafeBytes { bytes in
+            guard let record = unsafe JournalRecord(travelled: bytes),
+                let owner = unsafe store.owners.number(
+                    adding: Identifier(high: record.owner.high, low: record.owner.low),
+                    name: UnsafeRawBufferPointer(start: nil, count: 0))
+            else { return false }
+            let type =
+                unsafe store.contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
+            var clock = store.keyspace.clock
+            // A log's offsets, and the names of its pages, are stamps from the old cluster's clocks.
+            clock.restore(record.stamp)
+            let incoming = unsafe Incoming(
+                Key(item.name.table, record.key, store.keyspace.hashing),
+                Value(record.valueKind, record.value, contentType: type), version: record.version,
+                stamp: clock.next(at: turn.wallMs), created: record.created,
+                owner: RecordOwner(rawValue: owner), expiresAt: record.expiresAt)
+            guard store.keyspace.merge(incoming, at: turn.wallMs) == .taken else { return false }
+            if store.keyspace.changeCount > 0 { store.recordChanges() }
+            if item.name.table < ReservedTable.count, !store.isDrafting {
+                if item.name.table == ReservedTable.holds {
+                    unsafe store.note(marker: Array(record.value), isStored: true)
+                }
+                takeEffect(record, in: item.name.table)
+                passAccountsOn()
+            }
+            return true
+        }
+    }
+
+    fileprivate mutating func propose(_ items: [RestoreJob.Item]) -> Guarded<PrefixTally?> {
+        let (verdict, bytes) = (Guarded<PrefixTally?>(nil), items.reduce(0) { $0 + $1.bytes.count })
+        let request = StrongRequest(
+            items.map(\.name), writes: true, growthBytes: bytes,
+            run: { shard in
+                let isWhole = items.allSatisfy { shard.restore($0) }
+                let tally = isWhole ? PrefixTally(count: items.count) : PrefixTally(.outOfMemory)
+                return { _ in verdict.withLock { $0 = tally } }
+            },
+            fail: { _, failure in verdict.withLock { $0 = PrefixTally(Self.outcome(of: failure)) } }
+        )
+        propose(request, bytes: bytes, on: number)
+        return verdict
+    }
+}

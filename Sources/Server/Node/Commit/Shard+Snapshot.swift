@@ -1,0 +1,46 @@
+import HTTPAPI
+import Monitoring
+import Storage
+import Synchronization
+import Wire
+
+extension Shard {
+    /// If the records take more memory than this, no snapshot is taken at shutdown. This much takes
+    /// about two seconds.
+    private static let drainBytesMax: UInt64 = 256 << 20
+
+    /// Lets the store go on with the snapshot and the dump, and holds transactions back as long as
+    /// the snapshot needs that.
+    mutating func continueSnapshots() {
+        let startNs = store.continueSnapshot(
+            longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
+        if let startNs { countSlice(since: startNs) }
+        let blocks = store.snapshotBlocks
+        if blocks.longWriters {
+            (transactions.blocksLongWriters, transactions.blocksAllWriters) = blocks
+        } else if transactions.blocksLongWriters {
+            unblockWriters()
+        }
+        if !isLoading, let startNs = store.continueDump() { countSlice(since: startNs) }
+    }
+
+    /// Whether the next turn should begin without sleeping.
+    var snapshotsContinue: Bool {
+        store.dumpContinues
+            || store.snapshotContinues(
+                longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
+    }
+
+    /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
+    /// unless the snapshot would take too long.
+    mutating func snapshotBeforeEnd() {
+        let journalBytes = unsafe store.durability.signals.pointee.journalBytes.load(
+            ordering: .relaxed)
+        guard number == 0, journalBytes > 0 else { return }
+        var bytes: UInt64 = 0
+        for shard in unsafe 0..<state.pointee.shardCount {
+            unsafe bytes += state.pointee.metrics[shard].counters.keyspaceBytes
+        }
+        if bytes <= Self.drainBytesMax { store.requestSnapshot() }
+    }
+}

@@ -1,0 +1,284 @@
+import Accounts
+import Files
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+import Storage
+import TLS
+import Wire
+
+/// The control connection of FTP: its life, TLS, and logins.
+///
+/// Commands are served one at a time. While one is in progress the next waits in the line's input,
+/// except for the few that a client sends during a transfer.
+extension Shard {
+    /// Each failure also counts in the node's throttle of logins.
+    private static var failedLoginsMax: Int { 3 }
+    /// The time to log in, in units of `--header-timeout`: a person may be typing.
+    private static var loginTimeouts: UInt64 { 3 }
+
+    @inline(never)
+    mutating func beginFTP(_ line: Line) {
+        let fd = transport.fd(of: line)
+        Machine.Listener.keepUrgentByte(of: fd)
+        let session = FTPSession(
+            control: line.number, peer: PeerAddress.of(fd),
+            loginDueMs: turn.nowMs + Self.loginTimeouts * settings.headerTimeoutMs)
+        line.session = unsafe .ftp(.passRetained(session))
+        metrics.counters.ftpSessionsOpen &+= 1
+        guard !line.flags.contains(.refused) else {
+            return endFTP(session, because: FTPReply(421, "Too many connections: try again later"))
+        }
+        reply(session, 220, "Needletail is ready")
+    }
+
+    mutating func takeFTPCommand(
+        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+    ) -> Int {
+        if session.expectsHandshake { return unsafe takeHandshake(line, session, bytes) }
+        if let reason = reasonToEnd(session) {
+            endFTP(session, because: reason)
+            return bytes.count
+        }
+        let parsed = unsafe FTPCommand.parse(bytes)
+        if parsed == .needMore { return 0 }
+        if session.isBusy, !(session.transfer != nil && parsed.interruptsTransfer) {
+            line.flags.insert(.awaitsFile)
+            return 0
+        }
+        line.turnRequests &-= 8
+        switch parsed {
+        case .needMore: return 0
+        case .violation(let reason):
+            endFTP(session, because: reason)
+            return bytes.count
+        case .refused(let reason, let byteCount):
+            reply(session, reason)
+            return byteCount
+        case .command(let command, let byteCount):
+            if command.verb == .pass, session.name != nil,
+                unsafe command.argument.withUnsafeBytes({
+                    unsafe awaitsSignature(line, ofToken: $0)
+                })
+            {
+                return 0
+            }
+            line.deadlineMeaning = .idle
+            let (asker, start) = (session.credential.asker, Clock.ticks())
+            if !command.verb.isPublic, !asker.isSignedIn {
+                reply(session, 530, "Log in with USER and PASS")
+            } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(asker) {
+                reply(session, 451, "\(Self.unexplainedMemory)")
+            } else {
+                carryOut(command, line, session)
+            }
+            if tookLong(since: start) {
+                charge(asker, since: start, for: "ftp:\(command.verb)", at: session.peer)
+                watchShare(line)
+            }
+            return byteCount
+        }
+    }
+
+    mutating func reply(_ session: FTPSession, _ code: Int, _ text: String) {
+        reply(session, FTPReply(code, text))
+    }
+
+    /// Also lets the next command begin, if the session is free for it.
+    mutating func reply(_ session: FTPSession, _ reply: FTPReply) {
+        let line = transport.line(session.control)
+        guard !session.isOver, line.state == .open else { return }
+        guard unsafe reply.bytes.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) }) else {
+            return close(line)
+        }
+        line.flags.remove(.awaitsFile)
+        // Input that waits is served when the reply has left. Until then, the client has to read.
+        setDeadline(line, .send, after: ShardSettings.sendStallMs)
+    }
+
+    // MARK: Deadlines and the end
+
+    private mutating func reasonToEnd(_ session: FTPSession) -> FTPReply? {
+        if turn.wallMs >= session.credential.endsAtMs { return .revoked }
+        if session.isBusy { return nil }
+        if acceptsNoMoreRequests { return .draining }
+        let isLate = !session.credential.asker.isSignedIn && turn.nowMs >= session.loginDueMs
+        return isLate ? FTPReply(421, "Login timed out") : nil
+    }
+
+    mutating func settleControl(_ line: Line, _ session: FTPSession) {
+        if let reason = reasonToEnd(session) { return endFTP(session, because: reason) }
+        guard line.firstBlock == Connection.noBlock else { return }
+        let leftMs = UInt64(clamping: session.credential.endsAtMs - turn.wallMs)
+        if session.isBusy {
+            setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
+        } else if !session.credential.asker.isSignedIn {
+            setDeadline(line, .idle, after: session.loginDueMs - turn.nowMs)
+        } else if line.input.count == 0 {
+            setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
+        } else if line.deadlineMeaning != .head {
+            // Further bytes of the line do not prolong this.
+            setDeadline(line, .head, after: min(settings.headerTimeoutMs, leftMs))
+        }
+    }
+
+    mutating func controlIsDue(_ line: Line, _ session: FTPSession) {
+        if session.isBusy { return settleControl(line, session) }
+        endFTP(session, because: reasonToEnd(session) ?? FTPReply(421, "Idle timeout"))
+    }
+
+    /// Sends a last reply and closes all of the session's sockets.
+    mutating func endFTP(_ session: FTPSession, because reason: FTPReply) {
+        guard !session.isOver else { return }
+        let line = transport.line(session.control)
+        if session.expectsHandshake || isInHandshake(line) {
+            close(line)
+        } else {
+            reply(session, reason)
+            line.flags.insert(.closeAfterReply)
+        }
+        abandon(session)
+    }
+
+    private mutating func abandon(_ session: FTPSession) {
+        session.isOver = true
+        endTransfer(session, .brokenOff)
+    }
+
+    mutating func ftpLineClosed(_ line: Line, _ session: FTPSession) {
+        if line.number == session.control {
+            metrics.counters.ftpSessionsOpen &-= 1
+            abandon(session)
+        } else if line.number == session.passive {
+            forgetPassive(session)
+            if session.transfer != nil { endTransfer(session, .noDataConnection) }
+        } else if let data = session.data, line.number == data.line {
+            session.data = nil
+            guard session.transfer != nil else { return }
+            endTransfer(session, data.connectingSinceMs == nil ? .brokenOff : .noDataConnection)
+        }
+    }
+
+    // MARK: TLS (RFC 4217)
+
+    mutating func authorize(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+        guard transport.hasTLS else {
+            return reply(session, 534, "This node has no certificate: start it with --tls-cert")
+        }
+        guard ["tls", "tls-c", "ssl"].contains(command.word) else {
+            return reply(session, 504, "Use AUTH TLS")
+        }
+        guard !transport.isSecure(line), !session.credential.asker.isSignedIn else {
+            return reply(session, 503, "Send AUTH TLS once, before the login")
+        }
+        reply(session, 234, "Begin the handshake")
+        session.name = nil
+        session.expectsHandshake = true
+    }
+
+    /// Everything behind AUTH TLS goes to TLS. So a command that somebody has slipped in before the
+    /// handshake makes it fail, and is never carried out.
+    private mutating func takeHandshake(
+        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+    ) -> Int {
+        // The reply 234 has to leave unencrypted.
+        guard line.firstBlock == Connection.noBlock else { return 0 }
+        session.expectsHandshake = false
+        if unsafe bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
+            let layer = unsafe line.layer
+        {
+            unsafe receivedSecured(line, layer, bytes)
+        } else {
+            close(line)
+        }
+        return bytes.count
+    }
+
+    mutating func protect(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+        guard transport.isSecure(line) else { return reply(session, 503, "Send AUTH TLS first") }
+        if command.verb == .pbsz { return reply(session, 200, "PBSZ=0") }
+        guard command.word == "p" || command.word == "c" && !transport.requiresTLS else {
+            return reply(session, command.word == "c" ? 534 : 536, "Use PROT P")
+        }
+        let protects = command.word == "p"
+        if protects != session.protectsData, session.data != nil { closeData(of: session) }
+        session.protectsData = protects
+        reply(session, 200, protects ? "Data is encrypted" : "Data is not encrypted")
+    }
+
+    // MARK: Logging in
+
+    mutating func logIn(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+        if session.credential.asker.isSignedIn { return reply(session, 503, "You are logged in") }
+        if transport.requiresTLS, !transport.isSecure(line) {
+            return reply(session, 530, "This node requires TLS: send AUTH TLS first")
+        }
+        if command.verb == .user {
+            session.name = command.argument
+            return reply(session, 331, "Send the password, an API key or a token")
+        }
+        guard let name = session.name.take() else { return reply(session, 503, "Send USER first") }
+        if isLoading { return endFTP(session, because: FTPReply(421, "The node is still loading")) }
+        let secret = command.argument
+        // An API key or a token names its user itself.
+        let caller = unsafe caller(token: secret.span.bytes)
+        if case .user = caller {
+            metrics.counters.loginsAccepted &+= 1
+            return admit(session, as: credential(of: caller))
+        }
+        guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Self.secretBytesMax else {
+            metrics.counters.loginsRefused &+= 1
+            return refuseLogin(session)
+        }
+        session.isAsking = true
+        let ticket = awaitAnswer(line, [])
+        let isSent = unsafe name.withUnsafeBytes { name in
+            unsafe secret.withUnsafeBytes {
+                unsafe sendLogin(name, $0, from: session.peer, ticket: ticket, onlyKnown: true)
+            }
+        }
+        if !isSent { deliver(ticket) { shard, _, _ in shard.endFTP(session, because: .busy) } }
+    }
+
+    @inline(never)
+    mutating func ftpLoginAnswered(_ line: Line, _ reply: LoginReply) {
+        guard let session = line.ftp else { return }
+        session.isAsking = false
+        switch reply.status {
+        case .ok:
+            // The session outlasts the token of this login. It ends with the password or the user.
+            let asker = credential(of: caller(of: reply)).asker
+            admit(session, as: Credential(asker: asker))
+        case .serviceUnavailable: endFTP(session, because: .busy)
+        case .tooManyRequests:
+            endFTP(session, because: FTPReply(421, "Too many logins have failed: try again later"))
+        default: refuseLogin(session)
+        }
+    }
+
+    private mutating func admit(_ session: FTPSession, as credential: Credential) {
+        guard let home = homeFolder(of: credential) else { return refuseLogin(session) }
+        session.credential = credential
+        session.folder = home
+        reply(session, 230, "Logged in")
+    }
+
+    private mutating func refuseLogin(_ session: FTPSession) {
+        session.failedLogins += 1
+        let refusal = FTPReply(530, "The name or the password is wrong")
+        if session.failedLogins >= Self.failedLoginsMax { return endFTP(session, because: refusal) }
+        reply(session, refusal)
+    }
+}
+
+extension FTPReply {
+    fileprivate static let busy = FTPReply(421, "Too many logins are pending: try again later")
+}
+
+extension FTPCommand.Parsed {
+    fileprivate var interruptsTransfer: Bool {
+        guard case .command(let command, _) = self else { return false }
+        return command.verb == .abor || command == FTPCommand(.stat) || command.verb == .noop
+    }
+}

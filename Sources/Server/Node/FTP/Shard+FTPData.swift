@@ -1,0 +1,166 @@
+import Accounts
+import Glibc
+import Identity
+import Machine
+import Monitoring
+import TLS
+import Wire
+
+/// How FTP's data connections come about. Each is from or to the address of the control connection,
+/// so the node cannot be used to reach a third machine, and a stranger gets no file (RFC 2577).
+extension Shard {
+    /// Lower ports belong to the services of the client's machine.
+    private static var activePortMin: UInt16 { 1024 }
+
+    /// PASV, EPSV, PORT and EPRT.
+    mutating func prepareData(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+        closeData(of: session)
+        if command.verb == .epsv, command.word == "all" {
+            session.usesOnlyEPSV = true
+            return reply(session, 200, "Only EPSV from now on")
+        }
+        if session.usesOnlyEPSV, command.verb != .epsv { return reply(session, 503, "Use EPSV") }
+        if command.verb == .pasv || command.verb == .epsv { return listen(command, line, session) }
+        guard let (host, port) = command.hostAndPort, let address = IPAddress(host) else {
+            return reply(session, 501, "Not an address and a port")
+        }
+        guard address == session.peer, port >= Self.activePortMin else {
+            metrics.counters.ftpStrangers &+= 1
+            return reply(
+                session, 504,
+                "Active mode connects only to your own address, on port 1024 or higher")
+        }
+        session.activePort = port
+        reply(session, 200, "OK")
+    }
+
+    private mutating func listen(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
+        guard let local = SocketAddress.local(of: transport.fd(of: line)) else {
+            return close(line)
+        }
+        let family = session.peer.isV4 ? "1" : "2"
+        if command.verb == .pasv, !session.peer.isV4 {
+            return reply(session, 425, "Use EPSV with IPv6")
+        }
+        if command.verb == .epsv, !command.argument.isEmpty, command.word != family {
+            return reply(session, 522, "Network protocol not supported, use (\(family))")
+        }
+        let ports = settings.ftp.portsToTry(random: .random(in: 0..<1 << 30))
+        guard let (fd, port) = Machine.Listener.listenBriefly(on: local, ports: ports) else {
+            return reply(session, 425, "No passive port is free: try again, or widen --ftp-passive")
+        }
+        guard let listener = adopt(fd, for: session) else {
+            return reply(session, 425, "Too many connections: try again later")
+        }
+        // A user's first port needs no share, so a range of one port works.
+        let hasShare = settings.ftp.portShares.withLock { shares in
+            session.payer.map {
+                shares.take(1, for: $0.number, ignoresShare: !shares.isHeld(by: $0.number))
+            }
+        }
+        guard hasShare ?? true else {
+            close(listener)
+            return reply(session, 425, "You have reached your limit of passive ports: try again")
+        }
+        session.passive = listener.number
+        transport.awaitClient(listener)
+        if command.verb == .epsv { return reply(session, .extendedPassive(port: port)) }
+        let address = settings.ftp.address ?? IPAddress(local)
+        reply(session, .passive(v4: UInt32(truncatingIfNeeded: address?.low ?? 0), port: port))
+    }
+
+    /// Gives the passive port's share back. Returns the listener's line, if there was one.
+    @discardableResult
+    func forgetPassive(_ session: FTPSession) -> UInt32? {
+        if session.passive != nil, let user = session.payer?.number {
+            settings.ftp.portShares.withLock { $0.give(1, from: user) }
+        }
+        return session.passive.take()
+    }
+
+    private mutating func adopt(_ fd: Int32, for session: FTPSession) -> Line? {
+        guard let line = adopt(fd) else { return nil }
+        line.session = unsafe .ftp(.passRetained(session))
+        setDeadline(line, .body, after: settings.bodyTimeoutMs)
+        return line
+    }
+
+    /// A client waits at the passive port. A stranger is closed, and the port stays open.
+    private mutating func acceptData(_ listener: Line, _ session: FTPSession) {
+        for _ in 0...Machine.Listener.briefBacklog {
+            guard let fd = Machine.Listener.accept(from: transport.fd(of: listener)) else { break }
+            guard PeerAddress.of(fd) == session.peer else {
+                metrics.counters.ftpStrangers &+= 1
+                Glibc.close(fd)
+                continue
+            }
+            closeData(of: session)
+            return beginData(on: fd, session)
+        }
+        transport.awaitClient(listener)
+    }
+
+    /// Active mode: connects from the address that the client knows.
+    mutating func connectData(to port: UInt16, _ session: FTPSession) {
+        let control = transport.fd(of: transport.line(session.control))
+        let source = SocketAddress.local(of: control)?.with(port: 0)
+        guard
+            let fd = try? SocketAddress.peer(of: control)?.with(port: port).beginConnection(
+                from: source)
+        else { return endTransfer(session, .noDataConnection) }
+        beginData(on: fd, session, connectingSinceMs: turn.nowMs)
+    }
+
+    private mutating func beginData(
+        on fd: Int32, _ session: FTPSession, connectingSinceMs: UInt64? = nil
+    ) {
+        guard let line = adopt(fd, for: session) else {
+            return endTransfer(session, .noDataConnection)
+        }
+        session.data = FTPDataConnection(line: line.number, connectingSinceMs: connectingSinceMs)
+        // The node is TLS' server in active mode, too (RFC 4217 7).
+        if session.protectsData, !addTLS(to: line, for: .ftpData) { return close(line) }
+        transport.receive(line)
+        continueTransfer(session)
+    }
+
+    /// Whether bytes can be sent. The driver does not report the end of a connect, so this looks
+    /// again at growing intervals.
+    mutating func isEstablished(_ line: Line, _ session: FTPSession) -> Bool {
+        if let sinceMs = session.data?.connectingSinceMs {
+            guard SocketAddress.peer(of: transport.fd(of: line)) != nil else {
+                let waitedMs = turn.nowMs - sinceMs
+                if waitedMs >= settings.bodyTimeoutMs { close(line) }
+                if line.state == .open { setDeadline(line, .head, after: 1 + waitedMs / 4) }
+                return false
+            }
+            session.data?.connectingSinceMs = nil
+            setDeadline(line, .body, after: settings.bodyTimeoutMs)
+        }
+        return !isInHandshake(line)
+    }
+
+    /// Forgets what PASV or PORT prepared, and closes the data connection.
+    mutating func closeData(of session: FTPSession) {
+        session.activePort = nil
+        if let number = forgetPassive(session) { close(transport.line(number)) }
+        if let data = session.data.take() { close(transport.line(data.line)) }
+    }
+
+    /// A socket of FTP receives no more. False: it ends like any other connection.
+    @inline(never)
+    mutating func takeFTPEnd(_ line: Line, result: Int32) -> Bool {
+        guard let session = line.ftp, line.state == .open else { return false }
+        if line.number == session.passive, result == -ENOTCONN {
+            acceptData(line, session)
+            return true
+        }
+        // After TLS' own end, it does not matter how the socket ends.
+        guard line.number == session.data?.line,
+            result == 0 || transport.tlsPhase(of: line) == .ended
+        else { return false }
+        session.data?.ends += 1
+        continueTransfer(session)
+        return true
+    }
+}

@@ -1,0 +1,266 @@
+import Accounts
+import Files
+import Monitoring
+import TLS
+import Wire
+
+/// Uploads, downloads and listings of FTP, from the reply 150 to the last one.
+///
+/// The command, the data connection and its handshake may come in any order. `continueTransfer` is
+/// called after each, and does whatever is possible by then.
+extension Shard {
+    /// Entries that one turn lists.
+    private static var listedPerPageMax: Int { 200 }
+    /// When a client is killed, its kernel closes the data connection as if the file were complete.
+    /// The end of the control connection shows the difference, and follows within this time.
+    private static var uploadGraceMs: UInt64 { 2 }
+
+    mutating func beginTransfer(_ command: FTPCommand, _ session: FTPSession) {
+        let (offset, who) = (session.offset, session.credential)
+        session.offset = 0
+        let told = session.toldPartial.take()
+        if transport.requiresTLS, !session.protectsData {
+            return reply(session, 521, "This node requires TLS: send PROT P first")
+        }
+        guard session.hasWayForData else { return reply(session, .noDataConnection) }
+        let isLikeLs = command.verb == .list || command.verb == .nlst
+        let name = isLikeLs ? command.listedPath : command.argument
+        guard let path = ftpPath(name, for: command.verb, session) else {
+            return endTransfer(session, refusing: .badPath)
+        }
+        let client = TransferClient(who, session.payer, on: &self)
+        switch command.verb {
+        case .stor, .appe:
+            var options = UploadOptions()
+            options.start = command.verb == .appe ? .end : .at(offset)
+            let then = opening(session, FTPTransfer.upload)
+            beginUpload(path, options, for: client) { shard, result in
+                if session.isOver, case .success(let upload) = result { shard.abortUpload(upload) }
+                then(&shard, result)
+            }
+        case .retr:
+            let then = opening(session, FTPTransfer.download)
+            beginDownload(path, from: offset, for: client) { shard, result in
+                // curl stops at the length that SIZE has told, and reports success.
+                guard case .success(let download) = result, let told, told.path == path,
+                    told.size < download.entry.size
+                else { return then(&shard, result) }
+                let why =
+                    "SIZE returned the length of your interrupted upload: resume it, or skip SIZE"
+                then(&shard, .failure(.unavailable(why)))
+            }
+        default:
+            let form: FTPListing = isLikeLs ? (command.verb == .list ? .long : .names) : .facts
+            // NLST repeats the client's path on each line.
+            let extra = Self.listedPerPageMax * name.count
+            let fail = opening(session, FTPTransfer.listing)
+            guard let memory = reserveTransfer(of: nil, extra: extra, for: client.payer, fail)
+            else { return }
+            statFile(
+                path, as: who,
+                then: session.asking { $0.beginListing(form, name, at: path, $1, memory, session) })
+        }
+    }
+
+    private func opening<Value>(
+        _ session: FTPSession, _ transfer: @escaping (Value) -> FTPTransfer
+    ) -> FTPSession.Continuation<Value> {
+        session.asking { shard, result in
+            switch result {
+            case .success(let value): shard.start(transfer(value), session)
+            case .failure(let failure): shard.endTransfer(session, refusing: failure)
+            }
+        }
+    }
+
+    private mutating func beginListing(
+        _ form: FTPListing, _ name: [UInt8], at path: FilePath,
+        _ found: Result<FileEntry, FileFailure>, _ memory: TransferMemory, _ session: FTPSession
+    ) {
+        let run = FTPListingRun(form, of: path.parent, memory)
+        run.prefix = Array(name[..<(name.lastIndex(of: UInt8(ascii: "/")).map { $0 + 1 } ?? 0)])
+        switch found {
+        case .success(let entry) where entry.isFolder:
+            return start(.listing(FTPListingRun(form, of: path, memory)), session)
+        case .success where form == .facts: return endTransfer(session, refusing: .notFolder)
+        case .success(let entry): run.add([entry], next: nil, nowMs: turn.wallMs)
+        case .failure(.notFound)
+        where form != .facts && path.name.contains(where: "*?".utf8.contains):
+            run.pattern = path.name
+        case .failure(let failure): return endTransfer(session, refusing: failure)
+        }
+        start(.listing(run), session)
+    }
+
+    private mutating func start(_ transfer: FTPTransfer, _ session: FTPSession) {
+        session.transfer = transfer
+        guard session.hasWayForData else { return endTransfer(session, .noDataConnection) }
+        let wake = { (shard: inout Shard) in shard.wakeData(of: session) }
+        switch transfer {
+        case .upload(let upload): upload.onReady = wake
+        case .download(let download): download.onReady = wake
+        case .listing: break
+        }
+        reply(session, 150, "Opening the data connection")
+        if let port = session.activePort.take() { connectData(to: port, session) }
+        wakeData(of: session)
+    }
+
+    private mutating func wakeData(of session: FTPSession) {
+        guard let data = session.data else { return }
+        let line = transport.line(data.line)
+        line.flags.remove(.awaitsFile)
+        makeRunnable(line)
+    }
+
+    // MARK: In progress
+
+    /// Bytes that cannot be written yet stay in the line's input, which stops reading when it is full.
+    mutating func takeFTPData(
+        _ line: Line, _ session: FTPSession, _ bytes: UnsafeRawBufferPointer
+    ) -> Int {
+        var count = 0
+        if case .upload(let upload) = session.transfer { count = unsafe upload.write(bytes) }
+        session.data?.receivedCount += count
+        // The disk limits an upload, and copying is quick. So it gets more than a request's share.
+        line.turnBytes &+= Int32(truncatingIfNeeded: count - count / 8)
+        if count < bytes.count { line.flags.insert(.awaitsFile) }
+        return count
+    }
+
+    mutating func continueTransfer(_ session: FTPSession) {
+        guard let transfer = session.transfer, let data = session.data else { return }
+        let line = transport.line(data.line)
+        guard line.state == .open, isEstablished(line, session) else { return }
+        switch transfer {
+        case .upload(let upload): continueUpload(upload, line, session)
+        case .download(let download):
+            line.phase = .streaming
+            switch send(download, to: line) {
+            case .more: break
+            case .done: finishSending(line, session)
+            case .failed: endTransfer(session, FTPReply(451, "The file could not be read"))
+            }
+        case .listing(let run): continueListing(run, line, session)
+        }
+    }
+
+    private mutating func continueUpload(_ upload: Upload, _ line: Line, _ session: FTPSession) {
+        if let failure = upload.failure { return endTransfer(session, FTPReply(failure)) }
+        guard let data = session.data, data.ends > 0, line.input.count == 0 else { return }
+        // Without TLS' own end, anybody on the way could have cut the file short.
+        if transport.tlsPhase(of: line) == .open { return endTransfer(session, .brokenOff) }
+        let dueMs = data.completeAtMs ?? turn.nowMs + Self.uploadGraceMs
+        session.data?.completeAtMs = dueMs
+        if turn.nowMs < dueMs { return setDeadline(line, .head, after: dueMs - turn.nowMs) }
+        let control = transport.line(session.control)
+        guard control.state == .open else { return }
+        upload.onReady = nil
+        session.transfer = nil
+        retire(line, session)
+        finishUpload(
+            upload,
+            then: session.asking { shard, result in
+                switch result {
+                case .success: shard.report(.complete, session)
+                case .failure(let failure): shard.report(FTPReply(failure), session)
+                }
+            })
+    }
+
+    private mutating func continueListing(_ run: FTPListingRun, _ line: Line, _ session: FTPSession)
+    {
+        line.phase = .streaming
+        if !run.text.isEmpty {
+            guard unsafe run.text.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) })
+            else {
+                return close(line)
+            }
+            run.text = []
+        }
+        guard let next = run.next else { return finishSending(line, session) }
+        guard !session.isAsking, line.blockCount < ShardSettings.streamBlocksMax else { return }
+        listFolder(
+            run.folder, after: next, limit: Self.listedPerPageMax, in: nil, as: session.credential,
+            then: session.asking { shard, result in
+                // The transfer may have ended meanwhile, and the next command waits for this call.
+                guard session.transfer != nil else { return shard.wakeControl(of: session) }
+                switch result {
+                case .success(let page):
+                    run.add(page.entries, next: page.next, nowMs: shard.turn.wallMs)
+                    shard.wakeData(of: session)
+                case .failure(let failure): shard.endTransfer(session, FTPReply(failure))
+                }
+            })
+    }
+
+    private mutating func wakeControl(of session: FTPSession) {
+        let line = transport.line(session.control)
+        line.flags.remove(.awaitsFile)
+        makeRunnable(line)
+    }
+
+    mutating func dataIsDue(_ line: Line, _ session: FTPSession) {
+        if line.deadlineMeaning == .head {
+            setDeadline(line, .body, after: settings.bodyTimeoutMs)
+            return continueTransfer(session)
+        }
+        let isAlive =
+            switch session.transfer {
+            case nil: session.isAsking
+            case .upload:
+                line.flags.contains(.awaitsFile)
+                    || session.data?.receivedCount ?? 0 >= settings.bodyBytesDue
+            // A client that does not read is closed by the deadline of the send.
+            case .download, .listing: !isInHandshake(line)
+            }
+        guard isAlive else { return close(line) }
+        session.data?.receivedCount = 0
+        setDeadline(line, .body, after: settings.bodyTimeoutMs)
+    }
+
+    // MARK: The end
+
+    /// All of a download or a listing is in the output. It is complete when that has left.
+    private mutating func finishSending(_ line: Line, _ session: FTPSession) {
+        guard line.firstBlock == Connection.noBlock else { return }
+        retire(line, session)
+        endTransfer(session, .complete)
+    }
+
+    /// Ends a data connection cleanly. The kernel may still hold much of a download.
+    private mutating func retire(_ line: Line, _ session: FTPSession) {
+        let ends = session.data.take()?.ends ?? 0
+        if ends > (transport.isSecure(line) ? 1 : 0) { line.flags.insert(.peerEnded) }
+        line.phase = .head
+        linger(line, forMs: ShardSettings.sendStallMs)
+    }
+
+    private mutating func endTransfer(_ session: FTPSession, refusing failure: FileFailure) {
+        closeData(of: session)
+        reply(session, FTPReply(failure))
+    }
+
+    /// Closes the data connection. If a transfer is in progress, it ends with this reply.
+    mutating func endTransfer(_ session: FTPSession, _ outcome: FTPReply) {
+        closeData(of: session)
+        switch session.transfer.take() {
+        case nil: return
+        case .upload(let upload):
+            upload.onReady = nil
+            abortUpload(upload)
+        case .download(let download): download.onReady = nil
+        case .listing: break
+        }
+        report(outcome, session)
+    }
+
+    private mutating func report(_ outcome: FTPReply, _ session: FTPSession) {
+        if outcome == .complete {
+            metrics.counters.ftpTransfersCompleted &+= 1
+        } else {
+            metrics.counters.ftpTransfersFailed &+= 1
+        }
+        reply(session, outcome)
+    }
+}

@@ -1,0 +1,169 @@
+import Files
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// A copy of a record of the table `files`.
+struct FileRecord: Sendable {
+    var key: [UInt8]
+    var entry: FileEntry
+    var version: UInt64 = 0
+    var stamp = Stamp(rawValue: 0)
+    /// 0: never.
+    var expiresAtMs: Int64 = 0
+
+    init(key: [UInt8], _ entry: FileEntry) { (self.key, self.entry) = (key, entry) }
+
+    init?(_ record: Record) {
+        guard record.kind == .json, let entry = unsafe FileEntry(json: record.value) else {
+            return nil
+        }
+        unsafe self.init(key: Array(record.key), entry)
+        (version, stamp, expiresAtMs) = (record.version, record.stamp, record.expiresAt)
+    }
+
+    /// Its ETag.
+    var tag: [UInt8] {
+        unsafe Array(unsafeUninitializedCapacity: 2 * EntityTag.bytesMax) { room, count in
+            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
+            EntityTag.write(version: version, stamp: stamp, into: &writer)
+            count = writer.count
+        }
+    }
+
+    /// Whether a field such as If-Match names it; nil: the field is malformed.
+    func matches(_ field: [UInt8], allowsWeak: Bool) -> Bool? {
+        unsafe EntityTag.matches(
+            field.span.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
+    }
+}
+
+/// What is at a path, whoever asks.
+struct FilePlace: Sendable {
+    var file: FileRecord?
+    /// A folder exists while it has a record, or anything is in it.
+    var folderRecord: FileRecord?
+    var hasContents = false
+    var isBelowFile = false
+
+    var isFolder: Bool { folderRecord != nil || hasContents }
+
+    func joined(with other: FilePlace) -> FilePlace {
+        FilePlace(
+            file: file ?? other.file, folderRecord: folderRecord ?? other.folderRecord,
+            hasContents: hasContents || other.hasContents,
+            isBelowFile: isBelowFile || other.isBelowFile)
+    }
+}
+
+/// Finds one shard's part of a `FilePlace`.
+struct FileLookup: ShardJob {
+    let table: TableNumber
+    let path: FilePath
+    private var walk: PrefixWalk
+
+    init(_ table: TableNumber, _ path: FilePath) {
+        (self.table, self.path) = (table, path)
+        walk = PrefixWalk(table, prefix: path.folderKey)
+    }
+
+    mutating func step(on shard: inout Shard) -> JobStep<FilePlace> {
+        var place = FilePlace()
+        let folderKey = path.folderKey
+        walk.advance(in: &shard.store, steps: 16) {
+            if $0.keyCount > folderKey.count { place.hasContents = true }
+        }
+        guard place.hasContents || walk.isAtEnd else { return .more }
+        var isSafe = true
+        func find(_ key: ArraySlice<UInt8>) -> FileRecord? {
+            unsafe key.withUnsafeBytes { bytes in
+                let key = unsafe Key(table, bytes, shard.store.keyspace.hashing)
+                guard let record = shard.store.keyspace.get(key, at: shard.turn.wallMs) else {
+                    return nil
+                }
+                if shard.store.commitPoint.mustDelay(record) { isSafe = false }
+                return FileRecord(record)
+            }
+        }
+        guard !path.isRoot else { return .done(place) }
+        (place.file, place.folderRecord) = (find(path.bytes[...]), find(folderKey[...]))
+        place.isBelowFile = path.bytes.indices.contains {
+            path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
+        }
+        // No reply reveals a write before it is safe.
+        guard !isSafe, unsafe shard.store.journal?.pointee.trouble == nil else {
+            return .done(place)
+        }
+        walk = PrefixWalk(table, prefix: folderKey)
+        return .waits
+    }
+}
+
+/// Finds the next records in a folder that one shard has, and that a client may read.
+struct FolderScan: ShardJob {
+    struct Found: Sendable {
+        var records: [FileRecord] = []
+        /// The last key that was examined; nil: the shard has no more.
+        var end: [UInt8]?
+    }
+
+    private static let stepsMax = 128
+
+    let table: TableNumber
+    let asker: Asker
+    let prefix: [UInt8]
+    /// Without it, each folder is found once and its contents are skipped.
+    let isDeep: Bool
+    let after: [UInt8]
+
+    func step(on shard: inout Shard) -> JobStep<Found> {
+        let access = shard.store.reading(table, asker)
+        var found = Found(end: after)
+        for _ in 0..<Self.stepsMax {
+            guard var last = found.end else { break }
+            // No key has the byte 0xFF, so this is behind all that the folder contains.
+            if !isDeep, last.count > prefix.count, last.last == FilePath.slash { last.append(0xFF) }
+            let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
+                var page = unsafe last.withUnsafeBytes {
+                    unsafe shard.store.keyspace.list(table, prefix: prefix, after: $0, steps: 1)
+                }
+                return (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
+            }
+            found.end = examined.map { unsafe Array($0.key) }
+            guard let record, let key = found.end else { continue }
+            guard !isDeep, let slash = key[prefix.count...].firstIndex(of: FilePath.slash) else {
+                if isDeep || key != prefix, access.covers(record), let copy = FileRecord(record) {
+                    found.records.append(copy)
+                }
+                continue
+            }
+            let folderKey = Array(key[...slash])
+            found.end = folderKey
+            guard unsafe folderKey.withUnsafeBytes({ unsafe access.admits(prefix: $0) }) else {
+                continue
+            }
+            let bare = FileRecord(
+                key: folderKey, FileEntry(folder: Array(key[prefix.count..<slash])))
+            found.records.append(key == folderKey ? FileRecord(record) ?? bare : bare)
+        }
+        return .done(found)
+    }
+
+    /// The records up to the place that every shard has reached, in order.
+    static func merge(_ parts: [Found]) -> Found {
+        let end = parts.compactMap(\.end).min { $0.lexicographicallyPrecedes($1) }
+        var merged = Found(end: end)
+        let records = parts.flatMap(\.records).filter {
+            end?.lexicographicallyPrecedes($0.key) != true
+        }
+        for record in records.sorted(by: { $0.key.lexicographicallyPrecedes($1.key) }) {
+            if merged.records.last?.key != record.key {
+                merged.records.append(record)
+            } else if record.version > 0 {
+                merged.records[merged.records.count - 1] = record
+            }
+        }
+        return merged
+    }
+}

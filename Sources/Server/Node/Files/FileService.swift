@@ -1,0 +1,156 @@
+import Cluster
+import Files
+import Keyspace
+import Machine
+import Replication
+import Storage
+import Synchronization
+
+/// The node's `FileStore`, and for each shard the way back from its threads.
+final class FileService: Sendable {
+    let store: FileStore
+    let inboxes: [FileInbox]
+
+    init(_ store: FileStore, wakers: [Waker]) {
+        self.store = store
+        inboxes = wakers.map(FileInbox.init)
+    }
+}
+
+/// Steps that other threads hand to one shard.
+final class FileInbox: Sendable {
+    /// Only the shard calls it, and touches what it captures.
+    private struct Step<Value>: @unchecked Sendable { let run: (inout Shard, Value) -> Void }
+
+    private let steps = Guarded<[@Sendable (inout Shard) -> Void]>([])
+    fileprivate let hasSteps = Atomic(false)
+    private let waker: Waker
+
+    init(_ waker: Waker) { self.waker = waker }
+
+    /// A closure for any thread, which has `step` run on the shard.
+    func later<Value: Sendable>(_ step: @escaping (inout Shard, Value) -> Void)
+        -> @Sendable (Value) -> Void
+    {
+        let step = Step(run: step)
+        return { [self] value in
+            steps.withLock { $0.append { step.run(&$0, value) } }
+            if !hasSteps.exchange(true, ordering: .sequentiallyConsistent) { waker.wake() }
+        }
+    }
+
+    fileprivate func take() -> [@Sendable (inout Shard) -> Void] {
+        hasSteps.store(false, ordering: .sequentiallyConsistent)
+        return steps.withLock { steps in
+            defer { steps = [] }
+            return steps
+        }
+    }
+}
+
+extension Shard {
+    var fileStore: FileStore { unsafe state.pointee.files.store }
+    var fileInbox: FileInbox { unsafe state.pointee.files.inboxes[number] }
+
+    @inline(never)
+    mutating func resumeFiles() {
+        guard fileInbox.hasSteps.load(ordering: .sequentiallyConsistent) else { return }
+        for step in fileInbox.take() { step(&self) }
+    }
+
+    /// Starts the store if there are files. A node without any has neither the table nor the threads.
+    @inline(never)
+    mutating func noticeFiles() {
+        guard !fileStore.hasStarted, !isLoading else { return }
+        if unsafe fileStore.hasDirectory || store.table(Tables.filesName, adding: false) != nil {
+            _ = openFiles()
+        }
+    }
+
+    /// The map or the living members have changed.
+    mutating func placeFiles() {
+        if fileStore.hasStarted { tellFiles(of: store.mapView) }
+    }
+
+    private func tellFiles(of mapView: MapView?) {
+        fileStore.place(
+            map: mapView?.map.number, keeping: (mapView?.kept ?? .all).rawValue,
+            replicas: mapView?.map.groups.map {
+                Array($0.roles.filter { $0.value != .leaves }.keys)
+            }
+                ?? [])
+    }
+
+    /// The table `files`; nil: the node has too many tables.
+    mutating func openFiles() -> TableNumber? {
+        guard let table = unsafe store.table(Tables.filesName, adding: true) else { return nil }
+        let files = fileStore
+        guard !files.hasStarted else { return table }
+        let sync = fileInbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
+            shard.runOnAllShards(JournalSync()) { _, answers in reply(!answers.contains(false)) }
+        }
+        if files.start(source: Members(port: filePort), isInCluster: store.isInCluster, sync: sync)
+        {
+            tellFiles(of: store.mapView)
+            runOnAllShards(FileScan(walk: PrefixWalk(table))) { _, _ in files.open() }
+        }
+        return table
+    }
+}
+
+private struct Members: FileSource {
+    let port: FilePort
+
+    var nodes: [UInt8: String] { port.nodes }
+    var isCaughtUp: Bool { port.isCaughtUp }
+    var isReturning: Bool { port.isReturning }
+
+    func report(_ lack: Shortfall) {
+        let counts = FileCounts(
+            heard: lack.heard, whole: GroupSet(rawValue: lack.whole), old: lack.old, late: lack.late
+        )
+        port.report(
+            counts, totals: lack.totals, lacksRoom: lack.withoutRoom > 0,
+            fetchedPieces: lack.fetchedPieces)
+    }
+
+    func piece(of id: VersionID, at offset: Int, from node: String) -> [UInt8]? {
+        port.ask("\(id) \(offset)", of: node)
+    }
+}
+
+/// Tells the store of one shard's records, and from then on of their changes.
+private struct FileScan: ShardJob {
+    var walk: PrefixWalk
+
+    mutating func step(on shard: inout Shard) -> JobStep<Bool> {
+        guard !shard.isLoading else { return .waits }
+        let files = shard.fileStore
+        let note = { (record: Record, isThere: Bool) in
+            unsafe files.note(
+                key: Array(record.key),
+                value: isThere && record.kind == .json ? Array(record.value) : nil,
+                origin: record.stamp.origin)
+        }
+        shard.store.watch(files: walk.table) { note($0.record, $0.kind == .updated) }
+        walk.advance(in: &shard.store, steps: 128) { note($0, true) }
+        return walk.isAtEnd ? .done(true) : .more
+    }
+}
+
+/// Waits until no crash can undo a shard's changes so far. False: its disk has not confirmed them.
+private struct JournalSync: ShardJob {
+    private var goal: (position: CommitPosition, endMs: UInt64)?
+
+    mutating func step(on shard: inout Shard) -> JobStep<Bool> {
+        let (position, endMs) = goal ?? (shard.store.keyspace.position, shard.turn.nowMs + 10_000)
+        goal = (position, endMs)
+        guard let journal = unsafe shard.store.journal, shard.turn.nowMs < endMs else {
+            return .done(false)
+        }
+        unsafe journal.pointee.wantSync(upTo: position, from: 0)
+        let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
+        return unsafe isCommitted && journal.pointee.covers(position, from: 0)
+            ? .done(true) : .waits
+    }
+}

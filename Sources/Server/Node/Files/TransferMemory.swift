@@ -1,0 +1,64 @@
+import Buffers
+import Files
+import Storage
+
+/// The client memory of one upload, download or listing. It is reserved when the transfer is
+/// admitted, within its payer's share, and stays so until the last piece has left the output.
+/// Pieces grow with the bytes that have moved: a fast transfer needs few system calls, and a stalled
+/// one holds little.
+final class TransferMemory {
+    private let memory: ClientMemory
+    fileprivate let own: HeldBytes
+    /// No transfer needs larger pieces, so all of them together have one share for that.
+    private let growth: HeldBytes
+    fileprivate var pieceBytes: Int
+    /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
+    private var madeBytes = 0
+
+    fileprivate init(size: Int?, for payer: MemoryPayer?, in memory: ClientMemory) {
+        (self.memory, pieceBytes) = (memory, max(1, min(size ?? .max, 64 << 10)))
+        own = HeldBytes(countedIn: memory, for: payer?.number)
+        growth = HeldBytes(countedIn: memory, for: UInt64.max)
+    }
+
+    deinit { memory.hold(madeBytes) }
+
+    /// Reserves further bytes, or returns the refusal.
+    func reserve(_ bytes: Int) -> FileFailure? {
+        if bytes == 0 || own.grow(by: bytes, mayTakeRest: true) { return nil }
+        let overShare = "Your transfers use your whole share of --client-memory: try again later"
+        return .unavailable(own.isOverShare ? overShare : "\(Outcome.tooMuchHeld)")
+    }
+
+    func pieceSize(after moved: Int) -> Int {
+        let size = moved < 1 << 20 ? 0 : moved < 16 << 20 ? 128 << 10 : 1 << 20
+        guard size > pieceBytes, memory.hasRoom(16 * size) else { return pieceBytes }
+        if growth.grow(by: 2 * (size - pieceBytes)) { pieceBytes = size }
+        return pieceBytes
+    }
+
+    func makePiece(_ size: Int) -> SharedBytes {
+        let bytes = UnsafeMutableRawBufferPointer.allocate(byteCount: size, alignment: 64)
+        let piece = unsafe SharedBytes(taking: UnsafeRawBufferPointer(bytes), countedIn: memory)
+        let covered = min(size, 2 * pieceBytes - madeBytes)
+        memory.release(covered)
+        madeBytes += covered
+        piece.source = self
+        return piece
+    }
+}
+
+extension Shard {
+    /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will be told why not.
+    mutating func reserveTransfer<Value>(
+        of size: Int?, extra: Int = 4096, for payer: MemoryPayer?,
+        _ then: @escaping FileReply<Value>
+    ) -> TransferMemory? {
+        let memory = TransferMemory(size: size, for: payer, in: clientMemory)
+        replyMemory.dropUnusedTexts(for: 2 * memory.pieceBytes + extra)
+        guard let refusal = memory.reserve(2 * memory.pieceBytes + extra) else { return memory }
+        if !memory.own.isOverShare { replyMemory.callForRoom() }
+        fileInbox.later { (shard, _: Void) in then(&shard, .failure(refusal)) }(())
+        return nil
+    }
+}

@@ -1,0 +1,249 @@
+import Accounts
+import Glibc
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Storage
+import Synchronization
+import Wire
+
+/// Routes with which users log in and manage their own account, and the admin manages all accounts.
+extension Shard {
+    // MARK: Logins
+
+    /// `POST /auth/{user}`
+    mutating func routeLogin(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if isLoading { return replyLoading(line, shape) }
+        if settings.isLocalMode, AccountBody.isAdminWithoutSecret(request) {
+            return routeLocalAdmin(line, request, shape)
+        }
+        let name: UnsafeRawBufferPointer
+        let secret: UnsafeRawBufferPointer
+        do throws(RequestRefusal) {
+            unsafe (name, secret) = try AccountBody.login(
+                request, http.scratch, HTTPState.scratchBytes)
+        } catch {
+            return replyError(line, shape, error.status, error.sentence)
+        }
+        let peer = PeerAddress.of(transport.fd(of: line))
+        warnOfProxy(request, peer)
+        let address = client(of: request, from: peer)
+
+        let mayCreate = maySignUp(line, request)
+        let isNear = address.isLoopback && !request.isForwarded
+        let ticket = awaitAnswer(line, shape)
+        // From here on the login has its own copy of the secret.
+        defer { unsafe explicit_bzero(http.scratch + name.count, secret.count) }
+        if unsafe !sendLogin(
+            name, secret, from: address, ticket: ticket, onlyKnown: !mayCreate, isLocal: isNear)
+        {
+            deliverBusy(ticket)
+        }
+    }
+
+    mutating func deliverBusy(_ ticket: UInt64) {
+        deliver(ticket) { shard, line, shape in
+            shard.replyError(
+                line, shape, .serviceUnavailable,
+                "Too many logins are pending: try again in a few seconds")
+        }
+    }
+
+    /// Whether a request may create an account. With `--signup open` anybody may. Otherwise only
+    /// the admin may, and in local mode the OS user who runs the node.
+    mutating func maySignUp(_ line: Line, _ request: borrowing Request) -> Bool {
+        switch signup {
+        case .open: return true
+        case .local where isLocal(line, request): return true
+        case .local, .closed: break
+        }
+        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var work = unsafe TableWork(kind: .put, table: 0, hash: 0, key: nothing)
+        return identify(request, &work) && work.asker.mayAdminister
+    }
+
+    /// Warns once that logins come through an untrusted proxy on this machine. The failed logins of
+    /// all clients behind it are then counted together.
+    mutating func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress) {
+        guard peer.isLoopback, !isTrustedProxy(peer),
+            unsafe !state.pointee.hasWarnedOfProxy.load(ordering: .relaxed)
+        else { return }
+        guard request.isForwarded,
+            unsafe !state.pointee.hasWarnedOfProxy.exchange(true, ordering: .relaxed)
+        else { return }
+        log.warn(
+            "a proxy is not trusted", ("addr", peer.text),
+            (
+                "hint",
+                "all its clients share one limit of failed logins: start with --trusted-proxy \(peer.text)"
+            ))
+    }
+
+    /// `POST /auth/admin` without a secret. The OS user who runs the node can read its signing key
+    /// anyway. A web page in that user's browser cannot, so only the node's own pages get a token.
+    mutating func routeLocalAdmin(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        guard isLocal(line, request),
+            let port = SocketAddress.local(of: transport.fd(of: line))?.port,
+            request.hasNoForeignOrigin(port: port)
+        else {
+            return replyError(
+                line, shape, .forbidden,
+                "Only the user who runs the node gets the admin's token without a secret: at localhost, without a proxy, and not from another site's page"
+            )
+        }
+        order(.admitLocalAdmin, line, shape)
+    }
+
+    // MARK: One's own
+
+    /// The user who sent the request, if they logged in here with their own secret. API keys and
+    /// the application's tokens may neither end logins nor change secrets, so a leaked one cannot
+    /// take over the account.
+    mutating func person(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Identity.Principal? {
+        guard case .user(let principal) = caller(of: request) else {
+            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return nil
+        }
+        // For an API key, the login's identifier is the key's own identifier.
+        let isKey =
+            principal.login == principal.credential && principal.login != principal.user
+        guard !isKey, !principal.opensTopics, principal.topics == 0 else {
+            replyError(
+                line, shape, .forbidden,
+                isKey
+                    ? "An API key may not do this: log in with POST /login"
+                    : "This needs a token from POST /auth/NAME: yours was signed by an application")
+            return nil
+        }
+        return principal
+    }
+
+    /// `POST /logout`: this login ends, or with `{"all":true}` every login of the user.
+    mutating func routeLogout(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        let endsSeen = accounts.authenticator.ends
+        guard let principal = person(line, request, shape) else { return }
+        var everywhere = false
+        // Clients that always send JSON send an empty object.
+        if unsafe request.body.count > 0, unsafe !request.body.bytes.equals("{}") {
+            switch unsafe AccountBody.flag("all", in: request.body) {
+            case .some(let value): everywhere = value
+            case .none:
+                return replyError(
+                    line, shape, .badRequest,
+                    "The body must be empty, or an object with the field all"
+                )
+            }
+        }
+        order(
+            .logOut(
+                LogOut(
+                    login: principal.login, user: principal.user,
+                    expiresAtS: principal.expiresAtS, everywhere: everywhere, endsSeen: endsSeen)),
+            line, shape)
+    }
+
+    /// `POST /password` `{"secret":…,"new_secret":…}`: replies with a new token and revokes all
+    /// earlier ones.
+    mutating func routePassword(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard let principal = person(line, request, shape) else { return }
+        let room = unsafe UnsafeMutableRawBufferPointer(
+            start: http.scratch, count: HTTPState.scratchBytes)
+        defer { unsafe wipe(http.scratch, HTTPState.scratchBytes) }
+        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.body, room) else {
+            return replyError(
+                line, shape, .badRequest,
+                "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes"
+            )
+        }
+        let peer = PeerAddress.of(transport.fd(of: line))
+        let address = client(of: request, from: peer)
+        let ticket = awaitAnswer(line, shape)
+        let isAsked = unsafe sendLogin(
+            store.owners.name(of: principal.owner), secret, from: address, ticket: ticket,
+            onlyKnown: true, newSecret: newSecret)
+        if !isAsked { deliverBusy(ticket) }
+    }
+
+    /// `GET /usage` and `GET /usage/stats`
+    mutating func routeUsage(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ asked: TableWork.Form
+    ) {
+        if isLoading { return replyLoading(line, shape) }
+        var form = asked
+        let all = unsafe request.bytes.bytes
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            let period = all.slice(item.value)
+            if period.equals("day") {
+                form = .usageByDay
+            } else if !period.equals("hour") {
+                return replyError(line, shape, .badRequest, "period must be hour or day")
+            }
+        }
+        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var asker = unsafe TableWork(kind: .get, table: 0, hash: 0, key: nothing)
+        guard let user = tenant(line, request, shape, &asker) else { return }
+        if let database = accounts.database {
+            let owner = asker.asker.principal.rawValue
+            ask(database, .showUsage(Self.view(form), owner: owner), for: user, line, shape)
+            return
+        }
+        var id: [UInt8] = []
+        user.append(to: &id)
+        unsafe id.withUnsafeBytes { id in
+            let work = unsafe TableWork(
+                kind: .get, form: form, asker: .admin, table: ReservedTable.usage,
+                hash: store.keyspace.hashing.hash(ReservedTable.usage, id), key: id)
+            switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
+            case .done(let outcome): replyOutcome(line, shape, outcome)
+            case .pending: break
+            case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+            }
+        }
+    }
+
+    // MARK: The admin's
+
+    mutating func routeUsers(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        var place = 0
+        var limit = AccountService.usersPerPageMax
+        let all = unsafe request.bytes.bytes
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            let isLimit = QueryName.isNamed(all.slice(item.name), "limit")
+            guard let number = WholeNumber.parse(all.slice(item.value)) else {
+                return replyError(
+                    line, shape, .badRequest, "limit and cursor must be whole numbers")
+            }
+            if isLimit { limit = number } else { place = number }
+        }
+        order(.list(from: place, limit: limit), line, shape)
+    }
+
+    mutating func routeUser(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        var state = Account.State.deleted
+        if request.method == .patch {
+            guard let isActive = unsafe AccountBody.flag("is_active", in: request.body) else {
+                return replyError(
+                    line, shape, .badRequest, "The body must look like {\"is_active\":false}")
+            }
+            state = isActive ? .active : .inactive
+        }
+        let prefix = "/admin/users/".utf8.count
+        guard let name = UserName(request.path, prefix..<request.path.byteCount) else {
+            return replyError(line, shape, .notFound, "There is no user with this name")
+        }
+        order(.change(name, state), line, shape)
+    }
+}

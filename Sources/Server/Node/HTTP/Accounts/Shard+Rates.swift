@@ -1,0 +1,88 @@
+import Accounts
+import HTTPAPI
+import Storage
+import Identity
+import Keyspace
+import Machine
+import Wire
+
+/// Enforces `--rate` before a request causes any other work.
+extension Shard {
+    /// Counts the request whose head was just parsed. If it exceeds the rate, this replies with an
+    /// error and returns how many bytes the request was.
+    ///
+    /// The rest of an incomplete body is not read: the connection closes after the reply.
+    @inline(never)
+    mutating func refuseOverRate(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int? {
+        guard !isLoading, !line.flags.contains(.refused) else { return nil }
+        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let request = unsafe Request(head: http.head, bytes: raw, body: nothing)
+        guard isCounted(request), let sender = subject(of: request, line) else { return nil }
+        let verdict = accounts.rates.buckets.take(sender, nowNs: turn.startNs)
+        if verdict.allowed { return nil }
+        countRefusal(of: sender)
+        beginNote(line, request)
+        defer { endNote(line) }
+
+        var used = unsafe Int(http.head.pointee.headByteCount)
+        switch unsafe http.head.pointee.body {
+        case .none: break
+        case .length(let length) where length <= UInt64(raw.count - used): used += Int(length)
+        case .length, .chunked:
+            line.flags.insert(.closeAfterReply)
+            used = raw.count
+        }
+        var shape = shape(line, request)
+        if line.flags.contains(.closeAfterReply) { shape.insert(.closes) }
+        if asksForStream(request) {
+            // Browsers never reconnect to a stream that was answered with anything but 200.
+            replyFarewell(line, shape)
+        } else {
+            var writer = beginReply(line, shape, .tooManyRequests)
+            HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
+            HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
+            HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)
+            HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
+            finishError(line, shape, .tooManyRequests, ErrorText.overRate, writer)
+        }
+        return used
+    }
+
+    /// Whether the request whose head was just parsed is for `/v1`.
+    @inline(__always)
+    func isOwnPath(_ raw: UnsafeRawBufferPointer) -> Bool {
+        let path = unsafe http.head.pointee.path
+        guard path.end >= path.start + 4 else { return false }
+        return unsafe raw.loadUnaligned(fromByteOffset: Int(path.start), as: UInt32.self)
+            == UInt32(littleEndian: 0x2F31_762F)
+    }
+
+    /// Health probes, a browser's preflight requests and those of a Pusher app's backend are not
+    /// counted.
+    mutating func isCounted(_ request: borrowing Request) -> Bool {
+        let path = request.path
+        return request.method != .options
+            && !(path.equals("/health") || path.equals("/ready") || path.equals("/metrics"))
+            && !path.equals("/cluster/file") && !isFromPusherBackend(request)
+    }
+
+    private mutating func countRefusal(of subject: RateSubject) {
+        var user = RecordOwner.anonymous
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        if case .user(let id) = subject,
+            let number = unsafe store.owners.number(adding: id, name: nameless)
+        {
+            user = RecordOwner(rawValue: number)
+        }
+        store.countRefusal(at: .rate, of: user)
+    }
+
+    /// nil: no rate applies to the sender.
+    private mutating func subject(of request: borrowing Request, _ line: Line) -> RateSubject? {
+        let caller = caller(of: request)
+        if case .user(let principal) = caller {
+            return credential(of: caller).asker.hasNoUserLimits ? nil : .user(principal.user)
+        }
+        return .address(client(of: request, on: line))
+    }
+}

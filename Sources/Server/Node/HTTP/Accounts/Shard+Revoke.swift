@@ -1,0 +1,76 @@
+import Accounts
+import HTTPAPI
+import HookDelivery
+import Identity
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// `POST /token/revoke`. A revocation is stored and spread as a logout is.
+extension Shard {
+    @inline(never)
+    mutating func routeRevocation(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        if isLoading { return replyLoading(line, shape) }
+        let asker = credential(of: caller(of: request)).asker
+        guard asker.isSignedIn else {
+            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+        }
+        guard asker.isBackend || asker.mayAdminister else {
+            return replyError(
+                line, shape, .forbidden,
+                "Only a backend or the admin may revoke tokens: see needletail token --backend")
+        }
+        if !asker.mayAdminister, asker.rights.contains(.writesNothing) {
+            return replyError(line, shape, .forbidden, "The API key has no scope write")
+        }
+        guard let body = accountBody(line, request, shape, bytesMax: Token.bytesMax) else { return }
+        // The signer of the next token has the machine's clock, not the cluster's.
+        let nowS = Clock.wallMs() / 1000
+        do throws(RequestRefusal) {
+            revoke(try AccountBody.revocation(body, nowS: nowS), line, shape)
+        } catch {
+            replyError(line, shape, error.status, error.sentence)
+        }
+    }
+
+    private mutating func revoke(_ asked: Revocation, _ line: Line, _ shape: ReplyShape) {
+        let nowS = asked.issuedUpToS
+        let revocation = accounts.authenticator.joined(asked)
+        let end = EndedLogins.End.application(revocation)
+        let (ticket, home) = (awaitAnswer(line, shape), number)
+        applyEnd(end)
+        store(
+            Array(end.identifier.text.utf8), end.encoded, in: ReservedTable.logins,
+            ttlMs: Int64(revocation.untilS - nowS) * 1000, usesReserve: true
+        ) { shard, answer in
+            if answer?.status == .insufficientStorage {
+                return shard.deliver(ticket) {
+                    $0.replyError(
+                        $1, $2, .insufficientStorage,
+                        "The node is full, so the revocation is not stored: free memory and repeat it"
+                    )
+                }
+            }
+            guard answer?.status == .created else { return shard.deliverStoreBusy(ticket) }
+            shard.run(on: 0) { shard in
+                shard.hooks.service.deleteEnded(of: revocation.user, &shard.store)
+                shard.afterReceipts { shard, _ in
+                    shard.run(on: home) { $0.confirm(asked, ticket: ticket) }
+                }
+            }
+        }
+    }
+
+    /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
+    private mutating func confirm(_ revocation: Revocation, ticket: UInt64) {
+        let waitMs = Int64(revocation.issuedUpToS + 1) * 1000 - Int64(Clock.wallMs())
+        // More than a second means that the clock was set back.
+        if (1...1000).contains(waitMs) {
+            return after(ms: UInt64(waitMs)) { $0.confirm(revocation, ticket: ticket) }
+        }
+        // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
+        let text = "{\"message\":\"Revoked\",\"known\":\(store.owners.has(revocation.user))}"
+        deliver(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
+    }
+}

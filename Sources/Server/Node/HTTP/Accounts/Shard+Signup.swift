@@ -1,0 +1,119 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Keyspace
+import Wire
+
+/// `POST /signup`, `/login` and `/token/refresh`: accounts with an e-mail address, and logins that
+/// renew. `AccountService` handles them, as it does `POST /auth/{user}`.
+extension Shard {
+    /// The longest body that these routes accept.
+    private static var bodyBytesMax: Int { 16 * 1024 }
+
+    /// A copy of the body. nil: the body is not JSON or is too long, and the error reply has been
+    /// sent.
+    mutating func accountBody(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, bytesMax: Int
+    ) -> [UInt8]? {
+        if isLoading {
+            replyLoading(line, shape)
+            return nil
+        }
+        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
+            replyError(line, shape, .unsupportedMediaType, .notSentAsJSON)
+            return nil
+        }
+        guard unsafe request.body.count <= bytesMax else {
+            replyError(line, shape, .contentTooLarge, "The request body is too large")
+            return nil
+        }
+        return unsafe Array(request.body)
+    }
+
+    mutating func routeSignup(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard maySignUp(line, request) else {
+            return replyError(
+                line, shape, .forbidden,
+                "New accounts are made by the admin, unless the node runs with --signup open")
+        }
+        logIn(line, request, shape, .signup) { body throws(SignupRequest.Fault) in
+            try SignupRequest(signingUp: body)
+        }
+    }
+
+    mutating func routeSession(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        logIn(line, request, shape, .session) { body throws(SignupRequest.Fault) in
+            try SignupRequest(loggingIn: body)
+        }
+    }
+
+    private mutating func logIn(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ form: LoginForm,
+        _ read: ([UInt8]) throws(SignupRequest.Fault) -> SignupRequest
+    ) {
+        guard
+            var body = accountBody(line, request, shape, bytesMax: Self.bodyBytesMax)
+        else { return }
+        defer {
+            unsafe body.withUnsafeMutableBytes {
+                unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
+            }
+        }
+        let asked: SignupRequest
+        do throws(SignupRequest.Fault) {
+            asked = try read(body)
+        } catch {
+            return replyError(
+                line, shape, .badRequest, AccountBody.sentence(error, isSignup: form == .signup))
+        }
+        let peer = PeerAddress.of(transport.fd(of: line))
+        warnOfProxy(request, peer)
+        let address = client(of: request, from: peer)
+        let isNear = address.isLoopback && !request.isForwarded
+        var name: [UInt8] = []
+        asked.name?.append(to: &name)
+        var password = asked.password
+        defer {
+            unsafe password.withUnsafeMutableBytes {
+                unsafe wipe($0.baseAddress.unsafelyUnwrapped, $0.count)
+            }
+        }
+        let ticket = awaitAnswer(line, shape)
+        let isAsked = unsafe name.withUnsafeBytes { name in
+            unsafe password.withUnsafeBytes { password in
+                unsafe sendLogin(
+                    name, password, from: address, ticket: ticket, onlyKnown: form == .session,
+                    isLocal: isNear, email: asked.email, form: form)
+            }
+        }
+        if !isAsked { deliverBusy(ticket) }
+    }
+
+    /// `POST /token/refresh` `{"refresh_token":…}`: the next tokens of the same login.
+    mutating func routeRenewal(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        guard let body = accountBody(line, request, shape, bytesMax: Self.bodyBytesMax) else {
+            return
+        }
+        guard let token = SignupRequest.refreshToken(in: body) else {
+            return replyError(
+                line, shape, .badRequest, "The body needs one field, refresh_token, a string")
+        }
+        let verdict = unsafe accounts.authenticator.refreshClaims(
+            token.span.bytes, nowS: turn.wallMs / 1000)
+        guard case .valid(let claims) = verdict, claims.subject != .admin || settings.hasAdmin
+        else {
+            return replyError(
+                line, shape, .unauthorized,
+                verdict == .refused(.expired)
+                    ? "The refresh token has expired: log in with POST /login"
+                    : "This refresh token is not valid here: log in with POST /login")
+        }
+        order(.renew(claims), line, shape)
+    }
+}

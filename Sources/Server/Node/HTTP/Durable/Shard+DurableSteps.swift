@@ -1,0 +1,248 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// One request to `/{t}/log/{k}`, from its arrival to its reply. It is carried out in steps, each on
+/// the shard of one log. Most requests take one step; a fork takes two for each slice.
+final class DurableCall {
+    let name: LogName
+    var request: DurableRequest
+    let credential: Credential
+    let consistency: TableConsistency
+    var shape: ReplyShape
+    var retention = AppendOptions()
+    /// The connection, until the call has to wait. Then the ticket of its reply leads to it.
+    var line: Line?
+    var ticket: UInt64?
+    var stepCount = 0
+    /// The connection's later requests wait for the reply.
+    var pausesLine = true
+    /// For PUT: the body, and the URL for `Location`.
+    var body: SharedBytes?
+    var location: String?
+    /// For a live read: the client's network.
+    var network: UInt64 = 0
+    /// Under a map: the request's head, from which a replica makes the same call.
+    var head: [UInt8] = []
+
+    init(
+        _ name: LogName, _ request: DurableRequest, _ credential: Credential,
+        _ consistency: TableConsistency, _ line: Line, _ shape: ReplyShape
+    ) {
+        (self.name, self.request, self.credential) = (name, request, credential)
+        (self.consistency, self.line, self.shape) = (consistency, line, shape)
+    }
+}
+
+/// What `Log.status` says.
+enum DurableStatus: UInt64 {
+    /// The log has no entries any more, and keeps its name for its forks' sake.
+    case deleted = 1
+    /// A fork that does not have all entries of its source yet.
+    case unfinished = 2
+}
+
+extension Log {
+    var durableStatus: DurableStatus? { DurableStatus(rawValue: status) }
+    var type: MediaType { MediaType(unsafe Array(contentType)) }
+}
+
+private final class StepResult<Value> {
+    var value: Result<Value, DurableReply>?
+}
+
+extension Shard {
+    // MARK: Steps
+
+    /// Calls `run` on the shard of a log (if it writes, at the leader or in a draft), and then
+    /// `then` on this one, once the writes that the result reveals are safe. A draft may call `run`
+    /// twice.
+    ///
+    /// `run` checks access itself. `bytes` become its `work.value`. If the client has left, the call ends.
+    mutating func step<Value>(
+        _ call: DurableCall, at name: LogName, writes: Bool,
+        bytes: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0),
+        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        then: @escaping (inout Shard, Result<Value, DurableReply>) -> Void
+    ) {
+        guard let line = line(of: call) else { return finish(call, .later(.tooBusy)) }
+        guard !isForeign(name) else {
+            return then(&self, .failure(.later("The log has moved to another node: try again")))
+        }
+        guard let table = table(named: name) else { return then(&self, .failure(.noLog)) }
+        let result = StepResult<Value>()
+        let logStep = LogStep { shard, work, key in
+            do throws(DurableReply) {
+                result.value = .success(try run(&shard, work, key))
+                return true
+            } catch {
+                result.value = .failure(error)
+                return !error.mustWait
+            }
+        }
+        call.stepCount += 1
+        func answered(_ shard: inout Shard, _ status: HTTPStatus, _ error: ErrorText?) {
+            let failure = DurableReply(status, error: error)
+            // Any other status is the node's: the step did not run, or its write is not safe.
+            let value = (status == .ok ? result.value : nil) ?? .failure(failure)
+            guard call.stepCount > Self.promptStepsMax else { return then(&shard, value) }
+            shard.wait(call)
+            shard.mail.postponed.append { then(&$0, value) }
+        }
+        guard call.stepCount == 1 || mail.pending.hasFreeForRequest else {
+            return then(&self, .failure(.later(.tooBusy)))
+        }
+        let submitted = unsafe name.key.withUnsafeBytes { key in
+            var work = unsafe TableWork(
+                kind: writes ? .logStep : .get, form: .log, asker: call.credential.asker,
+                table: table, hash: store.keyspace.hashing.hash(table, key), key: key,
+                value: bytes)
+            work.consistency = call.consistency
+            work.needsSync = writes && call.consistency == .strong
+            if store.isInCluster, needsAgreement(work) { call.shape.insert(.agreed) }
+            return work.with(logStep) { work in
+                submit(work, from: line) { shard in
+                    shard.wait(call)
+                    return shard.mail.pending.ticket { shard, answer in
+                        withExtendedLifetime(logStep) {}
+                        answered(&shard, answer.status, answer.error)
+                    }
+                }
+            }
+        }
+        switch submitted {
+        case .pending: break
+        case .busy: then(&self, .failure(.later(.tooBusy)))
+        case .done(let outcome):
+            if outcome.position > 0 { line.revealedTurn = turn.number }
+            answered(&self, outcome.status, outcome.error)
+        }
+        withExtendedLifetime(logStep) {}
+    }
+
+    /// A call's further steps wait for the next turn, so that a long fork delays nobody.
+    private static var promptStepsMax: Int { 2 }
+
+    /// A step whose failure is the call's reply.
+    mutating func step<Value>(
+        _ call: DurableCall, at name: LogName, writes: Bool,
+        bytes: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0),
+        run: @escaping (inout Shard, TableWork, Key) throws(DurableReply) -> Value,
+        next: @escaping (inout Shard, Value) -> Void
+    ) {
+        unsafe step(
+            call, at: name, writes: writes, bytes: bytes, run: run,
+            then: { shard, result in
+                switch result {
+                case .success(let value): next(&shard, value)
+                case .failure(let reply): shard.finish(call, reply)
+                }
+            })
+    }
+
+    mutating func table(named name: LogName) -> TableNumber? {
+        unsafe name.table.withUnsafeBytes { unsafe store.table($0, adding: false) }
+    }
+
+    // MARK: On the log's shard
+
+    /// The record that a client asks for, if it may read or write it.
+    mutating func record(for work: TableWork, _ key: Key) throws(DurableReply) -> Record? {
+        let record = store.keyspace.get(key, at: turn.wallMs)
+        let refusal = work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
+        if let refusal { throw DurableReply(refusal) }
+        if work.grows, !work.isDraft, store.isHeldBack(work.asker) {
+            throw .later("Writes arrive faster than snapshots can compact the journal: try again")
+        }
+        return record
+    }
+
+    /// The log that a client asks for, if it may; nil if the key is free.
+    mutating func log(for work: TableWork, _ key: Key) throws(DurableReply) -> Record? {
+        guard let record = try record(for: work, key) else { return nil }
+        guard record.kind == .log else { throw .error(.conflict, "The key does not hold a log") }
+        guard Log(record).durableStatus != .unfinished else {
+            throw .later("The fork is still being created")
+        }
+        return record
+    }
+
+    /// The same for a request that needs a log.
+    mutating func livingLog(for work: TableWork, _ key: Key) throws(DurableReply) -> Record {
+        guard let record = try log(for: work, key) else { throw .noLog }
+        guard Log(record).durableStatus != .deleted else { throw .deleted(.gone) }
+        return record
+    }
+
+    mutating func logWrite(by work: TableWork, _ key: Key) -> LogWrite {
+        unsafe LogWrite(
+            key, by: work.asker.principal,
+            reach: store.writing(work.table, work.asker).reach(at: work.key))
+    }
+
+    // MARK: The reply
+
+    private mutating func line(of call: DurableCall) -> Line? {
+        guard let ticket = call.ticket else { return call.line }
+        return line(of: ticket)
+    }
+
+    /// Reserves the place of the reply. It must be called before the call is left for later.
+    mutating func wait(_ call: DurableCall) {
+        guard let line = call.line.take() else { return }
+        call.ticket = awaitAnswer(line, call.shape, pauses: call.pausesLine)
+    }
+
+    /// Gives `body` the connection when it is the call's turn to reply, unless the client has left.
+    mutating func resume(_ call: DurableCall, _ body: (inout Shard, Line) -> Void) {
+        if let line = call.line.take() { return body(&self, line) }
+        guard let ticket = call.ticket.take() else { return }
+        deliver(ticket) { shard, line, _ in body(&shard, line) }
+    }
+
+    mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {
+        resume(call) { shard, line in
+            shard.send(reply, body, on: line, call.shape, by: call.credential.asker)
+        }
+    }
+
+    /// `isEndless`: events follow the body, which has its own framing.
+    mutating func send(
+        _ reply: DurableReply, _ body: SharedBytes? = nil, on line: Line, _ shape: ReplyShape,
+        by asker: Asker = .nobody, isEndless: Bool = false
+    ) {
+        var writer = beginReply(line, shape, reply.status)
+        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
+        HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)
+        if shape.contains(.crossOrigin) {
+            HTTPReplyHead.field(
+                "Access-Control-Expose-Headers", DurableReply.exposedFields, into: &writer)
+        }
+        if shape.contains(.withToken) { writeToken(shape, into: &writer) }
+        if asker.isSignedIn, body == nil { writeQuota(of: asker.principal.rawValue, into: &writer) }
+        let errorBody = reply.error?.body ?? []
+        if let error = reply.error {
+            HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+            HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
+            if line.flags.contains(.logsRefusals) { logRefusal(line, reply.status, error) }
+        }
+        let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
+        if isEndless {
+            if !shape.contains(.version10) { HTTPReplyHead.framing(.chunked, into: &writer) }
+        } else if hasBody {
+            let count = body?.count ?? errorBody.count
+            HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+        }
+        commit(line, writer)
+        // `Location` can be longer than the room of a head.
+        var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
+        let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
+        if let body, hasBody, long == nil { unsafe rest += body.bytes }
+        let isSent = unsafe rest.withUnsafeBytes { unsafe append(line, $0) }
+        if !isSent || long.map({ append(line, LongPart($0)) }) == false { close(line) }
+    }
+}

@@ -1,0 +1,44 @@
+import HTTPAPI
+import Wire
+
+/// One shard's HTTP buffers and caches, allocated once and reused for every request.
+@safe struct HTTPState: ~Copyable {
+    /// The head of the request that is being served.
+    let head: UnsafeMutablePointer<HTTPRequestHead>
+    /// Caches for the fast path of GET: parsed request heads, the users whose tokens they carry, and
+    /// the table and the owner of the last record that was read.
+    var heads = HTTPHeadMemo()
+    var callers = SectionCallers()
+    var plainTable = PlainTable()
+    var plainOwner = PlainOwner()
+    /// Memory to decode a target, which is never longer than a head.
+    let scratch: UnsafeMutablePointer<UInt8>
+    /// Reads whose records are prefetched into the processor's cache before they are answered.
+    let aheadReads: UnsafeMutablePointer<PlainRead>
+    let aheadHashes: UnsafeMutablePointer<UInt64>
+    let healthBody: UnsafeRawBufferPointer
+    /// The head of the most common reply, up to its length. It is written again when the date
+    /// changes, so that each reply needs one copy instead of ten.
+    var okHead: ReplyTemplate
+    var createdHead: ReplyTemplate
+    /// Serial numbers that distinguish successive listings, or WebSocket sessions, in one
+    /// connection slot.
+    var listingSerial: UInt32 = 0
+    var socketSerial: UInt32 = 0
+    /// Requests that wait for a snapshot, and how many snapshots had ended when they asked.
+    var snapshotWaiters: [UInt64] = []
+    var snapshotsEnded: UInt64 = 0
+
+    static let scratchBytes = HTTPLimits.headBytesCeiling
+
+    init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
+        unsafe self.healthBody = unsafe healthBody
+        unsafe head = .allocate(capacity: 1)
+        unsafe head.initialize(to: HTTPRequestHead())
+        unsafe scratch = .allocate(capacity: Self.scratchBytes)
+        unsafe aheadReads = .allocate(capacity: PlainRead.aheadMax)
+        unsafe aheadHashes = .allocate(capacity: Shard.fetchedAheadMax)
+        okHead = ReplyTemplate(.ok, date: date)
+        createdHead = ReplyTemplate(.created, date: date)
+    }
+}

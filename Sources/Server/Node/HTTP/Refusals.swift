@@ -1,0 +1,72 @@
+import Accounts
+import HTTPAPI
+import Wire
+
+extension ErrorText {
+    /// For 401. The token itself is never repeated.
+    init(_ fault: TokenFault) {
+        switch fault {
+        case .missing:
+            self =
+                "This needs a token: get one with POST /auth/NAME and send it as Authorization: Bearer TOKEN"
+        case .refused(let why): self = .tokenRefused(why)
+        case .noAdmin:
+            self =
+                "This node has no ADMIN_PASSWORD any more: an admin's token comes from needletail token --admin"
+        case .notLocal:
+            self = "This token is from local mode, and the node is not in local mode: log in again"
+        case .ended: self = "This login has ended: get a new token with POST /auth/NAME"
+        case .revoked(hasIssueTime: true): self = "This token was revoked: sign in again"
+        case .revoked(hasIssueTime: false):
+            self =
+                "This user's earlier tokens were revoked: add the claim iat, in seconds, to show that a token is newer"
+        case .tooManyTopics:
+            self =
+                "The node has reached its limit of distinct topic lists: use fewer different ones"
+        case .noKey:
+            self = "This API key is unknown or has expired: create one with POST /apikeys"
+        }
+    }
+}
+
+extension Shard {
+    /// Why the request is not authenticated. Computed only after a refusal. `token` is the value of
+    /// `?access_token=`, on routes that accept it.
+    mutating func tokenRefusal(
+        _ request: borrowing Request, _ token: [UInt8]? = nil
+    ) -> ErrorText {
+        let authorization = unsafe request.field(.authorization)
+        let apiKey = unsafe request.field(.xAPIKey)
+        if unsafe authorization == nil, unsafe apiKey == nil, let token {
+            return unsafe ErrorText(
+                accounts.authenticator.fault(token: token.span.bytes, nowS: turn.wallMs / 1000))
+        }
+        return unsafe ErrorText(
+            accounts.authenticator.fault(
+                authorization: authorization?.bytes, apiKey: apiKey?.bytes, nowS: turn.wallMs / 1000
+            ))
+    }
+
+    /// Also the reply to a client with a valid token that is not the admin's.
+    var adminNeeded: ErrorText {
+        if settings.isLocalMode {
+            return
+                "Only the admin may do this: send {} to POST /auth/admin on the node's machine, or take a token from needletail token --admin"
+        }
+        return settings.hasAdmin
+            ? "Only the admin may do this: log in with POST /auth/admin and the node's ADMIN_PASSWORD"
+            : "Only the admin may do this: start the node with ADMIN_PASSWORD, or take a token from needletail token --admin"
+    }
+
+    /// Whether the query has only parameters that the route knows. If not, the error reply has been
+    /// sent.
+    mutating func takes(
+        _ known: QueryParameters, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.bytes) else {
+            return true
+        }
+        replyError(line, shape, .badRequest, refusal)
+        return false
+    }
+}

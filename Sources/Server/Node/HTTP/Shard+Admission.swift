@@ -1,0 +1,157 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Replication
+import Storage
+import Wire
+
+/// What may delay or refuse a request before it is served: its token's signature, the node's checks
+/// of itself, and a write of another node that it has to see.
+extension Shard {
+    /// Whether a request has to wait until a worker has checked its token's signature.
+    @inline(__always)
+    mutating func awaitsSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        guard unsafe accounts.signatures != nil else { return false }
+        return unsafe mustCheckSignature(line, raw)
+    }
+
+    @inline(never)
+    private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        let place = unsafe tokenPlace(in: raw) ?? 0..<0
+        return unsafe awaitsSignature(line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]))
+    }
+
+    /// Where a request's token is: in its field, or in `?access_token=`.
+    private func tokenPlace(in raw: UnsafeRawBufferPointer) -> Range<Int>? {
+        let head = unsafe http.head
+        if let field = unsafe head.pointee.range(.xAPIKey) {
+            return Int(field.start)..<Int(field.end)
+        }
+        if let field = unsafe head.pointee.range(.authorization) {
+            let value = unsafe raw.bytes.extracting(Int(field.start)..<Int(field.end))
+            guard case .bearer(let place) = AuthorizationHeader.parse(value) else { return nil }
+            return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
+        }
+        var items = unsafe QueryItems(head.pointee.query)
+        while let item = unsafe items.next(in: raw.bytes) {
+            if QueryName.isNamed(unsafe raw.bytes.slice(item.name), "access_token") {
+                return Int(item.value.start)..<Int(item.value.end)
+            }
+        }
+        return nil
+    }
+
+    static var unexplainedMemory: StaticString {
+        "The node uses more memory than it can account for: try again soon"
+    }
+
+    /// True: the request is answered. Operators, other nodes and logins are still served.
+    @inline(never)
+    mutating func refuseForMemory(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        switch route {
+        case .health, .page, .login, .session, .logout, .revocation, .join, .filePiece: return false
+        case .home where request.method != .post: return false
+        default: if route.isForOperators { return false }
+        }
+        guard refusesForMemory(asker(of: request)) else { return false }
+        if asksForStream(request) {
+            // Browsers never reconnect to a stream that was answered with anything but 200.
+            replyFarewell(line, shape)
+        } else {
+            var writer = beginReply(line, shape, .serviceUnavailable)
+            HTTPReplyHead.field("Retry-After", "1", into: &writer)
+            finishError(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory), writer)
+        }
+        return true
+    }
+
+    /// Whether the client of the request whose head was just parsed must wait after a slow turn.
+    @inline(never)
+    mutating func mustWaitAfterSlowTurn(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
+        guard !isLoading, isCounted(request) else { return false }
+        let (sender, client) = (asker(of: request), self.client(of: request, on: line))
+        return wait(line, as: MemoryPayer(sender, at: client))
+    }
+
+    /// Whether the request whose head is parsed has to wait for a write of another node, or was
+    /// refused.
+    @inline(never)
+    mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        let field = unsafe http.head.pointee.range(.xNeedletailToken)
+        let stamp = field.flatMap {
+            UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
+        }
+        if store.mapView != nil {
+            // Another node may make the reply to a request about a log, which can't be kept for later.
+            if line.flags.contains(.defersReplies), unsafe isAboutLog(raw) { return true }
+            peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
+        }
+        let needsTable = unsafe listsUnknownTable(raw)
+        guard line.flags.remove(.hasWrite) == nil, field != nil || needsTable else { return false }
+        let isHead = unsafe http.head.pointee.method == .head
+        if field != nil, stamp == nil {
+            unsafe refuseRequest(
+                line, .badRequest, "X-Needletail-Token takes the value from the reply to a write",
+                toHead: isHead, raw: raw)
+            return true
+        }
+        let resume = suspend(line, isHead: isHead)
+        let proceed = { (shard: inout Shard) in
+            guard needsTable else { return resume(&shard, nil) }
+            let isWaiting = shard.afterAgreement { resume(&$0, $1 ? nil : Self.noMajority) }
+            if !isWaiting { resume(&shard, Self.noMajority) }
+        }
+        guard let stamp else {
+            proceed(&self)
+            return true
+        }
+        askPeers(subject(ofToken: Stamp(rawValue: stamp))) { shard, result in
+            if result != nil { return proceed(&shard) }
+            resume(
+                &shard,
+                "This node cannot confirm that it has the write that X-Needletail-Token names")
+        }
+        return true
+    }
+
+    /// Whether the request is a strong read of many keys in a table that this node does not know. A
+    /// write on another node may have just created the table.
+    private mutating func listsUnknownTable(_ raw: UnsafeRawBufferPointer) -> Bool {
+        let field = unsafe http.head.pointee.range(.xConsistency)
+        guard field != nil || store.limits.isStrongByDefault, !isLoading else { return false }
+        let wanted = field.flatMap {
+            unsafe Request.consistency(.init(rebasing: raw[Int($0.start)..<Int($0.end)]))
+        }
+        let path = unsafe http.head.pointee.path
+        let parts = unsafe Array(raw[Int(path.start)..<Int(path.end)]).split(
+            separator: UInt8(ascii: "/"))
+        guard needsAgreement(nil, wanted ?? .inherited, isRead: true), let last = parts.last,
+            parts.count <= 2,
+            ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
+        else { return false }
+        let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
+        return unsafe name.withUnsafeBytes { unsafe store.table($0, adding: false) } == nil
+    }
+
+    /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it
+    /// with a reason.
+    private mutating func suspend(
+        _ line: Line, isHead: Bool
+    ) -> (inout Shard, StaticString?) -> Void {
+        peers.leaseWaiters.lastWait += 1
+        let (index, wait) = (line.number, ClusterWait.write(wait: peers.leaseWaiters.lastWait))
+        awaitCluster(line, wait)
+        return { shard, refusal in
+            guard let line = shard.endWait(of: index, wait) else { return }
+            line.flags.insert(.hasWrite)
+            guard let refusal else { return }
+            shard.refuseRequest(line, .serviceUnavailable, ErrorText(refusal), toHead: isHead)
+        }
+    }
+}

@@ -1,0 +1,227 @@
+import Accounts
+import Buffers
+import Files
+import HTTPAPI
+import Identity
+import Keyspace
+import Replication
+import Storage
+import Wire
+
+/// `/file/…`: turns a request into a verb on files, and its result into a reply.
+extension Shard {
+    private static var entriesMax: Int { 1000 }
+
+    @inline(never)
+    mutating func routeFile(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        guard !isLoading else { return replyLoading(line, shape) }
+        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        guard let target = FileTarget(request, scratch: scratch), let path = FilePath(target.path)
+        else {
+            return replyError(line, shape, .badRequest, ErrorText(FileFailure.badPath.sentence))
+        }
+        if let refusal = target.refusal { return replyError(line, shape, .badRequest, refusal) }
+        let token = request.parameter("access_token", scratch: scratch).map { Array($0.utf8) }
+        let who = unsafe (token ?? []).withUnsafeBytes {
+            unsafe credential(line, request, token: token == nil ? nil : $0)
+        }
+        let writes = request.method == .put || request.method == .delete
+        let exchange = FileExchange(
+            line, store.isInCluster && writes ? shape.union(.withToken) : shape)
+        if !who.asker.isSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
+        begin(exchange, on: line)
+        var address = IPAddress(high: 0, low: 0)
+        if !who.asker.isSignedIn {
+            address = self.client(of: request, on: line)
+        }
+        let client = TransferClient(who, MemoryPayer(who.asker, at: address), on: &self)
+        switch (request.method, target.isFolder) {
+        case (.put, false): putFile(path, target, request, for: client, exchange)
+        case (.put, true):
+            makeFolder(path, as: who, then: Self.answering(exchange, .created, "{\"created\":1}"))
+        case (.delete, false):
+            deleteFile(
+                path, ifMatch: target.ifMatch, ifNoneMatch: target.ifNoneMatch, as: who,
+                then: Self.answering(exchange, .ok, "{\"deleted\":1}"))
+        case (.delete, true):
+            removeFolder(path, as: who, then: Self.answering(exchange, .ok, "{\"deleted\":1}"))
+        case (_, true): getFolder(path, target, for: client, exchange)
+        case (_, false): getFile(path, target, for: client, exchange)
+        }
+    }
+
+    private static func answering(_ exchange: FileExchange, _ status: HTTPStatus, _ json: String)
+        -> FileReply<Void>
+    {
+        replying(exchange) { shard, line, _ in
+            shard.endExchange(exchange, line, status, Array(json.utf8))
+        }
+    }
+
+    private mutating func getFolder(
+        _ path: FilePath, _ target: FileTarget, for client: TransferClient, _ exchange: FileExchange
+    ) {
+        let fail: FileReply<Void> = Self.replying(exchange) { _, _, _ in }
+        guard let memory = reserveTransfer(of: 16 << 10, for: client.payer, fail) else { return }
+        let limit = min(target.limit, Self.entriesMax)
+        listFolder(
+            path, after: target.after, limit: limit, in: memory, as: client.who,
+            then: Self.replying(exchange) { $0.replyPage($2, limit: limit, memory, $1, exchange) })
+    }
+
+    private mutating func replyPage(
+        _ page: FolderPage, limit: Int, _ memory: TransferMemory, _ line: Line,
+        _ exchange: FileExchange
+    ) {
+        var json =
+            Array("{\"entries\":[".utf8) + page.entries.map(\.json).joined(separator: [0x2C]) + [
+                0x5D
+            ]
+        var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
+        if let next = page.next {
+            var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            unsafe next.withUnsafeBytes { unsafe Cursor.write($0, into: &writer) }
+            let cursor = unsafe String(decoding: writer.written, as: UTF8.self)
+            json += ",\"cursor\":\"\(cursor)\"".utf8
+            fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
+        }
+        json.append(0x7D)
+        fields.append(("Content-Type", "application/json"))
+        beginHead(exchange, line, .ok, fields, length: json.count)
+        let text = memory.makePiece(json.count)
+        unsafe UnsafeMutableRawBufferPointer(mutating: text.bytes).copyBytes(from: json)
+        if !exchange.shape.contains(.headOnly), !append(line, LongPart(text, 0..<json.count)) {
+            close(line)
+        }
+        endExchange(exchange, line)
+    }
+
+    // MARK: Reading
+
+    private mutating func getFile(
+        _ path: FilePath, _ target: FileTarget, for client: TransferClient, _ exchange: FileExchange
+    ) {
+        let who = client.who
+        let find = { (shard: inout Shard) in
+            shard.findFile(
+                path, as: who,
+                then: Self.replying(exchange) {
+                    $0.replyFile($2, at: path, target, for: client, $1, exchange)
+                })
+        }
+        guard exchange.shape.contains(.headOnly) else { return find(&self) }
+        partialSize(path, as: who) { shard, result in
+            if case .success(let size?) = result {
+                exchange.fields = [("Upload-Offset", "\(size)")]
+            }
+            find(&shard)
+        }
+    }
+
+    private mutating func replyFile(
+        _ file: FileRecord, at path: FilePath, _ target: FileTarget, for client: TransferClient,
+        _ line: Line, _ exchange: FileExchange
+    ) {
+        let (entry, tag) = (file.entry, String(decoding: file.tag, as: UTF8.self))
+        let verdict = target.verdict(
+            size: entry.size, timeMs: entry.timeMs, version: file.version, stamp: file.stamp)
+        let (status, range): (HTTPStatus, Range<Int>)
+        // The bytes come from the console's origin, so no browser may run them or guess their type.
+        var fields: [(StaticString, String)] = [
+            ("ETag", tag), ("Last-Modified", FileTarget.date(entry.timeMs)),
+            ("Cache-Control", "private, no-cache"), ("X-Content-Type-Options", "nosniff"),
+            ("Content-Security-Policy", "sandbox; default-src 'none'"), ("Accept-Ranges", "bytes"),
+        ]
+        switch verdict {
+        case .failed: return refuse(exchange, line, .changed)
+        case .notModified:
+            beginHead(exchange, line, .notModified, fields, length: nil)
+            return endExchange(exchange, line)
+        case .beyondEnd:
+            exchange.fields.append(("Content-Range", "bytes */\(entry.size)"))
+            return refuse(exchange, line, .badOffset)
+        case .whole: (status, range) = (.ok, 0..<entry.size)
+        case .part(let part):
+            (status, range) = (.partialContent, part)
+            fields.append(
+                ("Content-Range", "bytes \(part.lowerBound)-\(part.upperBound - 1)/\(entry.size)"))
+        }
+        fields.append(("Content-Type", entry.type))
+        guard !exchange.shape.contains(.headOnly) else {
+            beginHead(exchange, line, status, fields, length: range.count)
+            return endExchange(exchange, line)
+        }
+        beginDownload(
+            entry, range, at: path, for: client,
+            then: Self.replying(exchange) { shard, line, download in
+                shard.beginHead(exchange, line, status, fields, length: range.count)
+                download.onReady = { $0.resume(exchange) }
+                exchange.download = download
+            })
+    }
+
+    // MARK: Writing
+
+    private mutating func putFile(
+        _ path: FilePath, _ target: FileTarget, _ request: borrowing Request,
+        for client: TransferClient, _ exchange: FileExchange
+    ) {
+        var options = UploadOptions()
+        (options.start, options.type, options.ttlMs) = (
+            .at(target.offset), target.type, target.ttlMs
+        )
+        (options.ifMatch, options.ifNoneMatch) = (target.ifMatch, target.ifNoneMatch)
+        options.size = target.length.map { target.offset + $0 }
+        exchange.early = unsafe Array(request.body)[...]
+        exchange.remaining = (target.length ?? 0) - exchange.early.count
+        if target.length == nil { exchange.chunks = HTTPChunkedDecoder() }
+        let asks = unsafe http.head.pointee.expectsContinue && !exchange.hasWholeBody
+        let proceed: FileReply<Upload> = Self.replying(exchange) { shard, line, upload in
+            upload.onReady = { $0.resume(exchange) }
+            guard asks else { return }
+            var writer = shard.writer(line)
+            writer.write(HTTPReplyHead.continueLine)
+            shard.commit(line, writer)
+        }
+        beginUpload(path, options, for: client) { shard, result in
+            if case .success(let upload) = result {
+                if exchange.isOver { return shard.abortUpload(upload) }
+                exchange.upload = upload
+            } else {
+                exchange.early = []
+            }
+            proceed(&shard, result)
+        }
+    }
+
+    // MARK: Other nodes
+
+    /// `POST /cluster/file`: another member asks for a piece.
+    @inline(never)
+    mutating func routePiece(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        let (port, files, memory) = (filePort, fileStore, clientMemory)
+        guard let question = unsafe port.open(request.body),
+            case let words = question.text.split(separator: " "),
+            words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
+        else {
+            return replyError(line, shape, .forbidden, "Only nodes of the cluster may request this")
+        }
+        guard files.hasStarted, !files.hasFailed else {
+            return replyError(line, shape, .notFound, "This node has no files")
+        }
+        guard memory.reserve(FileStore.pieceBytes) else {
+            return replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
+        }
+        let exchange = FileExchange(line, shape)
+        begin(exchange, on: line)
+        let reply = fileInbox.later(
+            Self.replying(exchange) { (shard, line, sealed: [UInt8]) in
+                shard.endExchange(exchange, line, .ok, sealed, type: "application/octet-stream")
+            })
+        files.onWorker {
+            let piece = files.piece(of: id, at: offset)
+            reply(piece.map { .success(port.seal($0, answering: question)) } ?? .failure(.notFound))
+            memory.release(FileStore.pieceBytes)
+        }
+    }
+}

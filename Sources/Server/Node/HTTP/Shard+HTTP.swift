@@ -1,0 +1,317 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Storage
+import Wire
+
+/// The HTTP/1.1 session of a connection: parses a request, sends it to its route, and writes the
+/// head of the reply.
+extension Shard {
+    /// Takes one request, with its body if that has arrived completely; otherwise only its head.
+    /// Returns how many bytes were used, or 0 if more are needed.
+    @inline(__always)
+    mutating func takeRequest(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+    ) -> Int {
+        let plain = unsafe answerPlainReads(line, bytes, count: count)
+        if plain > 0 { return plain }
+        if unsafe Self.isOwnRead(bytes, count: count) {
+            let own = unsafe answerPlainOwnReads(line, bytes, count: count)
+            if own > 0 { return own }
+        }
+        let raw = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
+        let head = unsafe self.http.head
+        if unsafe http.heads.recall(
+            raw.bytes, connection: line.number, limits: settings.limits, into: &head.pointee)
+        {
+            return unsafe takeHead(line, raw)
+        }
+        switch unsafe HTTPRequestParser.parse(
+            raw.bytes, limits: settings.limits, into: &head.pointee)
+        {
+        case .needMore: return 0
+        case .violation(let violation):
+            if violation == .bodyTooLarge, unsafe parsesAsUpload(line, raw) {
+                return unsafe takeLongUpload(line, raw)
+            }
+            let isToHead = unsafe raw.starts(with: "HEAD ".utf8)
+            unsafe refuseRequest(
+                line, violation.status, ErrorText(violation.sentence), toHead: isToHead, raw: raw)
+            return count
+        case .head:
+            unsafe http.heads.remember(raw.bytes, connection: line.number, head.pointee)
+            return unsafe takeHead(line, raw)
+        }
+    }
+
+    /// Continues with a request whose head is parsed.
+    private mutating func takeHead(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
+        let head = unsafe self.http.head
+        if unsafe mustWait(line, raw) || awaitsSignature(line, raw) { return 0 }
+        if turn.isRestricted, unsafe mustWaitAfterSlowTurn(line, raw) { return 0 }
+        if store.isInCluster, unsafe awaitsWrite(line, raw) { return 0 }
+        line.turnRequests &-= 1
+        // The head is complete, so its deadline ends. The next head gets its own.
+        if line.deadlineMeaning == .head {
+            line.deadlineMeaning = .idle
+        }
+        if unsafe accounts.rates.countsAll || isOwnPath(raw),
+            let refused = unsafe refuseOverRate(line, raw)
+        {
+            return refused
+        }
+        let headCount = unsafe Int(head.pointee.headByteCount)
+        switch unsafe head.pointee.body {
+        case .none:
+            unsafe answer(line, Request(head: head, bytes: raw, body: nothing))
+            let left = line.turnRequests
+            if left & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
+            return headCount
+        case .length(let length) where length <= UInt64(raw.count - headCount):
+            let body = unsafe UnsafeRawBufferPointer(
+                rebasing: raw[headCount..<headCount + Int(length)])
+            unsafe answer(line, Request(head: head, bytes: raw, body: body))
+            watchShare(line)
+            return headCount + Int(length)
+        case .length, .chunked:
+            unsafe beginBody(line, raw)
+            return headCount
+        }
+    }
+
+    /// Kept apart, so that `takeRequest` stays small.
+    @inline(never)
+    private mutating func takeLongUpload(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Int {
+        unsafe takeHead(line, raw)
+    }
+
+    /// Whether the request must wait until all earlier requests of the connection are answered. A
+    /// list or a stream is produced while the client reads it, so it can't be kept as a finished
+    /// reply.
+    ///
+    /// Mutating so that the shard is passed by address: see docs/internals/compiler-workarounds.md.
+    private mutating func mustWait(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
+        let defersReplies = line.flags.contains(.defersReplies)
+        guard defersReplies || isLoading else { return false }
+        // A switch to another protocol has to wait, too.
+        if defersReplies, unsafe http.head.pointee.isUpgrade { return true }
+        guard unsafe http.head.pointee.method == .get || http.head.pointee.method == .head else {
+            return false
+        }
+        let range = unsafe http.head.pointee.path
+        let raw = unsafe UnsafeRawBufferPointer(
+            rebasing: bytes[Int(range.start)..<Int(range.end)])
+        let path = unsafe TablePath.parse(
+            raw, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+        if unsafe path.kind == .subscribe || path.kind == .ownStream
+            || raw.bytes.equals("/subscribe")
+        {
+            // While the node loads, other requests are refused. Browsers would not reconnect after
+            // a refusal, so a request for a stream waits.
+            if isLoading, !defersReplies, !acceptsNoMoreRequests {
+                line.flags.insert(.awaitsLoading)
+            }
+            return true
+        }
+        return defersReplies
+            && (path.kind == .keys || path.kind == .store || path.kind == .ownKeys
+                || path.kind == .log)
+    }
+
+    private var nothing: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    }
+
+    /// Answers one complete request.
+    mutating func answer(_ line: Line, _ request: borrowing Request) {
+        let shape = shape(line, request)
+        guard line.flags.isDisjoint(with: [.refused, .needsTLS, .logsRefusals]) else {
+            return answerUnusual(line, request, shape)
+        }
+        route(line, request, shape)
+    }
+
+    @inline(never)
+    private mutating func answerUnusual(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        beginNote(line, request)
+        defer { endNote(line) }
+        if line.flags.contains(.refused) {
+            // Browsers never reconnect to a stream after any status but 200.
+            return asksForStream(request) ? replyFarewell(line, shape) : replyFull(line, shape)
+        }
+        if line.flags.contains(.needsTLS) { return refuseInsecure(line, request, shape) }
+        route(line, request, shape)
+    }
+
+    /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
+    mutating func replyFull(_ line: Line, _ shape: ReplyShape) {
+        line.flags.insert(.closeAfterReply)
+        var reply = beginReply(line, shape.union(.closes), .serviceUnavailable)
+        HTTPReplyHead.field("Retry-After", "1", into: &reply)
+        finishError(
+            line, shape, .serviceUnavailable,
+            "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory",
+            reply)
+    }
+
+    /// What the reply needs to know about the request, and whether it is the connection's last one.
+    @inline(__always)
+    mutating func shape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
+        var shape = request.shape { unsafe pageShape(origin: request.field(.origin)) }
+        if !request.keepAlive || acceptsNoMoreRequests
+            || line.flags.contains(.refused)
+        {
+            line.flags.insert(.closeAfterReply)
+            shape.insert(.closes)
+        }
+        return shape
+    }
+
+    @inline(never)
+    private mutating func pageShape(origin: UnsafeRawBufferPointer?) -> ReplyShape {
+        unsafe ReplyShape(origin: settings.origins.number(of: origin))
+    }
+
+    mutating func asksForStream(_ request: borrowing Request) -> Bool {
+        guard request.method == .get, request.opening == .none else { return false }
+        if request.path.equals("/subscribe") { return true }
+        let kind = unsafe TablePath.parse(
+            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes
+        ).kind
+        return kind == .subscribe || kind == .ownStream
+    }
+
+    // MARK: Replies
+
+    /// Sends a complete JSON reply with status 200. Head and body must fit `replyRoomBytes`.
+    mutating func replyJSON(
+        _ line: Line, _ shape: ReplyShape, _ body: UnsafeRawBufferPointer
+    ) {
+        guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
+            return unsafe reply(line, shape, .ok, contentType: "application/json", body)
+        }
+        var writer = writer(line)
+        metrics.counters.answers2xx &+= 1
+        http.okHead.write(contentLength: body.count, into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) { unsafe writer.write(body) }
+        commit(line, writer)
+    }
+
+    /// Sends a complete reply. Head and body must fit `replyRoomBytes`.
+    mutating func reply(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
+        contentType: StaticString, _ body: UnsafeRawBufferPointer
+    ) {
+        var writer = beginReply(line, shape, status)
+        HTTPReplyHead.field("Content-Type", contentType, into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(body.count)), into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) { unsafe writer.write(body) }
+        commit(line, writer)
+    }
+
+    mutating func replyError(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText
+    ) {
+        let writer = beginReply(line, shape, status)
+        finishError(line, shape, status, sentence, writer)
+    }
+
+    /// Writes the status line and the fields that every reply has. The caller adds its own.
+    mutating func beginReply(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus
+    ) -> ByteWriter {
+        metrics.counters.countAnswer(status)
+        var writer = writer(line)
+        HTTPReplyHead.start(
+            status, keepAlive: !shape.contains(.closes),
+            minorVersion: shape.contains(.version10) ? 0 : 1, date: turn.date, into: &writer)
+        if shape.contains(.crossOrigin) { allowOrigin(shape, into: &writer) }
+        if status == .unauthorized {
+            HTTPReplyHead.field("WWW-Authenticate", "Bearer", into: &writer)
+        }
+        return writer
+    }
+
+    mutating func finishError(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText,
+        _ begun: ByteWriter
+    ) {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, status, sentence) }
+        var writer = begun
+        HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(sentence.bodyCount)), into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) { sentence.write(into: &writer) }
+        commit(line, writer)
+    }
+
+    /// Replies to a request that can't be served, and closes the connection. A reply to HEAD never
+    /// has a body, even if the request was malformed.
+    mutating func refuseRequest(
+        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool = false
+    ) {
+        unsafe refuseRequest(line, status, sentence, toHead: toHead, raw: nil)
+    }
+
+    /// `raw` begins with the request, for the log.
+    mutating func refuseRequest(
+        _ line: Line, _ status: HTTPStatus, _ sentence: ErrorText, toHead: Bool,
+        raw: UnsafeRawBufferPointer?
+    ) {
+        let isNoted = unsafe beginNote(line, unserved: raw)
+        defer { if isNoted { endNote(line) } }
+        var shape = unsafe ReplyShape(origin: settings.origins.number(inHead: unserved(line, raw)))
+        shape.insert(.closes)
+        if unsafe toHead || line.arriving?.pointee.head.method == .head {
+            shape.insert(.headOnly)
+        }
+        dropArriving(line)
+        line.flags.insert(.closeAfterReply)
+        guard hasReplyRoom(line) else { return close(line) }
+        replyError(line, shape, status, sentence)
+    }
+
+    /// The bytes that begin with a request which is refused before it is routed.
+    func unserved(_ line: Line, _ raw: UnsafeRawBufferPointer?) -> UnsafeRawBufferPointer {
+        if let arriving = unsafe line.arriving {
+            return unsafe UnsafeRawBufferPointer(
+                start: arriving.pointee.headBytes, count: Int(arriving.pointee.head.headByteCount))
+        }
+        let input = line.input
+        return unsafe raw
+            ?? UnsafeRawBufferPointer(
+                start: input.base?.advanced(by: Int(input.start)), count: input.count)
+    }
+
+    /// Notes a request that is refused before it is routed. False: no note was needed.
+    mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
+        guard settings.logsRefusals, !metrics.notes.isOpen else { return false }
+        unsafe beginNote(RequestNote(requestLine: unserved(line, raw)), line)
+        return true
+    }
+
+    /// Allows pages of other origins to read the reply, as far as `--cors-origin` permits.
+    private mutating func allowOrigin(_ shape: ReplyShape, into writer: inout ByteWriter) {
+        settings.origins.allow(shape.origin, into: &writer)
+        HTTPReplyHead.field(
+            "Access-Control-Expose-Headers",
+            "ETag, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
+            into: &writer)
+        guard store.limits.quota != nil else { return }
+        writer.write(
+            ", Quota-Keys-Limit, Quota-Keys-Remaining, Quota-Bytes-Limit, Quota-Bytes-Remaining")
+    }
+
+    /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
+    mutating func produce(_ line: Line) {
+        if let listing = unsafe line.listing { return unsafe continueListing(line, listing) }
+        if case .filler = line.stream { produceFiller(line) }
+        if case .backup = line.stream { continueBackup(line) }
+        if case .file = line.stream { continueFile(line) }
+        if case .passed = line.stream { continuePassedLog(line) }
+    }
+}

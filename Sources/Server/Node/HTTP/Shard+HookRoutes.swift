@@ -1,0 +1,191 @@
+import Accounts
+import HookDelivery
+import Hooks
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Replication
+import Storage
+import Wire
+
+/// `/hooks`, `/admin/hooks` and `/push-key`. A request is read here, and carried out on shard 0.
+extension Shard {
+    private static var hooksListed: Int { 100 }
+    private static var hooksListedMax: Int { 1000 }
+    private static var webhookSecretBytes: Int { 32 }
+
+    @inline(never)
+    mutating func routeHooks(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if isLoading { return replyLoading(line, shape) }
+        let order: HookOrder
+        do throws(RequestRefusal) {
+            guard let read = try hookOrder(route, line, request, shape) else { return }
+            order = read
+        } catch {
+            return replyError(line, shape, error.status, error.sentence)
+        }
+        if order.writes, let refusal = writeRefusal { return replyOutcome(line, shape, refusal) }
+        // Later requests of the connection must see the result.
+        let (ticket, home) = (awaitAnswer(line, shape, pauses: true), number)
+        run(on: 0) { shard in
+            shard.carryOut(order) { shard, answer in
+                shard.run(on: home) { $0.replyHooks(answer, ticket: ticket) }
+            }
+        }
+    }
+
+    /// nil: the request has been answered.
+    private mutating func hookOrder(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) throws(RequestRefusal) -> HookOrder? {
+        let pushIsOff = RequestRefusal(
+            status: .notImplemented, sentence: "Web Push is off: start the node with --push-contact"
+        )
+        if route == .pushKey {
+            guard hooks.pushContact != nil else { throw pushIsOff }
+            return HookOrder(verb: .pushKey, id: [], asker: .nobody, isOfAll: false)
+        }
+        let caller = caller(of: request)
+        guard case .user(let principal) = caller else {
+            throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
+        }
+        let (asker, isOfAll) = (
+            credential(of: caller).asker, route == .allHooks || route == .anyHook
+        )
+        let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
+        let name = unsafe Array(request.rawPath.dropFirst(start))
+        let isList = route == .hooks || route == .allHooks
+        var order = HookOrder(
+            verb: .get,
+            id: isOfAll ? (isList ? [] : name) : HookRecord.id(principal.user, isList ? [] : name),
+            asker: asker, isOfAll: isOfAll)
+        guard isList || isOfAll || HookBody.isName(name) else {
+            throw RequestRefusal(
+                status: .badRequest, sentence: "A hook name must be 1 to 64 of A-Z a-z 0-9 . _ -")
+        }
+        if isList { order.verb = try hookListing(request) }
+        if request.method == .delete { order.verb = .delete }
+        guard request.method == .put || request.method == .post else { return order }
+        guard let body = accountBody(line, request, shape, bytesMax: HookBody.bytesMax) else {
+            return nil
+        }
+        // For an API key, the login's identifier is the key's own.
+        let isKey = principal.login == principal.credential && principal.login != principal.user
+        let session = principal.credential == principal.user ? principal.login : principal.user
+        var maker = Hook.Maker(
+            user: principal.user, apiKey: isKey ? principal.credential : nil,
+            rights: asker.rights.rawValue, grants: store.topicLists(of: asker),
+            era: hooks.credentials.ends.era(
+                of: principal.user, session: session, nowS: UInt64(turn.wallMs / 1000)))
+        if session != principal.user { maker.session = session }
+        // Another shard may have revoked the token since it was checked. The hook would then have
+        // the era after that revocation, and outlive it.
+        guard case .user = self.caller(of: request) else {
+            throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
+        }
+        do throws(HookFault) {
+            guard request.method == .put else {
+                let (log, offset) = try HookBody.seen(body)
+                order.verb = .see(log, offset)
+                return order
+            }
+            let hook = try HookBody.hook(
+                body, by: maker, secret: Randomness.bytes(Self.webhookSecretBytes))
+            order.verb = .put(hook)
+            if !hook.isPush || hooks.pushContact != nil {
+                try hooks.rules.check(hook)
+                return order
+            }
+        } catch {
+            throw RequestRefusal(status: .badRequest, sentence: ErrorText(error.sentence))
+        }
+        throw pushIsOff
+    }
+
+    private func hookListing(_ request: borrowing Request) throws(RequestRefusal) -> HookOrder.Verb
+    {
+        var (after, limit): ([UInt8], Int?) = ([], Self.hooksListed)
+        var owner: [UInt8]?
+        let all = unsafe request.bytes.bytes
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            if QueryName.isNamed(all.slice(item.name), "limit") {
+                limit = WholeNumber.parse(all.slice(item.value))
+            } else if QueryName.isNamed(all.slice(item.name), "owner") {
+                var name = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+                guard Percent.decode(all.slice(item.value), as: .query, into: &name) != nil else {
+                    throw RequestRefusal(status: .badRequest, sentence: .badEscape)
+                }
+                owner = unsafe Array(name.written)
+            } else {
+                after = unsafe Array(request.bytes[Int(item.value.start)..<Int(item.value.end)])
+            }
+        }
+        guard let limit, (1...Self.hooksListedMax).contains(limit), after.count < 128 else {
+            throw RequestRefusal(
+                status: .badRequest,
+                sentence: "limit must be 1 to 1000, and cursor a page's next field")
+        }
+        return .list(after: after, limit: limit, owner: owner)
+    }
+
+    private mutating func replyHooks(_ answer: HookOrder.Answer, ticket: UInt64) {
+        deliver(ticket) { shard, line, shape in
+            guard answer.status == .noContent else {
+                let extras = AnswerExtras(noStore: true)
+                return shard.replyBody(line, shape, answer.status, extras, answer.body)
+            }
+            var writer = shard.beginReply(line, shape, .noContent)
+            HTTPReplyHead.finish(into: &writer)
+            shard.commit(line, writer)
+        }
+    }
+
+    // MARK: On shard 0
+
+    /// Calls `then` once what the answer reveals is safe, and the other nodes have it.
+    private mutating func carryOut(
+        _ order: HookOrder, _ then: @escaping (inout Shard, HookOrder.Answer) -> Void
+    ) {
+        if isLoading {
+            return then(&self, HookOrder.error(.serviceUnavailable, "The node is still loading"))
+        }
+        if order.lacksPushKey(&store) {
+            return makePushKey { shard, refusal in
+                guard let refusal else { return shard.carryOut(order, then) }
+                then(&shard, HookOrder.error(.serviceUnavailable, refusal))
+            }
+        }
+        let answer = order.run(hooks.service, &store)
+        if order.writes { hooks.call() }
+        let wroteMs = turn.wallMs
+        func finish(_ shard: inout Shard) {
+            // A new hook begins with the next millisecond, and the client's next write belongs to it.
+            if answer.status == .created, shard.turn.wallMs == wroteMs {
+                return shard.runLater(on: 0, finish)
+            }
+            guard order.writes, answer.status.rawValue < 300 else { return then(&shard, answer) }
+            shard.afterReceipts { shard, _ in then(&shard, answer) }
+        }
+        whenCommitted { shard, isCommitted in
+            if isCommitted || !order.writes { return finish(&shard) }
+            then(&shard, HookOrder.error(.serviceUnavailable, "The disk has failed: see /ready"))
+        }
+    }
+
+    /// Browsers are tied to the key. So only the leader makes it, with a majority, and it is
+    /// synced.
+    private mutating func makePushKey(_ then: @escaping (inout Shard, StaticString?) -> Void) {
+        withMajority { shard, hasMajority in
+            guard hasMajority else { return then(&shard, Self.noMajority) }
+            guard shard.store.makePushKey() else {
+                return then(&shard, "The key for Web Push could not be stored: see /ready")
+            }
+            shard.store.syncBeforeRevealing()
+            shard.afterReceipts { then(&$0, $1.isMajority ? nil : Self.unconfirmed) }
+        }
+    }
+}

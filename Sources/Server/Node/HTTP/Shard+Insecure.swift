@@ -1,0 +1,37 @@
+import HTTPAPI
+import Wire
+
+/// Plain connections of a node that speaks only TLS.
+extension Shard {
+    /// Redirects a plain read to `https://`, and refuses other requests. A read with a credential
+    /// is refused too, so that its sender notices the leak.
+    mutating func refuseInsecure(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        // Members speak plain HTTP to each other's ports, and seal the bodies themselves.
+        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/join".utf8) {
+            return routeJoin(line, request, shape)
+        }
+        if request.method == .post, unsafe request.rawTarget.elementsEqual("/cluster/file".utf8) {
+            return routePiece(line, request, shape)
+        }
+        let reads = request.method == .get || request.method == .head
+        var hasSecret =
+            unsafe request.field(.authorization) != nil || request.field(.xAPIKey) != nil
+        var items = request.queryItems
+        while let item = unsafe items.next(in: request.bytes.bytes) {
+            if request.slice(item.name).equals("access_token") { hasSecret = true }
+        }
+        guard reads, !hasSecret, let host = unsafe request.field(.host), request.target == .origin
+        else {
+            return replyError(
+                line, shape, .forbidden, "This node answers over TLS only: use https://")
+        }
+        var reply = beginReply(line, shape, .permanentRedirect)
+        HTTPReplyHead.begin("Location", into: &reply)
+        reply.write("https://")
+        unsafe reply.write(host)
+        unsafe reply.write(request.rawTarget)
+        finishError(line, shape, .permanentRedirect, "This node answers over TLS only", reply)
+    }
+}

@@ -1,0 +1,119 @@
+import Accounts
+import HTTPAPI
+import Storage
+import Identity
+import Keyspace
+import Wire
+
+/// The fast path of `/v1/kv`: GETs of short values on this shard, by a sender whose identity is
+/// cached. A whole pipeline is counted at once for the rate limit and for usage, because both
+/// counts are behind locks.
+///
+/// Every other request takes the general path (`Shard+OwnRecords`), which gives the same reply.
+extension Shard {
+    /// The length of `GET /v1/kv/`.
+    private static var ownKeyPlace: Int { 11 }
+
+    /// Whether the bytes begin with `GET /v1/kv/`.
+    @inline(__always)
+    static func isOwnRead(_ bytes: UnsafeRawPointer, count: Int) -> Bool {
+        unsafe count > ownKeyPlace
+            && bytes.loadUnaligned(as: UInt64.self) == 0x2F31_762F_2054_4547
+            && bytes.loadUnaligned(fromByteOffset: 7, as: UInt32.self) == 0x2F76_6B2F
+    }
+
+    /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
+    @inline(never)
+    mutating func answerPlainOwnReads(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+    ) -> Int {
+        guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
+            !acceptsNoMoreRequests, !isLoading, !hasLocks,
+            !(store.isInCluster && (store.limits.isStrongByDefault || store.mapView != nil))
+        else { return 0 }
+        let reads = unsafe http.aheadReads
+        let asked = unsafe parseOwnReads(line, bytes, count: count)
+        guard asked > 0,
+            let asker = unsafe http.callers.asker(
+                reads.pointee.section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
+            asker.isSignedIn
+        else { return 0 }
+        let user = store.owners.identifier(of: asker.principal.rawValue)
+        guard let table = ownTable(of: user) else { return 0 }
+        let access = store.reading(table, asker)
+
+        var allowed = asked
+        var served = 0
+        var bytesOut = 0
+        while served < allowed, hasBlockRoom(line) {
+            let name = unsafe UnsafeRawBufferPointer(
+                start: bytes + reads[served].key, count: reads[served].keyCount)
+            let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name))
+            // A key of another shard is not found here, so it takes the general path.
+            guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .bytes,
+                record.valueCount <= Self.plainValueBytesMax,
+                unsafe access.covers(name, of: record.owner), !store.commitPoint.mustDelay(record)
+            else { break }
+            if served == 0, !asker.hasNoUserLimits {
+                allowed = accounts.rates.buckets.take(upTo: asked, .user(user), nowNs: turn.startNs)
+                if allowed == 0 { break }
+            }
+            replyPlainValue(line, record)
+            served &+= 1
+            bytesOut &+= record.valueCount
+        }
+        guard served > 0 else { return 0 }
+        if served < allowed, !asker.hasNoUserLimits {
+            accounts.rates.buckets.refund(allowed - served, .user(user), nowNs: turn.startNs)
+        }
+        countUse(
+            UsageCounts(reads: UInt64(served), bytesOut: UInt64(bytesOut)),
+            of: asker.principal.rawValue)
+        line.turnRequests &-= Int32(served)
+        if line.deadlineMeaning == .head { line.deadlineMeaning = .idle }
+        return unsafe reads[served - 1].end
+    }
+
+    /// Fills `aheadReads` with the first requests that have the same header fields. Returns their
+    /// number.
+    private mutating func parseOwnReads(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+    ) -> Int {
+        let reads = unsafe http.aheadReads
+        let askedMax = min(PlainRead.aheadMax, Int(line.turnRequests))
+        var asked = 0
+        var at = 0
+        while asked < askedMax, unsafe Self.isOwnRead(bytes + at, count: count &- at) {
+            let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
+            guard
+                let (keyEnd, headEnd, section) = unsafe http.heads.recallPlainRead(
+                    raw.bytes, keyPlace: Self.ownKeyPlace, connection: line.number,
+                    limits: settings.limits),
+                keyEnd > Self.ownKeyPlace, keyEnd &- Self.ownKeyPlace <= Key.bytesMax,
+                unsafe asked == 0 || section == reads.pointee.section
+            else { break }
+            unsafe reads[asked].key = at &+ Self.ownKeyPlace
+            unsafe reads[asked].keyCount = keyEnd &- Self.ownKeyPlace
+            unsafe reads[asked].section = section
+            at &+= headEnd
+            unsafe reads[asked].end = at
+            asked &+= 1
+        }
+        return asked
+    }
+
+    /// The head of a reply with the longest content type and ETag.
+    private static var valueHeadBytesMax: Int { ContentTypes.bytesMax + 384 }
+    /// The longest value that fits `replyRoomBytes` together with its reply's head.
+    private static var plainValueBytesMax: Int { ShardSettings.replyRoomBytes - valueHeadBytesMax }
+
+    @inline(__always)
+    private mutating func replyPlainValue(_ line: Line, _ record: Record) {
+        var writer = beginValue(line, [], .ok, type: record.contentType, count: record.valueCount)
+        let tagBytes = EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
+        _ = unsafe EntityTag.writeField(
+            version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))
+        unsafe writer.write(record.value)
+        commit(line, writer)
+    }
+}

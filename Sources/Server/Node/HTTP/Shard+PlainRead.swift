@@ -1,0 +1,281 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Storage
+import Keyspace
+import Machine
+import Wire
+
+/// The owner of the last record that was read, if the name needs no escapes. Owners' names are
+/// never removed, so the bytes stay valid.
+@safe struct PlainOwner {
+    private(set) var number = UInt32.max
+    private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+
+    /// Caches an owner's name for replies. False: the name needs JSON escapes, or the record has no
+    /// owner or a hidden one. Only the general path checks who may read such a record.
+    mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
+        guard !RecordOwner(rawValue: number).isHidden else { return false }
+        let name = unsafe owners.name(of: number)
+        guard name.count > 0, unsafe LooseText.isWord(name) else { return false }
+        self.number = number
+        unsafe self.name = unsafe name
+        return true
+    }
+}
+
+/// Plain reads, the fast path: a GET of an existing key in the last used table, by a client that
+/// may read it. Nearly all reads are like this. Consecutive ones are answered together, directly
+/// from the bytes of the requests. Reads of another shard's keys are forwarded
+/// (`Shard+AskedReads`).
+///
+/// Every other request takes the general path, which gives the same reply (`HTTPServerTests`
+/// compares the two) at three times the cost.
+extension Shard {
+    /// The longest head of a plain reply: the template, a length and an ETag. It includes the bytes
+    /// past the end that writing touches.
+    private static var headBytesMax: Int { 256 }
+
+    /// Answers the fast-path GETs at the start of the input. Returns how many bytes they consumed.
+    mutating func answerPlainReads(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
+    ) -> Int {
+        var keyAt = unsafe http.plainTable.keyPlace(in: bytes, count: count)
+        let isAlone = unsafe state.pointee.shardCount == 1
+        guard keyAt > 0, !acceptsNoMoreRequests,
+            line.flags.isDisjoint(
+                with: isAlone
+                    ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
+                    : [.refused, .needsTLS, .logsRefusals])
+        else { return 0 }
+        // A key may be locked by a transaction. The general path waits for the lock.
+        guard !hasLocks else { return 0 }
+        let table = http.plainTable.number
+        if store.isInCluster, store.isStrong(table) || store.isSpread(table) { return 0 }
+        let isPublic = store.tables[table].rules.read == .open
+        let requestsMax = line.turnRequests
+        var shown = ShownOwner()
+
+        var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
+        var used = 0
+        var served: Int32 = 0
+        // How many of the served reads have their replies in the writer.
+        var written = 0
+        let reads = unsafe http.aheadReads
+        answering: while keyAt > 0, served < requestsMax {
+            // Prefetch the records of the whole pipeline before the first one is needed.
+            let asked = unsafe parseAhead(
+                line, bytes, from: used, count: count, keyAt: &keyAt, into: reads, table: table,
+                served: served, requestsMax: requestsMax, isPublic: isPublic, isAlone: isAlone)
+            guard asked > 0 else { break }
+            for place in 0..<asked {
+                let read = unsafe reads + place
+                if unsafe isAlone || read.pointee.shard == number {
+                    unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
+                }
+            }
+            for place in 0..<asked {
+                let read = unsafe reads + place
+                let name = unsafe UnsafeRawBufferPointer(
+                    start: bytes + read.pointee.key, count: read.pointee.keyCount)
+                if !isAlone, unsafe read.pointee.shard != number {
+                    // This read's reply must follow the replies written so far, so commit those
+                    // first.
+                    if written > 0 {
+                        commit(line, writer)
+                        metrics.counters.answers2xx &+= UInt64(written)
+                        written = 0
+                    }
+                    guard
+                        unsafe askRead(
+                            line, name, table, hash: read.pointee.hash, of: read.pointee.shard,
+                            read.pointee.section)
+                    else { break answering }
+                    unsafe used = read.pointee.end
+                    served &+= 1
+                    continue
+                }
+                let key = unsafe Key(table, name, hash: read.pointee.hash)
+                guard
+                    let record = unsafe store.keyspace.get(
+                        key, near: read.pointee.record, at: turn.wallMs),
+                    unsafe isPublic
+                        || (shown.section == read.pointee.section
+                            && shown.owner == record.owner.rawValue)
+                        || isShown(name, of: record.owner, to: read.pointee.section, &shown),
+                    let size = plainSize(record)
+                else { break answering }
+                // Take the writer only now, and only for a reply that fits. Otherwise an empty
+                // block would be sent.
+                if written == 0 {
+                    guard isAlone || hasPlainRoom(line) else { break answering }
+                    writer = self.writer(line)
+                }
+                guard writer.hasRoom(size.total) else { break answering }
+                unsafe writePlainReply(
+                    record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))
+                unsafe used = read.pointee.end
+                served &+= 1
+                written &+= 1
+            }
+        }
+        guard served > 0 else { return 0 }
+        line.turnRequests &-= served
+        // The head is complete, so its deadline ends. The next head gets its own.
+        if line.deadlineMeaning == .head {
+            line.deadlineMeaning = .idle
+        }
+        if written > 0 {
+            metrics.counters.answers2xx &+= UInt64(written)
+            commit(line, writer)
+        }
+        return used
+    }
+
+    /// Parses the next reads of a pipeline into `reads`, prefetches their records, and returns how
+    /// many they are. `keyAt` is where the key of the next request begins; 0 if it is no plain read.
+    @inline(__always)
+    private mutating func parseAhead(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int, keyAt: inout Int,
+        into reads: UnsafeMutablePointer<PlainRead>, table: TableNumber, served: Int32,
+        requestsMax: Int32, isPublic: Bool, isAlone: Bool
+    ) -> Int {
+        var asked = 0
+        var at = start
+        while keyAt > 0, asked < PlainRead.aheadMax, served &+ Int32(asked) < requestsMax {
+            let raw = unsafe UnsafeRawBufferPointer(start: bytes + at, count: count &- at)
+            guard
+                let (keyEnd, headEnd, section) = unsafe http.heads.recallPlainRead(
+                    raw.bytes, keyPlace: keyAt, connection: line.number, limits: settings.limits
+                ),
+                keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
+                isPublic || isAlone
+            else { break }
+            let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyAt..<keyEnd])
+            let hash = unsafe store.keyspace.hashing.hash(table, name)
+            // Field by field, because copying the whole struct would be a call.
+            let read = unsafe reads + asked
+            unsafe read.pointee.key = at &+ keyAt
+            unsafe read.pointee.keyCount = keyEnd &- keyAt
+            unsafe read.pointee.end = at &+ headEnd
+            unsafe read.pointee.hash = hash
+            unsafe read.pointee.section = section
+            asked &+= 1
+            if isAlone {
+                // `fetchAhead` has already prefetched the first request of the turn.
+                if asked > 1 { store.keyspace.prepare(hash) }
+            } else {
+                let target = unsafe store.shard(of: name, in: table)
+                unsafe read.pointee.shard = target
+                if target == number { store.keyspace.prepare(hash) }
+            }
+            at &+= headEnd
+            keyAt = unsafe http.plainTable.keyPlace(in: bytes + at, count: count &- at)
+        }
+        return asked
+    }
+
+    /// Whether the client that sent this header section may read a record. Also false if its
+    /// identity is not cached.
+    ///
+    /// Not inlined: most tables are open, and the loop over their reads is faster without it.
+    @inline(never)
+    private mutating func isShown(
+        _ key: UnsafeRawBufferPointer, of owner: RecordOwner, to section: HTTPHeadMemo.Section,
+        _ shown: inout ShownOwner
+    ) -> Bool {
+        guard
+            let asker = http.callers.asker(
+                section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
+        else { return false }
+        let access = store.reading(http.plainTable.number, asker)
+        guard unsafe access.covers(key, of: owner) else { return false }
+        if !access.reach.contains(.onlyNamed) {
+            shown = ShownOwner(section: section, owner: owner.rawValue)
+        }
+        return true
+    }
+
+    /// Whether there is room for another reply. Replies behind a pending one are kept up to a
+    /// limit, and the last commit may have filled the block.
+    private mutating func hasPlainRoom(_ line: Line) -> Bool {
+        hasReplyRoom(line)
+            && line.deferredBytes < ShardSettings.deferredBytesMax
+    }
+
+    /// The size of a plain reply.
+    struct PlainSize {
+        var body: Int
+        var digits: Int
+        /// The room needed to write the reply. Writing touches some bytes past its end.
+        var total: Int
+        /// The whole reply, with the head that `okHead` has prepared.
+        var count: Int
+    }
+
+    /// The size of the plain reply with this record; nil if the record needs the general path. Also
+    /// prepares the head that `writePlainReply` writes next.
+    @inline(__always)
+    mutating func plainSize(_ record: Record) -> PlainSize? {
+        guard !store.commitPoint.mustDelay(record) else { return nil }
+        if http.plainOwner.number != record.owner.rawValue {
+            guard http.plainOwner.remember(record.owner.rawValue, store.owners) else { return nil }
+        }
+        let digits = ByteWriter.decimalDigits(of: record.version)
+        guard
+            let size = RecordText.plainByteCount(
+                record, ownerCount: unsafe http.plainOwner.name.count, versionDigits: digits),
+            size <= BlockPool.blockBytes &- Self.headBytesMax
+        else { return nil }
+        let headCount = http.okHead.prepare(contentLength: size)
+        return PlainSize(
+            body: size, digits: digits, total: size &+ Self.headBytesMax,
+            count: headCount &+ EntityTag.fieldBytes &+ digits &+ size)
+    }
+
+    /// Writes the reply that `plainSize` has just measured. There must be room for `size.total`
+    /// bytes.
+    @unsafe @inline(__always)
+    mutating func writePlainReply(
+        _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer
+    ) {
+        unsafe http.okHead.copyPrepared(to: answer)
+        let headCount = size.count &- EntityTag.fieldBytes &- size.digits &- size.body
+        let body = unsafe EntityTag.writeField(
+            version: record.version, stamp: record.stamp, to: answer + headCount)
+        unsafe RecordText.writePlain(record, owner: http.plainOwner.name, to: body)
+    }
+
+    /// Caches the identity of the current request for later requests with the same header section.
+    mutating func rememberCaller(_ credential: Credential, of request: borrowing Request) {
+        guard let section = http.heads.section else { return }
+        http.callers.remember(
+            section, credential.asker,
+            endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
+            ends: accounts.authenticator.ends,
+            hasLocalHead: unsafe state.pointee.shardCount > 1 && hasLocalHead(request))
+    }
+}
+
+/// Caches an access check within one pipeline: the sender of this header section may read all
+/// records of this owner.
+private struct ShownOwner {
+    var section = HTTPHeadMemo.Section.none
+    var owner: UInt32?
+}
+
+/// A read in a pipeline that was parsed and not yet answered: its position in the input.
+struct PlainRead: BitwiseCopyable {
+    /// How many reads are parsed before the first one is answered.
+    static let aheadMax = 16
+
+    var key: Int
+    var keyCount: Int
+    var end: Int
+    var hash: UInt64
+    /// The part of the request's head from the HTTP version on.
+    var section: HTTPHeadMemo.Section
+    var record: FetchedRecord
+    /// The shard that owns the key. Set only on a node with several shards.
+    var shard: Int
+}

@@ -1,0 +1,335 @@
+import HTTPAPI
+import Machine
+import Monitoring
+import Storage
+import Keyspace
+import Synchronization
+import Wire
+
+/// Sends each request to its handler, after checking it against the `Route` table.
+extension Shard {
+    mutating func route(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if request.method == .other {
+            return replyError(
+                line, shape, .notImplemented,
+                "The node supports GET, HEAD, PUT, POST, PATCH, DELETE and OPTIONS")
+        }
+        if request.target == .asterisk { return replyOptions(line, request, shape, nil) }
+        // Load balancers poll `/health` constantly, and it accepts any query.
+        if request.method == .get, request.path.equals("/health") {
+            return unsafe replyJSON(line, shape, http.healthBody)
+        }
+        let start = Clock.ticks()
+        routeByPath(line, request, shape)
+        if tookLong(since: start) { charge(line, request, since: start) }
+    }
+
+    @inline(__always)
+    private mutating func routeByPath(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if let route = Route.frequent(request.path) {
+            return serveFixed(route, line, request, shape)
+        }
+        if settings.testRoutes, request.path.begins(with: "/_test/") {
+            return routeTest(line, request, shape)
+        }
+        let path = unsafe TablePath.parse(
+            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+        if isLoading, path.kind != .none, request.method != .options {
+            return replyLoading(line, shape)
+        }
+        switch path.kind {
+        case .key: serve(.record, line, request, shape, path)
+        case .keys: serve(.keys, line, request, shape, path)
+        case .store: serve(.records, line, request, shape, path)
+        case .count: serve(.count, line, request, shape, path)
+        case .table: serve(.table, line, request, shape, path)
+        case .root: serve(.home, line, request, shape, path)
+        case .subscribe:
+            let route: Route = unsafe path.key.count > 0 ? .subscribeKey : .subscribeTable
+            serve(route, line, request, shape, path)
+        case .subscribers: serve(.subscribers, line, request, shape, path)
+        case .append: serve(.append, line, request, shape, path)
+        case .log: serve(.log, line, request, shape, path)
+        case .ownKey: serve(.ownRecord, line, request, shape, path)
+        case .publish: serve(.publish, line, request, shape, path)
+        case .ownKeys: serve(.ownKeys, line, request, shape, path)
+        case .ownStream:
+            let route: Route = unsafe path.key.count > 0 ? .ownStream : .ownStreams
+            serve(route, line, request, shape, path)
+        case .badTable: replyError(line, shape, .badRequest, .badTable)
+        case .badKey: replyError(line, shape, .badRequest, "A key must be 1 to 1024 bytes")
+        case .badEncoding:
+            unsafe refuseRequest(
+                line, .badRequest, .badEscape, toHead: shape.contains(.headOnly), raw: request.bytes
+            )
+        case .none: routeNowhere(line, request, shape, path)
+        }
+    }
+
+    /// Serves a path without a table, unless it belongs to the listener of `--operations`.
+    private mutating func serveFixed(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        if settings.hasOperationsListener, !line.flags.contains(.operations), route.isForOperators {
+            return replyError(
+                line, shape, .notFound, "This path is served only at the address of --operations")
+        }
+        serve(route, line, request, shape)
+    }
+
+    /// Calls the route's handler, if the route takes the method and the query.
+    @inline(__always)
+    private mutating func serve(
+        _ route: Route, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape,
+        _ path: TablePath = .none
+    ) {
+        guard let operation = route.row.operation(request.method) else {
+            return request.method == .options
+                ? replyOptions(line, request, shape, route)
+                : replyNotAllowed(line, shape, route)
+        }
+        guard takes(operation.takes, line, request, shape) else { return }
+        if turn.isRestricted, refuseForMemory(route, line, request, shape) { return }
+        if case .admin = operation.access, !isAdmin(line, request, shape) { return }
+        switch route {
+        case .record: routeKey(line, request, shape, path)
+        case .append: routeAppend(line, request, shape, path)
+        case .log: routeLog(line, request, shape, path)
+        case .count: routePrefix(line, request, shape, path)
+        case .keys, .records:
+            let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
+            if request.method == .post {
+                unsafe routeMany(line, request, shape, kind: kind, table: path.table)
+            } else if request.method == .delete {
+                routePrefix(line, request, shape, path)
+            } else {
+                routeListing(line, request, shape, path, withRecords: route == .records)
+            }
+        case .table: routeSettings(line, request, shape, path)
+        case .subscribeKey, .subscribeTable, .ownStream, .ownStreams:
+            routeSubscribe(line, request, shape, path)
+        case .ownRecord: routeOwnKey(line, request, shape, path)
+        case .ownKeys: routeOwnKeys(line, request, shape)
+        case .signup where request.method == .post: routeSignup(line, request, shape)
+        case .session where request.method == .post: routeSession(line, request, shape)
+        case .renewal: routeRenewal(line, request, shape)
+        case .revocation: routeRevocation(line, request, shape)
+        case .usage: routeUsage(line, request, shape, .usageByHour)
+        case .usageStats: routeUsage(line, request, shape, .usageTotals)
+        case .apiKeys: routeKeys(line, request, shape)
+        case .hooks, .hook, .allHooks, .anyHook, .pushKey: routeHooks(route, line, request, shape)
+        case .apiKey: routeKeyDeletion(line, request, shape)
+        case .subscribe: routeSubscribe(line, request, shape, nil)
+        case .subscribers: routeSubscribers(line, request, shape, path)
+        case .socket: routeSocket(line, request, shape)
+        case .publish: routePublish(line, request, shape, path)
+        case .login: routeLogin(line, request, shape)
+        case .logout: routeLogout(line, request, shape)
+        case .password: routePassword(line, request, shape)
+        case .users: routeUsers(line, request, shape)
+        case .user: routeUser(line, request, shape)
+        case .home:
+            if request.method == .post {
+                let name = TableName.defaultName
+                return unsafe routeMany(
+                    line, request, shape, kind: .store,
+                    table: UnsafeRawBufferPointer(
+                        start: name.utf8Start, count: name.utf8CodeUnitCount))
+            }
+            replyHome(line, shape)
+        case .page, .signup, .session: replyPage(line, request.path, shape)
+        case .health: unsafe replyJSON(line, shape, http.healthBody)
+        case .ready: replyReady(line, shape)
+        case .metrics: replyMetrics(line, request, shape)
+        case .stats: replyStats(line, shape)
+        case .membership: replyMembership(line, request, shape)
+        case .tables: routeTables(line, shape)
+        case .problems: routeProblems(line, shape)
+        case .channels: routeChannels(line, request, shape)
+        case .connections, .connection: routeConnections(line, request, shape)
+        case .backup: routeBackup(line, request, shape)
+        case .restore: routeRestore(line, request, shape)
+        case .snapshot: takeSnapshot(line, shape)
+        case .file: routeFile(line, request, shape)
+        case .filePiece: routePiece(line, request, shape)
+        case .join: routeJoin(line, request, shape)
+        }
+    }
+
+    private mutating func replyReady(_ line: Line, _ shape: ReplyShape) {
+        if let reason = unsafe state.pointee.problemCheck.whyNotReady {
+            return replyError(line, shape, .serviceUnavailable, reason)
+        }
+        if let trouble = diskTrouble {
+            return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.sentence))
+        }
+        // Reads still work at the memory limit, so the node stays in service.
+        let isFull = unsafe store.shared.pointee.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+        let body: StaticString =
+            !isFull
+            ? "{\"status\":\"ready\"}"
+            : store.limits.evicts
+                ? "{\"status\":\"ready\",\"memory\":\"at --max-memory: least recently used records are evicted\"}"
+                : "{\"status\":\"ready\",\"memory\":\"at --max-memory: writes are refused\"}"
+        unsafe replyJSON(
+            line, shape,
+            UnsafeRawBufferPointer(start: body.utf8Start, count: body.utf8CodeUnitCount))
+    }
+
+    /// While the node loads, a record that is not there yet may still appear. So the reply is 503
+    /// and not 404.
+    mutating func replyLoading(_ line: Line, _ shape: ReplyShape) {
+        var writer = beginReply(line, shape, .serviceUnavailable)
+        HTTPReplyHead.field("Retry-After", "1", into: &writer)
+        finishError(line, shape, .serviceUnavailable, "The node is still loading", writer)
+    }
+
+    /// The worst disk problem of all shards.
+    private var diskTrouble: DiskTrouble? {
+        var worst: UInt64 = 0
+        for shard in unsafe 0..<state.pointee.shardCount {
+            unsafe worst = max(worst, state.pointee.metrics[shard].counters.diskTrouble)
+        }
+        return DiskTrouble(rawValue: worst)
+    }
+
+    /// Handles a path that leads to no table. It may contain percent-encoding that it does not need.
+    private mutating func routeNowhere(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        if let route = Route.fixed(request.path) { return serveFixed(route, line, request, shape) }
+        if unsafe isPusherAPI(request.rawPath) { return routePusherAPI(line, request, shape) }
+        if routePusherSocket(line, request, shape) { return }
+        if Self.hasPage(at: request.path) { return serve(.page, line, request, shape) }
+        if !Percent.isPlain(request.path, as: .path) {
+            var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+            guard Percent.decode(request.path, as: .path, into: &writer) != nil else {
+                return unsafe refuseRequest(
+                    line, .badRequest, .badEscape, toHead: shape.contains(.headOnly),
+                    raw: request.bytes)
+            }
+            let decoded = unsafe UnsafeRawBufferPointer(writer.written)
+            if let route = unsafe Route.fixed(decoded.bytes) {
+                return serveFixed(route, line, request, shape)
+            }
+        }
+        if path.isReserved, request.method == .put {
+            let name = unsafe SentText(path.table)
+            return replyError(
+                line, shape, .badRequest,
+                "No table can be called \(name): the name is reserved")
+        }
+        if request.method == .options {
+            return replyOptions(line, request, shape, nil)
+        }
+        unsafe replyError(line, shape, .notFound, Self.nothingAt(request.rawPath, path))
+    }
+
+    /// The text of a 404. It suggests the path with `/key/`, because leaving that out is the usual mistake.
+    private static func nothingAt(
+        _ path: UnsafeRawBufferPointer, _ parsed: TablePath
+    ) -> ErrorText {
+        let parts = unsafe path.dropFirst().split(
+            separator: UInt8(ascii: "/"), omittingEmptySubsequences: false)
+        let name = unsafe parts.first.map {
+            unsafe TableName.judge(UnsafeRawBufferPointer(rebasing: $0))
+        }
+        if parsed.isReserved || name == .reserved {
+            return "This version of the node has nothing at this path"
+        }
+        guard unsafe parts.count == 2, name == .good, unsafe !parts[1].isEmpty else {
+            return "There is nothing at this path: a record is at /TABLE/key/KEY"
+        }
+        let table = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[0]))
+        let key = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[1]))
+        return
+            "There is nothing at this path: the record is at /\(part: table)/key/\(part: key)"
+    }
+
+    /// Whether a route takes the request's body. If not, the body is read and discarded.
+    func takesBody(_ head: HTTPRequestHead, _ bytes: UnsafeRawBufferPointer) -> Bool {
+        guard head.method == .put || head.method == .post || head.method == .patch else {
+            return false
+        }
+        let raw = unsafe UnsafeRawBufferPointer(
+            rebasing: bytes[Int(head.path.start)..<Int(head.path.end)])
+        if settings.testRoutes, unsafe raw.bytes.equals("/_test/echo") { return true }
+        let path = unsafe TablePath.parse(
+            raw, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+        if path.kind == .none, unsafe isPusherAPI(raw) { return true }
+        let route: Route? =
+            switch path.kind {
+            case .key: .record
+            case .append: .append
+            case .log: .log
+            case .keys: .keys
+            case .store: .records
+            case .publish: .publish
+            case .table: .table
+            case .root: .home
+            case .ownKey: .ownRecord
+            case .none: unsafe Route.fixed(raw.bytes)
+            case .count, .subscribe, .subscribers, .ownKeys, .ownStream, .badTable, .badKey,
+                .badEncoding:
+                nil
+            }
+        return route?.row.operation(head.method).map { $0.body != .none } ?? false
+    }
+
+    // MARK: Methods
+
+    private static var anyMethod: StaticString { "GET, HEAD, OPTIONS, PUT, POST, PATCH, DELETE" }
+
+    /// Also answers a CORS preflight, which a browser sends before the real request. A path that is
+    /// no route allows every method.
+    private mutating func replyOptions(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ route: Route?
+    ) {
+        var writer = beginReply(line, shape, .noContent)
+        writeAllow(route, into: &writer)
+        if shape.contains(.crossOrigin), unsafe request.field(.accessControlRequestMethod) != nil {
+            HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
+            HTTPReplyHead.field(
+                "Access-Control-Allow-Headers",
+                "Authorization, Content-Type, Datastar-Request, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
+                into: &writer)
+            if route == .log {
+                writer.write(", ")
+                writer.write(DurableReply.requestFields)
+            }
+            HTTPReplyHead.field("Access-Control-Max-Age", "86400", into: &writer)
+        }
+        HTTPReplyHead.finish(into: &writer)
+        commit(line, writer)
+    }
+
+    private mutating func replyNotAllowed(
+        _ line: Line, _ shape: ReplyShape, _ route: Route
+    ) {
+        var writer = beginReply(line, shape, .methodNotAllowed)
+        writeAllow(route, into: &writer)
+        var sentence: ErrorText = "This path takes only "
+        var isFirst = true
+        route.row.forEachMethod {
+            if !isFirst { sentence.appendLiteral(", ") }
+            sentence.appendLiteral($0)
+            isFirst = false
+        }
+        finishError(line, shape, .methodNotAllowed, sentence, writer)
+    }
+
+    private func writeAllow(_ route: Route?, into writer: inout ByteWriter) {
+        guard let route else { return HTTPReplyHead.field("Allow", Self.anyMethod, into: &writer) }
+        HTTPReplyHead.begin("Allow", into: &writer)
+        var isFirst = true
+        route.row.forEachMethod {
+            if !isFirst { writer.write(", ") }
+            writer.write($0)
+            isFirst = false
+        }
+    }
+}

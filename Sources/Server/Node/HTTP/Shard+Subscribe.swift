@@ -1,0 +1,314 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import Replication
+import Storage
+import Identity
+import Keyspace
+import Machine
+import Wire
+
+/// `GET /{t}/subscribe/{k}`, `GET /{t}/subscribe`, `GET /subscribe`: from a request to a stream.
+extension Shard {
+    /// The reconnect delay that the node sends to clients, and its jitter.
+    private static let retryMs: UInt64 = 2_000
+    private static let retrySpreadMs: UInt64 = 500
+
+    /// `path` is nil for `/subscribe`, whose topics name their tables.
+    mutating func routeSubscribe(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath?
+    ) {
+        var listener = Listener()
+        let wanted: [Wanted]?
+        do throws(RequestRefusal) {
+            let query = try SubscribeQuery(request, path)
+            let network = client(of: request, on: line).network
+            let isOwn = path?.kind == .ownStream
+            (wanted, listener) = try admit(line, request, query, from: network, isOwn: isOwn)
+            listener.form = query.form
+            try admitPresences(request, query, &listener)
+        } catch {
+            return replyError(line, shape, error.status, error.sentence)
+        }
+        switch request.opening {
+        case .none: break
+        case .refused(let refusal): return refuseOpening(line, shape, refusal)
+        case .open(let key):
+            return openEvents(line, request, shape, key: key, wanted, listener)
+        }
+        guard let wanted, !takesNoStreams else { return replyFarewell(line, shape) }
+        if shape.contains(.headOnly) { return writeStreamHead(line, shape) }
+        let format: Subscriber.Format = shape.contains(.version10) ? .bare : .chunked
+        guard openStream(line, format: format, wanted, listener) else {
+            return replyFarewell(line, shape)
+        }
+        if listener.mustAsk {
+            if shape.contains(.crossOrigin),
+                case .events(let number) = line.stream
+            {
+                unsafe live.subscribers.slots.place(number).pointee.flags.insert(.crossOrigin)
+                unsafe live.subscribers.slots.place(number).pointee.origin = shape.origin
+            }
+        } else {
+            writeStreamHead(line, shape)
+        }
+        startStream(line, listener)
+    }
+
+    // MARK: Access
+
+    /// Checks access, and returns the topics with their table numbers, and the subscriber. The
+    /// topics are nil if the client subscribes to too many tables that do not exist yet. `isOwn`:
+    /// the topics are in the user's private space.
+    private mutating func admit(
+        _ line: Line, _ request: borrowing Request, _ query: SubscribeQuery, from network: UInt64,
+        isOwn: Bool
+    ) throws(RequestRefusal) -> ([Wanted]?, Listener) {
+        var listener = Listener()
+        listener.network = network
+        listener.skipsInitial = query.skipsInitial
+        listener.credential =
+            unsafe query.accessToken?.withUnsafeBytes {
+                unsafe credential(line, request, token: $0)
+            } ?? credential(line, request, token: nil)
+        var own: TableNumber?
+        if isOwn {
+            let asker = listener.credential.asker
+            guard asker.isSignedIn else {
+                throw RequestRefusal(
+                    status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
+            }
+            own = ownTable(of: store.owners.identifier(of: asker.principal.rawValue))
+            guard own != nil else { return (nil, listener) }
+        }
+        var wanted: [Wanted] = []
+        for topic in query.topics {
+            let number =
+                unsafe own
+                ?? topic.table.withUnsafeBytes { name in unsafe awaitedTable(name, from: network) }
+            guard let table = number else { return (nil, listener) }
+            if store.rules(of: table).read != .open {
+                let access = store.reading(table, listener.credential.asker)
+                let isAdmitted = unsafe topic.bytes.withUnsafeBytes {
+                    unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
+                }
+                guard isAdmitted else {
+                    if isOwn { countUse(by: listener.credential.asker, isServed: false) }
+                    throw listener.credential.asker.isSignedIn
+                        ? RequestRefusal(
+                            status: .forbidden,
+                            sentence: ErrorText(
+                                Store.mayNotRead(store.rules(of: table), listener.credential.asker))
+                        )
+                        : RequestRefusal(
+                            status: .unauthorized,
+                            sentence: tokenRefusal(request, query.accessToken))
+                }
+                listener.needsToken = true
+                // If the client may read only its own records, the key's shard must check the
+                // owner.
+                if topic.isKey, !access.reach.contains(.others) {
+                    listener.mustAsk = true
+                }
+            }
+            // No change after the reply's head may be missed, so the key's replica must know first.
+            if query.skipsInitial, topic.isKey,
+                place(of: RecordName(table: table, key: topic.bytes)) != .here
+            {
+                listener.mustAsk = true
+            }
+            wanted.append(
+                Wanted(
+                    table: table, isKey: topic.isKey, bytes: topic.bytes,
+                    from: query.from(of: topic)))
+        }
+        if let id = query.lastID { resume(&wanted, &listener, from: id) }
+        if isOwn { countUse(by: listener.credential.asker, isServed: true) }
+        return (wanted, listener)
+    }
+
+    /// The holds of a subscribe URL.
+    mutating func admitPresences(
+        _ request: borrowing Request, _ query: SubscribeQuery, _ listener: inout Listener
+    ) throws(RequestRefusal) {
+        let asker = listener.credential.asker
+        for path in query.presences.keys {
+            guard asker.isSignedIn else {
+                throw RequestRefusal(
+                    status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
+            }
+            let (table, key) = (path.table, path.key)
+            let admitted = unsafe table.withUnsafeBytes { table in
+                unsafe key.withUnsafeBytes { key in
+                    Result { () throws(RequestRefusal) in
+                        try unsafe admitPresence(
+                            table: table, key: key, asker, lingerMs: query.presences.lingerMs)
+                    }
+                }
+            }
+            listener.presences.append(try admitted.get())
+            listener.mustAsk = true
+        }
+    }
+
+    // MARK: Heads
+
+    /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
+    mutating func writeStreamHead(_ line: Line, _ shape: ReplyShape) {
+        let isFramed = !shape.contains(.version10)
+        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) {
+            let milliseconds =
+                Self.retryMs - Self.retrySpreadMs + live.subscribers.roll(2 * Self.retrySpreadMs)
+            writeRetry(milliseconds, isFramed: isFramed, into: &writer)
+        }
+        commit(line, writer)
+    }
+
+    /// Replies to a request for a stream that can't be opened now. The status is 200, so that
+    /// browsers reconnect, and the reply says when.
+    mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
+        let isFramed = !shape.contains(.version10)
+        line.flags.insert(.closeAfterReply)
+        var writer = beginReply(line, shape.union(.closes), .ok)
+        HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
+        HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
+        HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        if !shape.contains(.headOnly) {
+            writeRetry(retryOfAll(), isFramed: isFramed, into: &writer)
+            if isFramed { HTTPChunkWriter.last(into: &writer) }
+        }
+        commit(line, writer)
+    }
+
+    private mutating func writeRetry(
+        _ milliseconds: UInt64, isFramed: Bool, into writer: inout ByteWriter
+    ) {
+        let overhead = 8
+        if isFramed {
+            HTTPChunkWriter.head(
+                overhead + ByteWriter.decimalDigits(of: milliseconds), into: &writer)
+        }
+        EventStream.retry(milliseconds, into: &writer)
+        if isFramed { HTTPChunkWriter.tail(into: &writer) }
+    }
+
+    /// The client may not read a record that it wants to subscribe to, or may not hold one.
+    mutating func refuseStream(_ number: UInt32, _ refusal: RequestRefusal? = nil) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        let index = unsafe stream.pointee.connection
+        var shape = unsafe stream.pointee.shape
+        dropStream(transport.line(index))
+        let line = transport.line(index)
+        if shape.contains(.version10) {
+            line.flags.insert(.closeAfterReply)
+            shape.insert(.closes)
+        }
+        guard hasReplyRoom(line) else { return close(line) }
+        if refusal?.status == .serviceUnavailable {
+            replyFarewell(line, shape)
+        } else {
+            replyError(
+                line, shape, refusal?.status ?? .forbidden,
+                refusal?.sentence
+                    ?? "Another user owns this record, and only owners may read this table")
+        }
+        settle(line)
+    }
+
+    // MARK: Counting
+
+    /// `GET /{t}/subscribers/{k}`: answered by the key's shard, which knows all subscribers.
+    mutating func routeSubscribers(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        var work = unsafe TableWork(kind: .listeners, table: 0, hash: 0, key: path.key)
+        _ = identify(request, &work)
+        guard
+            let table = unsafe store.registry.number(
+                listenedTo: path.table, updating: &store.tables)
+        else {
+            if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
+            return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
+        }
+        work.table = table
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        addLocalRights(&work, line, request)
+        if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
+        switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    /// Asks the other nodes first. The key's shard then checks the client's rights and adds its own count.
+    private mutating func countInCluster(
+        _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ asker: Asker
+    ) {
+        let (name, key) = unsafe (Array(path.table), Array(path.key))
+        let ticket = awaitAnswer(line, shape)
+        askPeers(.subscribers(table: name, key: key)) { shard, count in
+            let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }
+            switch submitted ?? .busy {
+            case .done(let outcome): shard.deliver(ticket) { $0.replyOutcome($1, $2, outcome) }
+            case .pending: break
+            case .busy:
+                shard.deliver(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
+            }
+        }
+    }
+
+    private mutating func count(
+        _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
+    ) -> Submitted {
+        let table = unsafe name.withUnsafeBytes {
+            unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
+        }
+        if isForeign(LogName(table: name, key: key)) {
+            passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
+            return .pending
+        }
+        guard let table else { return .done(countWithoutTable(others, for: asker)) }
+        return unsafe key.withUnsafeBytes { key in
+            let work = unsafe TableWork(
+                kind: .listeners, asker: asker, table: table,
+                hash: store.keyspace.hashing.hash(table, key), key: key)
+            return work.with(subscribersCounted: others) {
+                submit($0, mayPass: false, ticket: { _ in ticket })
+            }
+        }
+    }
+
+    /// Only a replica knows the record's owner, so it checks whether the client may learn the
+    /// count.
+    private mutating func passCount(
+        _ name: KeyName, _ table: TableNumber?, _ asker: Asker, adding others: Int, ticket: UInt64
+    ) {
+        let first = number
+        run(on: Slot.shard(ofGroup: name.group, shards: store.shardCount)) { shard in
+            let own = table.map { table in
+                unsafe name.key.withUnsafeBytes { key in
+                    let hash = unsafe shard.store.keyspace.hashing.hash(table, key)
+                    return unsafe shard.store.events.interest.listeners(of: table, hash, key)
+                }
+            }
+            shard.run(on: first) { shard in
+                unsafe name.key.withUnsafeBytes { key in
+                    let work = unsafe TableWork(
+                        kind: .listeners, form: .total, asker: asker, table: 0, hash: 0, key: key)
+                    work.with(subscribersCounted: others + (own ?? 0)) {
+                        shard.pass($0, inUnknown: name.table, ticket: ticket)
+                    }
+                }
+            }
+        }
+    }
+}

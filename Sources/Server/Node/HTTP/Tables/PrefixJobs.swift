@@ -1,0 +1,256 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// How many records one shard has counted or deleted, and why it has stopped early.
+struct PrefixTally: GatheredAnswer {
+    var count = 0
+    var failure: (status: HTTPStatus, sentence: String)?
+
+    init(count: Int) { self.count = count }
+
+    init(_ refusal: Outcome) {
+        failure = (refusal.status, refusal.error?.string ?? "The node could not finish the request")
+    }
+
+    init(_ gathered: Result<PrefixTally, GatherFailure>) {
+        switch gathered {
+        case .success(let tally): self = tally
+        case .failure(let why): failure = (.serviceUnavailable, "\(why.sentence)")
+        }
+    }
+
+    init(joining parts: [PrefixTally]) {
+        count = parts.reduce(0) { $0 + $1.count }
+        failure = parts.compactMap(\.failure).first
+    }
+
+    init(from read: inout Unpacker) {
+        count = read.take(Int.self)
+        guard read.takeFlag() else { return }
+        failure = (
+            HTTPStatus(rawValue: read.take(UInt16.self)) ?? .serviceUnavailable, read.takeText()
+        )
+    }
+
+    func pack(into packer: inout Packer) {
+        packer.put(count)
+        packer.put(failure != nil)
+        guard let failure else { return }
+        packer.put(failure.status.rawValue)
+        packer.put(failure.sentence)
+    }
+
+    /// The number of an expired token's topic list may soon stand for another list.
+    fileprivate static var expired: PrefixTally {
+        PrefixTally(.error(.unauthorized, "The token expired during the request"))
+    }
+}
+
+/// Counts one shard's records that a client may read. Each step asks the rules anew.
+struct PrefixCount: GatherJob {
+    static let kind = FlowKind.count
+
+    var walk: PrefixWalk
+    let credential: Credential
+    var groups: GroupSet?
+    var count = 0
+    /// Where its reply is awaited, and when it last asked there whether the client has left.
+    var client: (shard: Int, ticket: UInt64, askedMs: UInt64)?
+    let isAbandoned = Guarded(false)
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        shard.takeWalk(&read, flow).map { Self(walk: $0, credential: $1) }
+    }
+
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+        guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        if let asked = client, shard.turn.nowMs > asked.askedMs + Shard.halfOpenMsMax {
+            client?.askedMs = shard.turn.nowMs
+            shard.run(on: asked.shard) { [isAbandoned] home in
+                // TCP does not show whether a client has left or has only stopped sending.
+                let line = home.line(of: asked.ticket)
+                let hasLeft = line?.flags.contains(.peerEnded) ?? true
+                isAbandoned.withLock { $0 = hasLeft }
+            }
+        }
+        if isAbandoned.withLock({ $0 }) {
+            return .done(PrefixTally(.error(.serviceUnavailable, "The client has stopped sending")))
+        }
+        let isAsked = shard.store.filter(groups, in: walk.table)
+        let access = shard.store.reading(walk.table, credential.asker)
+        var found = 0
+        walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
+            if isAsked($0), access.covers($0) { found += 1 }
+        }
+        count += found
+        return walk.isAtEnd ? .done(PrefixTally(count: count)) : .more
+    }
+}
+
+/// Deletes one shard's records that a client may both read and change, each as its own `DELETE`
+/// would. It is done when the last deletion is as durable as the node promises.
+struct PrefixDeletion: GatherJob {
+    static let kind = FlowKind.deletion
+    static let writes = true
+    /// Records examined in one step.
+    private static let stepsMax = 64
+    /// Deleting is much faster than delivering. After this many events it waits for the delivery,
+    /// or the subscribers would lose them.
+    private static let eventsAheadMax = 256
+    /// How long a transaction's lock or the disk may hold it up.
+    private static let patienceMs: UInt64 = 30_000
+
+    static var notInStrongTable: Outcome {
+        .error(
+            .conflict,
+            "A cluster deletes from a strong table only key by key: list the keys, and delete each")
+    }
+
+    var groups: GroupSet?
+    private var walk: PrefixWalk
+    private let credential: Credential
+    /// How many revocations are known not to concern the credential.
+    private var endsSeen: Int
+    private let needsSync: Bool
+    /// Keys that were found and are not deleted yet.
+    private var keys: ArraySlice<[UInt8]> = []
+    private var count = 0
+    private var position: CommitPosition = 0
+    private var waitsSinceMs: UInt64?
+    private var eventsAhead = 0
+    /// Set while it waits for the delivery; true when that is over.
+    private var isDelivered: Guarded<Bool>?
+
+    init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
+        self.walk = walk
+        self.credential = credential
+        self.endsSeen = endsSeen
+        self.needsSync = needsSync
+    }
+
+    var doneSoFar: PrefixTally? { PrefixTally(count: count) }
+
+    func pack(into packer: inout Packer, on shard: inout Shard) {
+        shard.pack(walk, credential, into: &packer)
+    }
+
+    /// No strong request deletes by prefix in a cluster, so it needs no sync.
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self? {
+        let endsSeen = shard.accounts.authenticator.endsSoFar
+        return shard.takeWalk(&read, flow).map {
+            Self($0, $1, endsSeen: endsSeen, needsSync: false)
+        }
+    }
+
+    mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
+        if isDelivered?.withLock({ $0 }) == false { return .waits }
+        isDelivered = nil
+        let isAtEnd = keys.isEmpty && walk.isAtEnd
+        // Events leave only when their writes are safe.
+        if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
+            if unsafe shard.store.journal?.pointee.trouble != nil {
+                return .done(PrefixTally(shard.store.journalRefusal))
+            }
+            return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
+        }
+        if isAtEnd { return .done(PrefixTally(count: count)) }
+        if eventsAhead >= Self.eventsAheadMax {
+            let flag = Guarded(false)
+            (isDelivered, eventsAhead, waitsSinceMs) = (flag, 0, nil)
+            shard.runOnAllShards(DeliveryPause()) { _, _ in flag.withLock { $0 = true } }
+            return .more
+        }
+        guard shard.turn.wallMs < credential.endsAtMs else { return .done(.expired) }
+        if let ends = shard.accounts.authenticator.ends(since: &endsSeen),
+            credential.isEnded(by: ends, shard.store.owners)
+        {
+            return .done(PrefixTally(.error(.unauthorized, "The login ended during the request")))
+        }
+        if let refusal = shard.store.isStrong(walk.table)
+            ? Self.notInStrongTable : shard.writeRefusal
+        {
+            return .done(PrefixTally(refusal))
+        }
+        if keys.isEmpty {
+            let isAsked = shard.store.filter(groups, in: walk.table)
+            let reading = shard.store.reading(walk.table, credential.asker)
+            let writing = shard.store.writing(walk.table, credential.asker)
+            var found: [[UInt8]] = []
+            walk.advance(in: &shard.store, steps: Self.stepsMax) {
+                if isAsked($0), reading.covers($0), writing.covers($0) {
+                    found.append(unsafe Array($0.key))
+                }
+            }
+            keys = found[...]
+        }
+        while let key = keys.first {
+            let outcome = delete(key, on: &shard)
+            if outcome.mustWait {
+                return wait(at: shard.turn.nowMs, "A transaction has locked a key")
+            }
+            switch outcome.status {
+            case .ok:
+                (count, position) = (count + 1, outcome.position)
+                if needsSync { shard.store.syncBeforeRevealing() }
+            // The record, its owner or the rules have changed since the key was found.
+            case .notFound, .unauthorized, .forbidden: break
+            default: return .done(PrefixTally(outcome))
+            }
+            keys.removeFirst()
+            waitsSinceMs = nil
+        }
+        return .more
+    }
+
+    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome {
+        unsafe key.withUnsafeBytes { key in
+            let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key)
+            if shard.hasLocks, shard.mustWait(hash) { return .later }
+            if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key) > 0 {
+                eventsAhead += 1
+            }
+            return unsafe shard.runWork(
+                TableWork(
+                    kind: .delete, asker: credential.asker, table: walk.table, hash: hash, key: key)
+            )
+        }
+    }
+
+    private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixTally> {
+        let sinceMs = waitsSinceMs ?? nowMs
+        waitsSinceMs = sinceMs
+        if nowMs - sinceMs < Self.patienceMs { return .waits }
+        return .done(PrefixTally(.error(.serviceUnavailable, reason)))
+    }
+}
+
+extension Shard {
+    fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
+    {
+        pack(table: walk.table, into: &packer)
+        pack(who.asker, into: &packer)
+        packer.put(walk.prefix)
+        packer.put(who.endsAtMs)
+        packer.put(who.login)
+    }
+
+    fileprivate mutating func takeWalk(_ read: inout Unpacker, _ flow: Flow) -> (
+        PrefixWalk, Credential
+    )? {
+        guard let table = takeTable(&read, adding: true), let asker = takeAsker(&read, for: flow)
+        else { return nil }
+        return (
+            PrefixWalk(table, prefix: read.takeBytes()),
+            Credential(asker: asker, endsAtMs: read.take(Int64.self), login: read.take(UInt64.self))
+        )
+    }
+}

@@ -1,0 +1,78 @@
+import HTTPAPI
+import Storage
+import Keyspace
+import Wire
+
+/// `POST /{t}/append/{k}`, and where a reader of a log would begin.
+extension Shard {
+    @inline(never)
+    mutating func routeAppend(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        var shape = shape
+        var work = unsafe TableWork(kind: .append, table: 0, hash: 0, key: path.key)
+        guard identify(request, &work) else {
+            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+        }
+        if store.isInCluster { shape.insert(.withToken) }
+        let options: AppendOptions
+        do throws(RequestRefusal) {
+            options = try prepareAppend(&work, request)
+        } catch {
+            return replyError(line, shape, error.status, error.sentence)
+        }
+        guard let table = unsafe store.table(path.table, for: work.asker, writes: true) else {
+            return unsafe replyOutcome(line, shape, store.tableRefusal(path.table, work.asker))
+        }
+        work.table = table
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        addLocalRights(&work, line, request)
+        let submitted = work.with(options) { [shape] work in
+            submit(work, from: line) { $0.awaitAnswer(line, shape) }
+        }
+        switch submitted {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    private mutating func prepareAppend(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) throws(RequestRefusal) -> AppendOptions {
+        guard let consistency = request.consistency else { throw .bad(.badConsistency) }
+        work.consistency = consistency
+        work.needsSync = consistency == .strong
+        if let refusal = prepareWrite(&work, request) {
+            throw RequestRefusal(status: refusal.status, sentence: refusal.sentence)
+        }
+        guard var options = unsafe AppendOptions(request.queryItems, request.bytes.bytes) else {
+            throw .bad(.badRetention)
+        }
+        unsafe work.ifMatch = unsafe request.field(.ifMatch)
+        if let field = unsafe request.field(.ifNoneMatch) {
+            guard unsafe field.bytes.equals("*") else {
+                throw .bad("An append takes only If-None-Match: *")
+            }
+            options.isOnlyIfAbsent = true
+        }
+        return options
+    }
+
+    /// A GET with a query asks for the offset of `from`, or for the count of `after`.
+    @inline(never)
+    mutating func preparePlace(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+        do throws(RequestRefusal) {
+            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.bytes) else {
+                return nil
+            }
+            work.form = .place
+            unsafe work.from = unsafe text
+        } catch {
+            return (error.status, error.sentence)
+        }
+        return nil
+    }
+}

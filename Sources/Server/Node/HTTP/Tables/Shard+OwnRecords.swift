@@ -1,0 +1,123 @@
+import HTTPAPI
+import Storage
+import Identity
+import Keyspace
+import Wire
+
+/// `/v1/kv`: keys and raw values in the user's private space.
+extension Shard {
+    /// The user who sent the request. nil: the request is not authenticated, and the error reply
+    /// has been sent.
+    mutating func tenant(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ work: inout TableWork
+    ) -> Identifier? {
+        guard identify(request, &work) else {
+            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return nil
+        }
+        return store.owners.identifier(of: work.asker.principal.rawValue)
+    }
+
+    /// `/v1/kv/{key}`
+    mutating func routeOwnKey(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        var work = unsafe TableWork(kind: .get, form: .value, table: 0, hash: 0, key: path.key)
+        switch request.method {
+        case .get, .head: work.kind = .get
+        case .put: work.kind = .put
+        default: work.kind = .delete
+        }
+        let shape = store.isInCluster && work.kind != .get ? shape.union(.withToken) : shape
+        guard let user = tenant(line, request, shape, &work) else { return }
+        unsafe work.ifMatch = unsafe request.field(.ifMatch)
+        unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
+        if let refusal = prepareValue(&work, request) {
+            countUse(by: work.asker, isServed: false)
+            return replyError(line, shape, refusal.status, refusal.sentence)
+        }
+        guard let table = ownTable(of: user) else {
+            return replyError(line, shape, .insufficientStorage, .tooManyTables)
+        }
+        work.table = table
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.isHead = shape.contains(.headOnly)
+        switch submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    /// Checks the query, the size and the consistency, which needs no record. nil: all are valid.
+    private mutating func prepareValue(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+        guard let consistency = request.consistency else { return (.badRequest, .badConsistency) }
+        work.consistency = consistency
+        // On one node 'strong' means that the write is on the disk.
+        work.needsSync = consistency == .strong
+        if work.kind == .get {
+            // The only parameter is `local`. A replica answers from its own copy.
+            let all = unsafe request.bytes.bytes
+            var items = request.queryItems
+            while let item = items.next(in: all) {
+                if !all.slice(item.value).equals("1") { return (.badRequest, "local must be 1") }
+                work.consistency = .eventual
+            }
+        }
+        guard work.kind == .put else { return nil }
+        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        case .absent: break
+        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .malformed: return (.badRequest, .badTTL)
+        }
+        unsafe work.value = unsafe request.body
+        let count = unsafe work.value.count
+        if count > store.limits.valueBytesMax {
+            return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
+        }
+        if let type = unsafe request.field(.contentType) {
+            guard let number = unsafe store.contentTypes.number(of: type, for: work.asker) else {
+                return (
+                    .unsupportedMediaType,
+                    "The content type is over 255 bytes, or you already use 256 content types"
+                )
+            }
+            work.contentType = number
+        }
+        return nil
+    }
+
+    /// Writes the head of a reply whose body is user data. The data comes from our origin, so
+    /// browsers must neither run it as one of our pages nor sniff its type.
+    mutating func beginValue(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16, count: Int
+    ) -> ByteWriter {
+        var writer = beginReply(line, shape, status)
+        HTTPReplyHead.begin("Content-Type", into: &writer)
+        unsafe writer.write(store.contentTypes.text(type))
+        HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
+        HTTPReplyHead.field(
+            "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
+        HTTPReplyHead.framing(.length(UInt64(count)), into: &writer)
+        return writer
+    }
+
+    /// `GET /v1/kv`: lists the user's keys.
+    mutating func routeOwnKeys(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        // The rate limiter recognises only a literal `/v1/`, so a percent-encoded one is refused.
+        guard request.path.begins(with: "/v1/") else {
+            return replyError(line, shape, .notFound, "There is nothing at this path: try /v1/kv")
+        }
+        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: nothing)
+        guard let user = tenant(line, request, shape, &work) else { return }
+        guard let table = ownTable(of: user) else {
+            return replyError(line, shape, .insufficientStorage, .tooManyTables)
+        }
+        listTable(line, request, shape, table, withRecords: false, isOwn: true)
+    }
+}

@@ -1,0 +1,110 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// `GET /{t}/count` and `DELETE /{t}/keys`: every shard goes through its own records with the prefix.
+/// For a spread table, the shards of one replica of each group do.
+extension Shard {
+    /// Addresses are cheap, so clients without a token must leave some places to those with one.
+    private static var placesForStrangers: Int { 192 }
+
+    @inline(never)
+    mutating func routePrefix(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        let deletes = request.method == .delete
+        // Read before the token is checked, so that no revocation falls between the two.
+        let endsSeen = accounts.authenticator.endsSoFar
+        let credential = unsafe credential(line, request, token: nil)
+        let asker = credential.asker
+        if deletes, !asker.isSignedIn {
+            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+        }
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
+        }
+        // The query is decoded into the memory that has the table's name.
+        let table = unsafe store.table(path.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let query: ListQuery
+        switch unsafe ListQuery.parse(
+            request.queryItems, request.bytes, scratch: http.scratch,
+            scratchBytes: HTTPState.scratchBytes)
+        {
+        case .malformed(let sentence):
+            return replyError(line, shape, .badRequest, ErrorText(sentence))
+        case .query(let parsed): query = parsed
+        }
+        if let table,
+            let (status, why) = unsafe refusal(
+                ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
+        {
+            return replyError(
+                line, shape, status, asker.isSignedIn ? ErrorText(why) : tokenRefusal(request))
+        }
+        if deletes, !query.hasPrefix {
+            return replyError(
+                line, shape, .badRequest,
+                "Say which keys to delete with ?prefix=P: an empty prefix is the whole table")
+        }
+        let isStrong = needsAgreement(table, consistency, isRead: !deletes)
+        if deletes, let refusal = isStrong ? PrefixDeletion.notInStrongTable : writeRefusal {
+            return replyOutcome(line, shape, refusal)
+        }
+        let address = client(of: request, on: line)
+        let payer = MemoryPayer(asker, at: address)
+        let share = payer?.number ?? .max
+        guard asker.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
+            mail.prefixRequests.take(1, for: share, ignoresShare: payer == nil)
+        else { return replyError(line, shape, .serviceUnavailable, .tooBusy) }
+        // Later requests of the connection must see the result.
+        let ticket = awaitAnswer(
+            line, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true)
+        let finish = { (shard: inout Shard, result: Result<PrefixTally, GatherFailure>) in
+            shard.mail.prefixRequests.give(1, from: share)
+            shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
+        }
+        let prefix = unsafe Array(query.prefix)
+        let hasToken = unsafe request.field(.xNeedletailToken) != nil
+        let freshness = freshness(of: table, deletes ? .eventual : consistency, hasToken: hasToken)
+        let run = { (shard: inout Shard, table: TableNumber) in
+            let walk = PrefixWalk(table, prefix: prefix)
+            guard deletes else {
+                let client = (shard: shard.number, ticket: ticket, askedMs: shard.turn.nowMs)
+                let job = PrefixCount(walk: walk, credential: credential, client: client)
+                return shard.gather(job, in: table, having: freshness, then: finish)
+            }
+            let job = PrefixDeletion(
+                walk, credential, endsSeen: endsSeen, needsSync: consistency == .strong)
+            shard.gather(job, in: table, having: freshness, then: finish)
+        }
+        if let table { return run(&self, table) }
+        guard let name else { return finish(&self, .success(PrefixTally(count: 0))) }
+        findTable(name, having: freshness) { shard, result in
+            guard case .success(let table?) = result else {
+                return finish(&shard, result.map { _ in PrefixTally(count: 0) })
+            }
+            let refusal = unsafe prefix.withUnsafeBytes {
+                unsafe shard.refusal(ofPrefix: $0, in: table, to: asker, deletes: deletes)
+            }
+            guard let (status, why) = refusal else { return run(&shard, table) }
+            finish(&shard, .success(PrefixTally(.error(status, why))))
+        }
+    }
+
+    private mutating func replyTally(_ tally: PrefixTally, as name: String, ticket: UInt64) {
+        let (count, failure) = (tally.count, tally.failure)
+        deliver(ticket) { shard, line, shape in
+            guard let (status, sentence) = failure else {
+                return shard.replyText(
+                    line, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))
+            }
+            let warning = name == "deleted" ? " (some of the records may have been deleted)" : ""
+            shard.replyError(line, shape, status, ErrorText(sentence + warning))
+        }
+    }
+}

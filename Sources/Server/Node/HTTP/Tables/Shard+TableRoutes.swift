@@ -1,0 +1,229 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import Keyspace
+import Replication
+import Storage
+import Wire
+
+/// The table API for more than one key: lists, many keys at once, a table's settings.
+extension Shard {
+    /// Lists a table's keys, or its records.
+    mutating func routeListing(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath,
+        withRecords: Bool
+    ) {
+        let table = unsafe store.table(path.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        listTable(line, request, shape, table, withRecords: withRecords, name: name)
+    }
+
+    /// `isOwn`: the table is the user's private space, which exists even if it is empty.
+    mutating func listTable(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ table: TableNumber?,
+        withRecords: Bool, isOwn: Bool = false, name: [UInt8]? = nil
+    ) {
+        let shape = request.shapeOfLongReply(shape)
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
+        }
+        let credential = unsafe credential(line, request, token: nil)
+        let asker = credential.asker
+        // The decoded parts of the path are no longer needed, so the scratch memory is free again.
+        switch unsafe ListQuery.parse(
+            request.queryItems, request.bytes, scratch: http.scratch,
+            scratchBytes: HTTPState.scratchBytes)
+        {
+        case .malformed(let sentence):
+            if isOwn { countUse(by: asker, isServed: false) }
+            replyError(line, shape, .badRequest, ErrorText(sentence))
+        case .query(let query):
+            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix) {
+                if isOwn { countUse(by: asker, isServed: false) }
+                return asker.isSignedIn
+                    ? replyError(
+                        line, shape, .forbidden,
+                        ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
+                    : replyError(line, shape, .unauthorized, tokenRefusal(request))
+            }
+            if isOwn { countUse(by: asker, isServed: true) }
+            unsafe beginListing(
+                line, shape, table, path: request.rawPath, withRecords: withRecords,
+                credential, query, exists: isOwn, consistency: consistency,
+                hasToken: request.field(.xNeedletailToken) != nil, name: name)
+        }
+    }
+
+    /// `/{t}`: shows a table's settings, and lets the admin change them.
+    mutating func routeSettings(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        guard request.method == .put else {
+            guard let table = unsafe store.table(path.table, adding: false) else {
+                return unsafe mayBeElsewhere(path.table)
+                    ? replySettings(line, shape, ofUnknown: Array(path.table))
+                    : replyError(line, shape, .notFound, .noSuchTable)
+            }
+            return replySettings(line, shape, table)
+        }
+        switch unsafe TableSettingsBody.parse(request.body) {
+        case .refused(let refusal):
+            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
+        case .settings(var settings):
+            guard let table = unsafe store.table(path.table, adding: true) else {
+                return replyError(line, shape, .insufficientStorage, .tooManyTables)
+            }
+            if store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
+                return replyError(
+                    line, shape, .conflict,
+                    "The write rule of files is owner: a token's write list opens other folders")
+            }
+            if store.rules(of: table).write == .folder, settings.spread == true {
+                return replyError(
+                    line, shape, .conflict,
+                    "File records are on every node, and file contents are spread without this rule"
+                )
+            }
+            let rule = store.spreadRule(of: table)
+            if settings.spread == rule, store.mapView == nil || store.isSpread(table) == rule {
+                settings.spread = nil
+            }
+            storeSettings(line, shape, table, settings)
+        }
+    }
+
+    private mutating func replySettings(_ line: Line, _ shape: ReplyShape, ofUnknown name: [UInt8])
+    {
+        let ticket = awaitAnswer(line, shape)
+        findTable(name, having: []) { shard, result in
+            shard.deliver(ticket) { shard, line, shape in
+                switch result {
+                case .success(let table?): shard.replySettings(line, shape, table)
+                case .success: shard.replyError(line, shape, .notFound, .noSuchTable)
+                case .failure(let failure):
+                    shard.replyError(line, shape, .serviceUnavailable, ErrorText(failure.sentence))
+                }
+            }
+        }
+    }
+
+    /// Why an asker may not read, or delete, the keys with a prefix.
+    mutating func refusal(
+        ofPrefix prefix: UnsafeRawBufferPointer, in table: TableNumber, to asker: Asker,
+        deletes: Bool = false
+    ) -> (status: HTTPStatus, sentence: StaticString)? {
+        let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
+        if unsafe access.admits(prefix: prefix) { return nil }
+        guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
+        let rules = store.rules(of: table)
+        return (
+            .forbidden, deletes ? Store.mayNotWrite(rules, asker) : Store.mayNotRead(rules, asker)
+        )
+    }
+
+    /// Whether the admin sent the request. If not, the error reply has been sent.
+    mutating func isAdmin(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var work = unsafe TableWork(kind: .put, table: 0, hash: 0, key: nothing)
+        if !identify(request, &work) {
+            replyError(line, shape, .unauthorized, tokenRefusal(request))
+            return false
+        }
+        if !work.asker.mayAdminister {
+            replyError(line, shape, .forbidden, adminNeeded)
+            return false
+        }
+        return true
+    }
+
+    mutating func replySettings(
+        _ line: Line, _ shape: ReplyShape, _ table: TableNumber
+    ) {
+        var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        unsafe TableSettingsBody.write(
+            store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
+            rules: store.tables[table].rules,
+            consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
+            into: &writer)
+        unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
+    }
+
+    /// Stores the settings that an admin has sent for a table. They take effect, and the admin gets
+    /// a reply, when they are on the disk.
+    mutating func storeSettings(
+        _ line: Line, _ shape: ReplyShape, _ table: TableNumber,
+        _ settings: TableSettings
+    ) {
+        let ticket = awaitAnswer(line, shape)
+        let isStrong = store.isStrong(table)
+        let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
+        if store.isInCluster, changesConsistency || settings.spread == false && store.mapView != nil
+        {
+            return checkConsistencyChange(of: table) { shard, refusal in
+                guard let refusal else {
+                    return shard.storeSettings(table, settings, ticket: ticket)
+                }
+                shard.deliver(ticket) { $0.replyOutcome($1, $2, refusal) }
+            }
+        }
+        withMajority { shard, hasMajority in
+            if hasMajority { return shard.storeSettings(table, settings, ticket: ticket) }
+            shard.deliver(ticket) { shard, line, shape in
+                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.noMajority))
+            }
+        }
+    }
+
+    private mutating func storeSettings(
+        _ table: TableNumber, _ settings: TableSettings, ticket: UInt64
+    ) {
+        var info = store.tables[table]
+        settings.apply(to: &info, inherited: store.tables.inherited)
+        var room = InlineArray<128, UInt8>(repeating: 0)
+        var span = room.mutableSpan
+        let value = unsafe span.withUnsafeMutableBufferPointer { place in
+            var writer = unsafe ByteWriter(
+                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
+            TableSettingsBody.writeStored(info, into: &writer)
+            return unsafe Array(writer.written)
+        }
+        let name = unsafe store.tables.name(table).map { unsafe Array($0) } ?? []
+        pinLease()
+        store(name, value, in: ReservedTable.settings) { shard, answer in
+            shard.unpinLease()
+            guard let answer else { return shard.deliverStoreBusy(ticket) }
+            if answer.status == .created { return shard.settingsStored(ticket, table, settings) }
+            shard.deliver(ticket) { $0.replyAnswer($1, $2, answer, nil) }
+        }
+    }
+
+    mutating func deliverStoreBusy(_ ticket: UInt64) {
+        deliver(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
+    }
+
+    /// A table's settings are on the disk, so they take effect now.
+    private mutating func settingsStored(
+        _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings
+    ) {
+        store.registry.change(table, settings)
+        store.registry.update(&store.tables)
+        let reply = { (shard: inout Shard, isKnown: Bool) in
+            shard.deliver(ticket) { shard, line, shape in
+                if isKnown { return shard.replySettings(line, shape, table) }
+                shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
+            }
+        }
+        afterReceipts { shard, receipts in
+            let isKnown =
+                settings.consistency == .strong
+                ? receipts.count == receipts.others : receipts.isMajority
+            guard isKnown, shard.store.mapView != nil, let spread = settings.spread else {
+                return reply(&shard, isKnown)
+            }
+            let name = unsafe Array(shard.store.tableName(table))
+            shard.askPeers(.spread(table: name, spread)) { reply(&$0, $1 != nil) }
+        }
+    }
+}

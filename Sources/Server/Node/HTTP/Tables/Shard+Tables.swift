@@ -1,0 +1,299 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Storage
+import Buffers
+import Compression
+import Keyspace
+import Wire
+
+/// The table API for one key: turns a request into work for the key's shard, and its outcome into a
+/// reply.
+extension Shard {
+    // MARK: Asking
+
+    /// Answers a request for one key, or forwards it to the key's shard.
+    mutating func routeKey(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
+    ) {
+        var shape = request.shapeOfLongReply(shape)
+        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: path.key)
+        switch request.method {
+        case .get, .head: work.kind = .get
+        case .put: work.kind = .put
+        case .patch: work.kind = .patch
+        default: work.kind = .delete
+        }
+        unsafe work.ifMatch = unsafe request.field(.ifMatch)
+        unsafe work.ifNoneMatch = unsafe request.field(.ifNoneMatch)
+        if !identify(request, &work) {
+            guard work.kind == .get else {
+                return replyError(line, shape, .unauthorized, tokenRefusal(request))
+            }
+            if unsafe state.pointee.shardCount > 1 { rememberCaller(Credential(), of: request) }
+        }
+        if store.isInCluster, work.kind != .get { shape.insert(.withToken) }
+        guard let consistency = request.consistency else {
+            return replyError(line, shape, .badRequest, .badConsistency)
+        }
+        work.consistency = consistency
+        if let refusal = prepare(&work, request) {
+            return replyError(line, shape, refusal.status, refusal.sentence)
+        }
+        guard let table = unsafe store.table(path.table, for: work.asker, writes: work.kind == .put)
+        else {
+            if work.kind != .put, unsafe pass(work, inUnknown: path.table, line, request, shape) {
+                return
+            }
+            if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
+                if unsafe propose(work, inUnknown: path.table, line, shape) { return }
+                return replyError(line, shape, .serviceUnavailable, .tooBusy)
+            }
+            return unsafe replyOutcome(
+                line, shape,
+                work.kind == .put ? store.tableRefusal(path.table, work.asker) : .keyNotFound
+            )
+        }
+        // A read with a refused token is anonymous. If that is not enough, say what is wrong with it.
+        if !work.asker.isSignedIn, store.reading(table, .nobody).reach == .nothing,
+            caller(of: request) != .nobody
+        {
+            return replyError(line, shape, .unauthorized, tokenRefusal(request))
+        }
+        // The fast path does not count requests, so it is off when `--rate` applies to all of them.
+        if !accounts.rates.countsAll {
+            unsafe http.plainTable.remember(request.rawPath, key: path.key, table)
+        }
+        work.table = table
+        // On one node 'strong' means that the write is on the disk.
+        work.needsSync = consistency == .strong
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        addLocalRights(&work, line, request)
+        work.isHead = shape.contains(.headOnly)
+
+        switch submit(work, from: line, ticket: { [shape] in $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    /// Other nodes may have records in a spread table that this node does not know. False: the table
+    /// is not spread.
+    @inline(never)
+    private mutating func pass(
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        guard store.mapView != nil, case let name = unsafe Array(table), isSpread(named: name)
+        else {
+            return false
+        }
+        var work = work
+        addLocalRights(&work, line, request)
+        work.isHead = shape.contains(.headOnly)
+        switch pass(work, inUnknown: name, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
+        case .done(let outcome): replyOutcome(line, shape, outcome)
+        case .pending: break
+        case .busy: replyError(line, shape, .serviceUnavailable, .tooBusy)
+        }
+        return true
+    }
+
+    /// Finds out who sent the request. False: it has no valid credentials, so it may not write.
+    mutating func identify(_ request: borrowing Request, _ work: inout TableWork) -> Bool {
+        switch caller(of: request) {
+        case .nobody, .invalid: return false
+        case let caller:
+            work.asker = caller.asker
+            if request.method == .get { rememberCaller(credential(of: caller), of: request) }
+            if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
+            return true
+        }
+    }
+
+    /// Checks the query and the body, which needs no record. Nil: both are valid.
+    @inline(__always)
+    private mutating func prepare(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+        guard work.kind == .put || work.kind == .patch else {
+            return request.queryItems.isEmpty ? nil : preparePlace(&work, request)
+        }
+        return prepareWrite(&work, request)
+    }
+
+    @inline(__always)
+    mutating func prepareWrite(
+        _ work: inout TableWork, _ request: borrowing Request
+    ) -> (status: HTTPStatus, sentence: ErrorText)? {
+        if let type = unsafe request.field(.contentType),
+            unsafe !Request.isJSON(type.bytes, orPatch: work.kind == .patch)
+        {
+            return (.unsupportedMediaType, .notSentAsJSON)
+        }
+        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        case .absent: break
+        case .lasts(let milliseconds): work.ttlMs = milliseconds
+        case .malformed: return (.badRequest, .badTTL)
+        }
+        if work.kind == .patch {
+            unsafe work.value = unsafe request.body
+        } else {
+            switch unsafe BodyMember.value.find(in: request.body) {
+            case .found(let place):
+                unsafe work.value = unsafe UnsafeRawBufferPointer(rebasing: request.body[place])
+            case .refused(let fault):
+                return unsafe (
+                    .badRequest, BodyMember.value.sentence(fault, in: request.body)
+                )
+            }
+        }
+        let count = unsafe work.value.count
+        if count > store.limits.valueBytesMax {
+            return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
+        }
+        return nil
+    }
+
+    // MARK: Replies
+
+    /// Writes an outcome of this shard as a reply.
+    mutating func replyOutcome(_ line: Line, _ shape: ReplyShape, _ outcome: Outcome) {
+        if outcome.position > 0 {
+            line.revealedTurn = turn.number
+        }
+        if line.flags.contains(.logsRefusals) { logRefusal(line, outcome.status, outcome.error) }
+        let count = outcome.bodyCount(store.owners)
+        var writer = beginAnswer(
+            line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
+        guard !shape.contains(.headOnly), count > 0 else { return commit(line, writer) }
+        if writer.hasRoom(count) {
+            outcome.writeBody(store.owners, into: &writer)
+            return commit(line, writer)
+        }
+        commit(line, writer)
+        let isSent: Bool
+        if let long = sharedText(outcome, count: count) {
+            isSent = append(line, long, shape, outcome.extras)
+        } else {
+            let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
+            defer { unsafe body.deallocate() }
+            var bodyWriter = unsafe ByteWriter(
+                body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
+                capacity: count)
+            outcome.writeBody(store.owners, into: &bodyWriter)
+            isSent = unsafe append(line, UnsafeRawBufferPointer(body))
+        }
+        if !isSent { close(line) }
+    }
+
+    /// Writes a reply from another shard's answer. A long body is sent without a copy.
+    mutating func replyAnswer(
+        _ line: Line, _ shape: ReplyShape, _ answer: Answer, _ long: SharedBytes?
+    ) {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, answer.status, answer.error) }
+        let writer = unsafe beginAnswer(
+            line, shape, answer.status, tag: answer.tag, answer.extras, count: answer.body.count)
+        commit(line, writer)
+        if shape.contains(.headOnly) { return }
+        let isSent =
+            if let long {
+                append(line, long, shape, answer.extras)
+            } else {
+                unsafe append(line, answer.body)
+            }
+        if !isSent { close(line) }
+    }
+
+    /// Writes the header `X-Needletail-Token`. The token is the newest stamp of any shard on this
+    /// node, so it covers the write. For a strong write it is the strong log's stamp, with origin
+    /// 0.
+    @inline(never)
+    mutating func writeToken(_ shape: ReplyShape, into writer: inout ByteWriter) {
+        let stamp = peers.passing.replyToken ?? writeToken(isAgreed: shape.contains(.agreed))
+        HTTPReplyHead.field("X-Needletail-Token", decimal: stamp.rawValue, into: &writer)
+    }
+
+    /// Adds a long body, compressed if `beginAnswer` has said so.
+    private mutating func append(
+        _ line: Line, _ long: SharedBytes, _ shape: ReplyShape, _ extras: AnswerExtras
+    ) -> Bool {
+        guard extras.isCompressible, shape.coding != .identity else {
+            return append(line, LongPart(long))
+        }
+        return append(line, LongPart(long, of: CodedReply(shape.coding), endsReply: true))
+    }
+
+    mutating func replyBody(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras,
+        _ body: ReplyBody
+    ) {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, status, body.error) }
+        let bytes = body.bytes
+        let writer = beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
+        commit(line, writer)
+        if shape.contains(.headOnly) { return }
+        if unsafe !bytes.withUnsafeBytes({ unsafe append(line, $0) }) { close(line) }
+    }
+
+    /// Writes a reply whose text was put together here.
+    mutating func replyText(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
+    ) {
+        let writer = beginAnswer(line, shape, status, tag: nil, .none, count: text.count)
+        commit(line, writer)
+        if !shape.contains(.headOnly), !append(line, text) { close(line) }
+    }
+
+    private mutating func beginAnswer(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
+        tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int
+    ) -> ByteWriter {
+        var writer: ByteWriter
+        let count = count &+ Int(extras.headLength)
+        // Only a long body goes through the compressor, and a large log has a short description.
+        let isCoded =
+            extras.isCompressible && shape.coding != .identity && status == .ok
+            && count > ReplyMemory.inlineBytesMax
+        if let type = extras.valueType {
+            writer = beginValue(line, shape, status, type: type, count: count)
+        } else if status == .ok || status == .created, !isCoded,
+            shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
+        {
+            writer = self.writer(line)
+            metrics.counters.answers2xx &+= 1
+            if status == .ok {
+                http.okHead.write(contentLength: count, into: &writer)
+            } else {
+                http.createdHead.write(contentLength: count, into: &writer)
+            }
+        } else {
+            writer = beginReply(line, shape, status)
+            if status.allowsBody {
+                HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
+                HTTPReplyHead.framing(
+                    isCoded ? .chunked : .length(UInt64(count)), into: &writer)
+            }
+            if isCoded {
+                HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer)
+            }
+        }
+        if extras.isCompressible { HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer) }
+        if let tag {
+            HTTPReplyHead.begin("ETag", into: &writer)
+            EntityTag.write(
+                version: tag.version, stamp: tag.stamp,
+                isCoded ? shape.coding : extras.heldCoding, into: &writer)
+        }
+        if extras.retryAfterS > 0 {
+            HTTPReplyHead.field(
+                "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
+        }
+        if shape.contains(.withToken) { writeToken(shape, into: &writer) }
+        if extras.quotaOwner != 0 { writeQuota(of: extras.quotaOwner, into: &writer) }
+        if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        return writer
+    }
+}

@@ -1,0 +1,164 @@
+import Buffers
+import Glibc
+import HTTPAPI
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// Routes for the project's own tests: replies of any size, streams, echoes, a crash. They exist
+/// only under `--test-routes`, below a path that no table can have.
+extension Shard {
+    /// Memory that no account counts.
+    private static let leaked = Guarded([[UInt8]]())
+
+    mutating func routeTest(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        if request.path.equals("/_test/bytes") {
+            return replyFiller(line, shape, count: number(request, "n"))
+        }
+        if request.path.equals("/_test/stream") {
+            return replyStream(line, shape, count: number(request, "n"))
+        }
+        if request.path.equals("/_test/echo") { return replyEcho(line, request, shape) }
+        if request.path.equals("/_test/ws") { return openSocket(line, request, shape, .echo) }
+        if request.path.equals("/_test/shard") {
+            var body = InlineArray<32, UInt8>(repeating: 0)
+            var span = body.mutableSpan
+            unsafe span.withUnsafeMutableBufferPointer { place in
+                var writer = unsafe ByteWriter(place.baseAddress.unsafelyUnwrapped, capacity: 32)
+                writer.write("{\"shard\":")
+                writer.write(decimal: UInt64(number))
+                writer.write("}")
+                unsafe reply(
+                    line, shape, .ok, contentType: "application/json",
+                    UnsafeRawBufferPointer(writer.written))
+            }
+            return
+        }
+        if request.path.equals("/_test/damage") { return damage(line, request, shape) }
+        if request.path.equals("/_test/compute") {
+            let endNs = Clock.processorNs() + number(request, "ms") * 1_000_000
+            while Clock.processorNs() < endNs {}
+            return replyFiller(line, shape, count: 0)
+        }
+        if request.path.equals("/_test/leak") {
+            let count = Int(number(request, "n")) / 1024
+            Self.leaked.withLock { $0 = (0..<count).map { _ in Array(repeating: 1, count: 1024) } }
+            return replyFiller(line, shape, count: 0)
+        }
+        if request.path.equals("/_test/unbalance") {
+            clientMemory.hold(1)
+            return replyFiller(line, shape, count: 0)
+        }
+        if request.path.equals("/_test/crash") { abort() }
+        replyError(line, shape, .notFound, "There is no such test route")
+    }
+
+    /// Damages the key `n` of the table `audited` on this node alone.
+    private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        let (key, drops) = (Array("\(number(request, "n"))".utf8), number(request, "drop") == 1)
+        let table = unsafe Array("audited".utf8).withUnsafeBytes {
+            unsafe store.table($0, adding: false)
+        }
+        guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
+        let target = unsafe key.withUnsafeBytes { unsafe store.shard(of: $0, in: table) }
+        run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
+        replyFiller(line, shape, count: 0)
+    }
+
+    private mutating func replyFiller(
+        _ line: Line, _ shape: ReplyShape, count asked: UInt64
+    ) {
+        let count = min(asked, 8 << 20)
+        var writer = beginReply(line, shape, .ok)
+        HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
+        HTTPReplyHead.framing(.length(count), into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        commit(line, writer)
+        if shape.contains(.headOnly) { return }
+        var left = Int(count)
+        while left > 0 {
+            let size = min(left, Self.filler.utf8CodeUnitCount)
+            let bytes = unsafe UnsafeRawBufferPointer(start: Self.filler.utf8Start, count: size)
+            guard unsafe append(line, bytes) else { return close(line) }
+            left -= size
+        }
+    }
+
+    private mutating func replyStream(
+        _ line: Line, _ shape: ReplyShape, count: UInt64
+    ) {
+        let isFramed = !shape.contains(.version10)
+        if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
+        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
+        if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
+        HTTPReplyHead.finish(into: &writer)
+        commit(line, writer)
+        if shape.contains(.headOnly) { return }
+        line.phase = .streaming
+        line.stream = .filler(count)
+        produce(line)
+    }
+
+    private mutating func replyEcho(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) {
+        var writer = beginReply(line, shape, .ok)
+        HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
+        unsafe HTTPReplyHead.framing(.length(UInt64(request.body.count)), into: &writer)
+        HTTPReplyHead.finish(into: &writer)
+        commit(line, writer)
+        guard unsafe append(line, request.body) else { return close(line) }
+    }
+
+    mutating func produceFiller(_ line: Line) {
+        guard case .filler(var left) = line.stream else { return }
+        while line.blockCount < ShardSettings.streamBlocksMax {
+            guard hasReplyRoom(line) else {
+                line.stream = .filler(left)
+                return makeRunnable(line)
+            }
+            let isFramed = !line.flags.contains(.unframed)
+            if left == 0 {
+                line.stream = .none
+                line.phase = .head
+                guard isFramed else { return }
+                var writer = writer(line)
+                HTTPChunkWriter.last(into: &writer)
+                return commit(line, writer)
+            }
+            var writer = writer(line)
+            let room = writer.remaining - HTTPChunkWriter.overheadMax
+            let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
+            if isFramed { HTTPChunkWriter.head(size, into: &writer) }
+            unsafe writer.write(UnsafeRawBufferPointer(start: Self.filler.utf8Start, count: size))
+            if isFramed { HTTPChunkWriter.tail(into: &writer) }
+            commit(line, writer)
+            left -= UInt64(size)
+        }
+        line.stream = .filler(left)
+    }
+
+    /// The number that the query gives for a name, or 0.
+    private func number(_ request: borrowing Request, _ name: StaticString) -> UInt64 {
+        let all = unsafe request.bytes.bytes
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            guard all.slice(item.name).equals(name) else { continue }
+            var value: UInt64 = 0
+            let digits = all.slice(item.value)
+            for place in 0..<min(digits.byteCount, 18) {
+                let digit = unsafe digits.unsafeLoad(fromByteOffset: place, as: UInt8.self) &- 0x30
+                guard digit < 10 else { return 0 }
+                value = value * 10 + UInt64(digit)
+            }
+            return value
+        }
+        return 0
+    }
+
+    private static var filler: StaticString {
+        "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx"
+    }
+}

@@ -1,0 +1,72 @@
+import Cluster
+import Keyspace
+
+extension Message {
+    /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
+    struct Listen {
+        var kind = Kind.listen
+        var subscription: UInt32
+        var begins: Bool
+        /// The shard has no other subscription of the topic.
+        var isLast: Bool
+        var isKey: Bool
+        var table: TableNumber
+        var byteCount: UInt32
+        var hash: UInt64
+    }
+
+    /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
+    /// key after which a list continues.
+    struct Ask {
+        var kind = Kind.ask
+        var connection: UInt32
+        var stream: UInt32
+        var subscription: UInt32
+        var serial: UInt32
+        var missing: SubscriptionState.Missing
+        var asker: Asker
+        var isKey: Bool
+        /// The request is for a single key of a multi-key subscription.
+        var isOfKey: Bool
+        var table: TableNumber
+        var byteCount: UInt32
+        var afterCount: UInt32
+        var hash: UInt64
+        /// For a replay: the last change that the client has received.
+        var seq: UInt64
+        var log: OfLog?
+        /// For a prefix of a spread table. The page lists the current groups.
+        var place: ListPlace? = nil
+        /// In the request of another node: what its rules let the asker read.
+        var reach = OwnerSet.nothing
+        /// When the request first needed another node; 0 if it has not.
+        var routedMs: UInt64 = 0
+    }
+
+    /// An `EventPage`, which travels as a pointer.
+    @safe struct CatchUpPage {
+        var kind = Kind.catchUpPage
+        var memory: UnsafeMutableRawPointer
+    }
+
+    /// A change. Its key follows, then its text, unless that is long and has memory of its own.
+    @safe struct Event {
+        var kind = Kind.event
+        var change: Change.Kind
+        var isMessage: Bool
+        var keyCount: UInt16
+        var table: TableNumber
+        var owner: UInt32
+        var textCount: UInt32
+        var seq: UInt64
+        var hash: UInt64
+        var atNs: UInt64
+        var skipped: UInt32
+        var textMemory: UnsafeMutableRawPointer?
+    }
+
+    /// The receiver was too far behind: it has lost changes of the sending shard.
+    struct Lost {
+        var kind = Kind.lost
+    }
+}

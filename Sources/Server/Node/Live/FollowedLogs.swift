@@ -1,0 +1,110 @@
+import Buffers
+import HTTPAPI
+import Keyspace
+import Wire
+
+/// How a stream tells its client of a log.
+enum LogDialect: UInt8, BitwiseCopyable {
+    /// `Appended` and `Closed`, among the events of other topics.
+    case events
+    /// It sends nothing, and ends when the log has news.
+    case poll
+    /// The events of the Durable Streams protocol.
+    case durable
+}
+
+/// Where a stream stands in its logs: in each one that it names by key, and in those under its
+/// prefixes with which it is behind. The entries stay in the log, so a slow reader costs no more.
+final class FollowedLogs {
+    struct Place {
+        let table: TableNumber
+        let hash: UInt64
+        let key: [UInt8]
+        var from: LogFrom
+        /// The log's name in event ids; nil under a prefix.
+        var name: UInt32? = nil
+        /// The client has got `following`.
+        var isAnnounced = false
+
+        var isNamed: Bool { name != nil }
+    }
+
+    /// The memory of this object, and that of a place besides the bytes of its key.
+    private static let ownBytes = 160
+    static let placeBytes = 128
+
+    var places: [Place] = [] {
+        didSet { if places.count != countedPlaces { countMemory() } }
+    }
+    private var countedPlaces = 0
+    private let held: HeldBytes
+    var dialect = LogDialect.events
+    /// The cursor that a reader of Durable Streams was given first. Later ones are not smaller.
+    var cursor: UInt64 = 0
+    /// Called when a poll ends.
+    var then: ((inout Shard, Line) -> Void)?
+
+    init(heldBy held: HeldBytes) { self.held = held }
+
+    /// A key may become a log at any time, so its place can't be refused. No share counts it here:
+    /// the subscription has paid in advance.
+    private func countMemory() {
+        let bytes = places.reduce(Self.ownBytes) { $0 + Self.placeBytes + $1.key.count }
+        if bytes > held.count { _ = held.grow(by: bytes - held.count, isNeeded: true) }
+        if bytes < held.count { held.shrink(by: held.count - bytes) }
+        countedPlaces = places.count
+    }
+
+    func index(of topic: Topic) -> Int? {
+        places.firstIndex {
+            unsafe $0.hash == topic.hash && $0.table == topic.table
+                && $0.key.elementsEqual(topic.bytes)
+        }
+    }
+
+    /// Forgets the places of a subscription that ends.
+    func remove(_ topic: Topic) {
+        places.removeAll { place in
+            unsafe place.isNamed == topic.isKey
+                && place.key.withUnsafeBytes { unsafe topic.covers(place.table, place.hash, $0) }
+        }
+    }
+
+    var namedCount: Int { places.count { $0.isNamed } }
+
+    func writeID(into writer: inout ByteWriter) {
+        var left = LogPlaces.countMax
+        for place in places where left > 0 {
+            guard let name = place.name else { continue }
+            LogPlaces.write(name, place.from.offset, into: &writer)
+            left -= 1
+        }
+    }
+}
+
+extension Subscriber {
+    var logs: FollowedLogs? { unsafe followed?.takeUnretainedValue() }
+
+    /// How many logs the stream's event ids name.
+    var logsInID: Int {
+        guard flags.contains(.followsLogs), !mayGrow, let logs else { return 0 }
+        return min(logs.namedCount, LogPlaces.countMax)
+    }
+}
+
+extension Message.Ask {
+    /// How to answer if the key holds a log.
+    struct OfLog: BitwiseCopyable {
+        var from: LogFrom
+        var dialect = LogDialect.events
+        /// The stream has a place in this log, so it hears of it even if the log is absent.
+        var isExpected = false
+        /// The answer that reaches the log's end adds `following`.
+        var announces = false
+        /// Whether this node has the writes of the others; nil: it has not waited for them.
+        var hasAllWrites: Bool? = nil
+        /// What the stream adds to each event.
+        var idBytes = 0
+        var cursor: UInt64 = 0
+    }
+}

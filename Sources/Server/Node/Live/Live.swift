@@ -1,0 +1,31 @@
+import Buffers
+import Storage
+import Keyspace
+
+/// Live updates: the changes that this shard publishes, and the subscribers on its connections.
+struct Live: ~Copyable {
+    var publisher: Publisher
+    var subscribers: Subscribers
+    /// The keys that each stream holds.
+    var presences = SplitMap<[StreamPresence]>()
+    /// The client memory of each stream's subscriptions, unless it has only one short topic.
+    var topicMemory = SplitMap<HeldBytes>()
+    /// How much memory of lingering topics and of changes for hooks is counted in `ClientMemory`.
+    var countedStoreBytes = 0
+    /// The work of publishers that wait for their topics, by the hash of the key.
+    var waitingMessages: [UInt64: ArraySlice<Shard.RoomWaiter>] = [:]
+    var waitingMessageBytes = 0
+    /// Set while one of those is published.
+    var resumesMessage = false
+    var forms = StreamForms()
+    var feeds: Feeds? = nil
+    var shedding: Shedding? = nil
+
+    init(_ start: ShardStart, _ events: borrowing ChangeEvents) {
+        let hashing = KeyHash(seed: start.keyspace.seed)
+        publisher = unsafe Publisher(events, shards: start.state.pointee.shardCount)
+        subscribers = Subscribers(
+            hashing: hashing, origin: start.eventOrigin, streamsMax: start.slotCount,
+            seed: start.keyspace.seed &+ UInt64(start.number))
+    }
+}

@@ -1,0 +1,148 @@
+import HTTPAPI
+import Replication
+import Storage
+import Buffers
+import Keyspace
+import Wire
+
+/// Reads a log for a subscriber, a page at a time, on the log's shard.
+extension Shard {
+    enum EntriesAdded {
+        case done
+        /// The key is answered like any other.
+        case noLog
+        case lacksMemory
+    }
+
+    mutating func addEntries(
+        _ topic: Topic, _ ask: Message.Ask, _ wish: Message.Ask.OfLog, _ page: inout EventPage
+    ) -> EntriesAdded {
+        let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
+        var record = store.keyspace.get(key, at: turn.wallMs)
+        let access = store.reading(topic.table, ask.asker)
+        let isHidden = record.map { !access.covers($0) } ?? false
+        // To a client that may see other users' records, a hidden one looks absent.
+        if isHidden, access.reach.contains(.others) { record = nil }
+        let isLog = record?.kind == .log && !isHidden
+        // The client may come from a node that is ahead of this one.
+        let mayBeBehind = store.isInCluster && wish.hasAllWrites != true
+        let hasRead = wish.from.offset ?? .zero != .zero
+        if !isLog, hasRead, mayBeBehind {
+            return lacksWrites(wish, &page)
+        }
+        switch wish.dialect {
+        case .events: break
+        case .durable: return addDurableEvents(isLog ? record : nil, key, wish, &page)
+        case .poll:
+            let log = isLog ? record.map { Log($0) } : nil
+            page.head.endsStream = log.map { $0.isClosed || $0.end != wish.from.offset } ?? true
+            return .done
+        }
+        guard let record else {
+            guard wish.isExpected else { return .noLog }
+            page.head.logEnd = .zero
+            if hasRead || ask.missing == .stale { addAbsence(of: topic, &page) }
+            if wish.announces { add(.following, at: .zero, topic, &page) }
+            return .done
+        }
+        guard isLog else { return .noLog }
+        guard clientMemory.hasRoom(EventPage.bytesMax) else {
+            replyMemory.callForRoom()
+            return .lacksMemory
+        }
+
+        let log = Log(record)
+        var cursor = store.seek(log, from: wish.from)
+        if cursor.state == .gone || (cursor.state == .ahead && !mayBeBehind) {
+            cursor = store.seek(log, .start)
+            add(.reset, at: log.start, topic, &page)
+            page.head.logEnd = log.start
+        }
+        cursor.holesLeft = LogCursor.holesPerStep
+        var idBytes = 0
+        while cursor.state == .ready {
+            page.head.logEnd = cursor.offset
+            guard page.hasRoom(besides: idBytes) else { break }
+            guard let entry = store.next(&cursor) else {
+                guard cursor.state == .ready else { break }
+                page.head.logEnd = log.end
+                if log.isClosed { add(.closed, at: log.end, topic, &page) }
+                if wish.announces { add(.following, at: log.end, topic, &page) }
+                return .done
+            }
+            guard add(entry, of: log, topic, &page) else {
+                if page.head.entryCount == 0 { return .lacksMemory }
+                break
+            }
+            idBytes += wish.idBytes
+        }
+        if cursor.state == .paused { page.head.logEnd = cursor.offset }
+        page.head.isLast = false
+        let isStuck = page.head.entryCount == 0 && cursor.state != .ready && cursor.state != .paused
+        return isStuck ? lacksWrites(wish, &page) : .done
+    }
+
+    /// The answer needs writes of other nodes. If they do not come, the client should try elsewhere.
+    func lacksWrites(_ wish: Message.Ask.OfLog, _ page: inout EventPage) -> EntriesAdded {
+        page.head.awaitsWrites = wish.hasAllWrites == nil
+        page.head.endsStream = true
+        return .done
+    }
+
+    /// Answers a request again once this node has what the others have acknowledged.
+    @inline(never)
+    mutating func answerAfterWrites(_ ask: Message.Ask, _ key: [UInt8], from shard: Int) {
+        let again = { (me: inout Shard, hasAll: Bool) in
+            var ask = ask
+            ask.log?.hasAllWrites = hasAll
+            unsafe key.withUnsafeBytes {
+                unsafe me.answer(
+                    ask, $0, after: UnsafeRawBufferPointer(start: nil, count: 0), from: shard)
+            }
+        }
+        // An eventual table needs no majority.
+        guard store.isInCluster, !store.isStrong(ask.table) else { return afterAllWrites(again) }
+        askPeers(.allWrites) { again(&$0, $1 != nil) }
+    }
+
+    private mutating func add(
+        _ kind: LogEventHead.Kind, at offset: LogOffset, _ topic: Topic, _ page: inout EventPage
+    ) {
+        let text = unsafe LogEventText(
+            LogEventHead(kind, at: offset), table: store.tableName(topic.table), key: topic.bytes)
+        unsafe page.add(topic.bytes, text, count: text.byteCount)
+    }
+
+    /// False: there is no memory for a long entry now.
+    private mutating func add(
+        _ entry: LogEntry, of log: Log, _ topic: Topic, _ page: inout EventPage
+    ) -> Bool {
+        var text = unsafe LogEventText(
+            LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
+            key: topic.bytes, entry: entry, isJSON: log.holdsJSON)
+        let name = SharedTexts.Name(
+            form: .entry, table: topic.table, hash: topic.hash &+ UInt64(entry.offset.ordinal),
+            stamp: entry.offset.stamp.rawValue)
+        let isLong = unsafe entry.bytes.count > ReplyMemory.inlineBytesMax
+        var event = isLong ? replyMemory.texts.find(name) : nil
+        if event == nil {
+            if isLong, replyMemory.hasMadeEnoughText() { return false }
+            var count = text.byteCount
+            if count > store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data) {
+                text.entry = nil
+                count = text.byteCount
+            }
+            if count <= ReplyMemory.inlineBytesMax {
+                unsafe page.add(topic.bytes, text, count: count)
+                return true
+            }
+            event = replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true) {
+                writer in
+                LongEvent.write(into: &writer) { text.write(into: &$0) }
+            }
+        }
+        guard let event else { return false }
+        unsafe page.add(topic.bytes, text.logHead, event)
+        return true
+    }
+}

@@ -1,0 +1,66 @@
+import Accounts
+import Keyspace
+import RedisCommands
+import Storage
+
+/// Ends streams whose credential is no longer valid. An expiry is announced 30 seconds ahead. A
+/// revocation ends the stream at once.
+extension Shard {
+    /// When the stream's client must be asked for a new token, or when the token expires. nil: the
+    /// stream is public and needs no token.
+    mutating func tokenIsDueMs(_ line: Line) -> Int64? {
+        guard case .events(let number) = line.stream else { return nil }
+        let stream = unsafe live.subscribers.slots.place(number)
+        guard unsafe stream.pointee.flags.contains(.needsToken),
+            unsafe stream.pointee.credential.endsAtMs < Int64.max
+        else { return nil }
+        let isAsked = unsafe stream.pointee.flags.contains(.isExpiring)
+        return unsafe stream.pointee.credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
+    }
+
+    /// Tells the client that its token or login has ended, so that it reconnects with a new token.
+    mutating func expireStream(_ line: Line, _ number: UInt32) {
+        sendControl(number, "expired")
+        endStream(line)
+    }
+
+    /// Ends the streams, listings, WebSockets, and sessions of Redis and FTP of revoked logins.
+    mutating func endSessions() {
+        let ends = accounts.authenticator.takeEnds()
+        for index in transport.lineNumbers where transport.line(index).state == .open {
+            let line = transport.line(index)
+            // A listing's reply has begun, so only closing the connection can signal that it is
+            // incomplete.
+            if let listing = unsafe line.listing,
+                unsafe isEnded(listing.pointee.credential, ends)
+            {
+                close(line)
+                continue
+            }
+            if case .webSocket(let session) = line.session {
+                guard unsafe isEnded(session.pointee.credential, ends) else { continue }
+                unsafe session.pointee.credential = Credential()
+            }
+            if case .events(let number) = line.stream {
+                let stream = unsafe live.subscribers.slots.place(number)
+                guard unsafe isEnded(stream.pointee.credential, ends) else { continue }
+                unsafe stream.pointee.credential = Credential()
+                if unsafe stream.pointee.flags.contains(.needsToken) {
+                    expireStream(line, number)
+                }
+            }
+            if let session = line.ftp, isEnded(session.credential, ends) {
+                endFTP(session, because: .revoked)
+            }
+            if let session = unsafe line.resp {
+                let credential = unsafe Credential(
+                    asker: session.pointee.context.asker, login: session.pointee.apiKey)
+                if isEnded(credential, ends) { close(line) }
+            }
+        }
+    }
+
+    private func isEnded(_ credential: Credential, _ ends: EarlyEnds) -> Bool {
+        credential.isEnded(by: ends, store.owners)
+    }
+}

@@ -1,0 +1,299 @@
+import Accounts
+import HTTPAPI
+import Monitoring
+import Storage
+import Buffers
+import Keyspace
+import Wire
+
+/// The subscriber's side of a log.
+///
+/// A reader that is up to date gets entries as events of the feed. Each event names the offset that
+/// it follows. If that is not the reader's, or the stream has no room, the key becomes stale as any
+/// other does. But the request for a stale log carries the reader's offset, and is answered with the
+/// entries after it.
+extension Shard {
+    // MARK: Beginning and ending
+
+    /// Splits the id that a client resumes from, and gives each log its offset.
+    mutating func resume(_ wanted: inout [Wanted], _ listener: inout Listener, from id: [UInt8]) {
+        let (rest, places) = LogPlaces.split(id) ?? (id, LogPlaces())
+        var hasKeys = false
+        var hasUnknownLog = false
+        for place in wanted.indices {
+            let table = wanted[place].table
+            let name = unsafe wanted[place].bytes.withUnsafeBytes { unsafe logName(table, $0) }
+            if wanted[place].isKey, places.contains(name) {
+                wanted[place].from =
+                    places.offset(of: name).map { .after($0) } ?? wanted[place].from ?? .end
+            } else {
+                hasKeys = true
+                if wanted[place].from != nil { hasUnknownLog = true }
+            }
+        }
+        guard hasKeys else { return }
+        // A key with `from` is not replayed. If it holds no log, its client needs a `reset`.
+        listener.lastID =
+            hasUnknownLog ? nil : unsafe rest.withUnsafeBytes { unsafe EventID.parse($0.bytes) }
+        listener.hasForeignID = listener.lastID == nil
+    }
+
+    /// Gives a stream a place in a log that it names by key.
+    @discardableResult
+    mutating func follow(_ topic: Topic, from: LogFrom, _ number: UInt32) -> Int {
+        let logs = self.logs(of: number)
+        let index = place(in: topic, from: from, number)
+        logs.places[index].from = from
+        if !logs.places[index].isNamed {
+            logs.places[index].name = unsafe logName(topic.table, topic.bytes)
+        }
+        return index
+    }
+
+    @discardableResult
+    private mutating func place(in topic: Topic, from: LogFrom, _ number: UInt32) -> Int {
+        let logs = self.logs(of: number)
+        if let index = logs.index(of: topic) { return index }
+        unsafe logs.places.append(
+            FollowedLogs.Place(
+                table: topic.table, hash: topic.hash, key: Array(topic.bytes), from: from))
+        return logs.places.count - 1
+    }
+
+    private mutating func logName(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> UInt32 {
+        unsafe LogPlaces.name(table: store.tableName(table), key: key)
+    }
+
+    /// Takes over the connection until the log has entries after `offset`, is closed or is gone,
+    /// the time is over, or the node drains. Then the connection has room for a reply, and `then`
+    /// is called, unless the client has left. False: there are too many streams.
+    mutating func awaitEntries(
+        _ line: Line, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
+        timeoutMs: UInt64, then: @escaping (inout Shard, Line) -> Void
+    ) -> Bool {
+        var (log, listener) = (log, listener)
+        log.from = .after(offset)
+        listener.dialect = .poll
+        // A stream whose head waits sends nothing.
+        listener.mustAsk = true
+        guard openStream(line, format: .bare, [log], listener),
+            case .events(let number) = line.stream
+        else { return false }
+        let stream = unsafe live.subscribers.slots.place(number)
+        unsafe stream.pointee.logs?.then = then
+        unsafe stream.pointee.flags.insert(.isExpiring)
+        unsafe stream.pointee.scheduleBeat(atMs: turn.nowMs + timeoutMs)
+        startStream(line, listener)
+        return true
+    }
+
+    /// False: the stream is no poll.
+    mutating func endPoll(_ line: Line, _ number: UInt32) -> Bool {
+        guard let then = unsafe live.subscribers.slots.place(number).pointee.logs?.then else {
+            return false
+        }
+        dropStream(line)
+        guard hasReplyRoom(line) else {
+            close(line)
+            return true
+        }
+        then(&self, line)
+        if line.state == .open, line.input.count > 0 { makeRunnable(line) }
+        settle(line)
+        return true
+    }
+
+    // MARK: Events of the feed
+
+    @inline(never)
+    mutating func deliverEntry(_ event: TopicQueue.Event, to listener: UInt32) {
+        let frame = unsafe event.frame
+        let text = unsafe FramePool.text(frame)
+        guard let logHead = unsafe LogEventHead(in: text) else { return }
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
+        let number = unsafe subscription.pointee.stream
+        let stream = unsafe live.subscribers.slots.place(number)
+        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+        let isNamed = live.subscribers.topics.topic(of: listener).isKey
+        // A translator takes no entries, so it would ask for the same page for ever.
+        if unsafe stream.pointee.isTranslated { return }
+        // The answer that the subscription waits for will have the entry.
+        if isNamed, !state.isLive { return }
+        guard unsafe mayReceive(stream, frame) else { return }
+        let topic = unsafe Topic(
+            frame.pointee.table, isKey: true, hash: frame.pointee.hash, FramePool.key(frame))
+        let known = unsafe stream.pointee.logs.flatMap { logs in
+            logs.index(of: topic).map { logs.places[$0].from }
+        }
+        if !isNamed {
+            guard known == nil, state.isLive || wants(listener, state, event) else { return }
+        }
+        guard unsafe isNew(stream, frame) else { return }
+        let from = known ?? .after(event.logFrom ?? logHead.before)
+        if logHead.kind != .wake, from == .after(logHead.before),
+            unsafe stream.pointee.logs?.dialect ?? .events == .events,
+            unsafe canHold(stream, text.count + idRoom(number))
+        {
+            metrics.counters.eventsPushed &+= 1
+            if isNamed { follow(topic, from: .after(logHead.after), number) }
+            let withID = unsafe stream.pointee.flags.contains(.isCurrent)
+            return unsafe send(logHead, text, nil, to: number, withID: withID, isNamed: isNamed)
+        }
+        if isNamed {
+            follow(topic, from: from, number)
+        } else {
+            place(in: topic, from: from, number)
+        }
+        unsafe requestLater(frame, to: listener, number)
+    }
+
+    /// Called before an ordinary event is sent to a stream with logs: if the key had a log, that is
+    /// gone. False: the stream sends no such events.
+    @inline(never)
+    mutating func leaveLog(
+        _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32
+    ) -> Bool {
+        let topic = unsafe Topic(
+            frame.pointee.table, isKey: true, hash: frame.pointee.hash, FramePool.key(frame))
+        guard let logs = unsafe live.subscribers.slots.place(number).pointee.logs,
+            let index = logs.index(of: topic)
+        else { return true }
+        if unsafe frame.pointee.isMessage { return logs.dialect == .events }
+        guard logs.dialect == .events else {
+            unsafe requestLater(frame, to: listener, number)
+            return false
+        }
+        if unsafe frame.pointee.kind == .updated {
+            logs.places.remove(at: index)
+        } else {
+            logs.places[index].from = .after(.zero)
+        }
+        return true
+    }
+
+    // MARK: Requests and their answers
+
+    /// What a request for one key says about a log. nil: it wants no entries.
+    mutating func wish(
+        _ topic: Topic, _ missing: SubscriptionState.Missing, isOfKey: Bool, _ number: UInt32
+    ) -> Message.Ask.OfLog? {
+        let stream = unsafe live.subscribers.slots.place(number).pointee
+        let logs = stream.logs
+        let dialect = logs?.dialect ?? .events
+        guard topic.isKey, missing != .replay,
+            !stream.flags.contains(.headWaits) || dialect == .poll
+        else { return nil }
+        let place = logs.flatMap { logs in logs.index(of: topic).map { logs.places[$0] } }
+        if isOfKey, place?.isNamed == true { return nil }
+        // A stale key without a place was no log when its events were last delivered.
+        return Message.Ask.OfLog(
+            from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
+            isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
+            idBytes: idRoom(number), cursor: logs?.cursor ?? 0)
+    }
+
+    /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
+    /// is an ordinary one.
+    mutating func applyEntries(
+        _ memory: UnsafeMutableRawPointer, _ head: EventPage.Head, _ number: UInt32
+    ) -> Bool {
+        var topic = live.subscribers.topics.topic(of: head.subscription)
+        if head.isOfKey {
+            var entries = unsafe EventPage.Entries(memory)
+            while entries.next() != nil {}
+            topic = unsafe Topic(
+                topic.table, isKey: true, entries.lastKey(head.lastKeyCount), store.keyspace.hashing
+            )
+        }
+        let stream = unsafe live.subscribers.slots.place(number)
+        let line = unsafe transport.line(stream.pointee.connection)
+        var entries = unsafe EventPage.Entries(memory)
+        if let logs = unsafe stream.pointee.logs, logs.dialect != .events {
+            while let entry = entries.next() {
+                unsafe sendEvent(number, capacity: entry.text.count) { unsafe $1.write(entry.text) }
+            }
+            if let end = head.logEnd { follow(topic, from: .after(end), number) }
+            if head.endsStream { endStream(line) }
+            return true
+        }
+        if head.endsStream {
+            endStream(line, goesAway: true)
+            return true
+        }
+        // The client has named the log meanwhile, and that subscription reads it now.
+        if let logs = unsafe stream.pointee.logs, let index = logs.index(of: topic) {
+            if head.isOfKey, logs.places[index].isNamed { return head.logEnd != nil }
+            if head.logEnd == nil || head.isOfKey { logs.places.remove(at: index) }
+        }
+        guard let end = head.logEnd else { return false }
+        let isNamed = !head.isOfKey
+        var left = head.entryCount
+        while let entry = entries.next() {
+            left -= 1
+            let withID = unsafe stream.pointee.pending == 0 && left == 0
+            let logHead = unsafe LogEventHead(in: entry.text)
+            if isNamed {
+                let index = follow(topic, from: .after(logHead?.after ?? .zero), number)
+                if logHead?.kind == .following {
+                    unsafe stream.pointee.logs?.places[index].isAnnounced = true
+                }
+            }
+            guard let logHead else {
+                unsafe sendEvent(number, entry.text, withID: withID)
+                continue
+            }
+            unsafe send(
+                logHead, entry.text, entry.long, to: number, withID: withID, isNamed: isNamed)
+        }
+        if isNamed {
+            follow(topic, from: .after(end), number)
+        } else if !head.isLast {
+            place(in: topic, from: .after(end), number)
+        }
+        return true
+    }
+
+    /// Sends an entry that a client has missed, from the replay of a shard's recent changes.
+    mutating func replay(
+        _ logHead: LogEventHead, _ entry: EventPage.Entries.Entry, to listener: UInt32,
+        _ number: UInt32,
+        withID: Bool
+    ) {
+        let topic = live.subscribers.topics.topic(of: listener)
+        if topic.isKey {
+            follow(topic, from: .after(logHead.after), number)
+        } else {
+            let log = unsafe Topic(topic.table, isKey: true, entry.key, store.keyspace.hashing)
+            guard unsafe live.subscribers.slots.place(number).pointee.logs?.index(of: log) == nil
+            else { return }
+        }
+        unsafe send(logHead, entry.text, nil, to: number, withID: withID, isNamed: false)
+    }
+
+    // MARK: Sending
+
+    /// `text` begins with `logHead`. `withID`: the stream's position in the feed is complete. The
+    /// event of a named log has an id anyway.
+    private mutating func send(
+        _ logHead: LogEventHead, _ text: UnsafeRawBufferPointer, _ long: UnsafeMutableRawPointer?,
+        to number: UInt32, withID: Bool, isNamed: Bool
+    ) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        let withID = unsafe withID || (isNamed && stream.pointee.logsInID > 0)
+        if let long = unsafe long {
+            return unsafe sendEvent(number, SharedBytes.at(long), withID: withID)
+        }
+        let json = unsafe UnsafeRawBufferPointer(rebasing: text[LogEventHead.byteCount...])
+        let isControl = logHead.kind == .following || logHead.kind == .reset
+        guard isControl, unsafe stream.pointee.format != .webSocket else {
+            return unsafe sendEvent(number, json, withID: withID)
+        }
+        sendEvent(number, capacity: json.count + idRoom(number) + 32) { shard, writer in
+            writer.write("event: ")
+            writer.write(LogEventText.word(logHead.kind))
+            writer.write(byte: 0x0A)
+            if withID { shard.writeIDLine(number, into: &writer) }
+            unsafe EventStream.data(json, into: &writer)
+        }
+    }
+}

@@ -1,0 +1,166 @@
+import Glibc
+import Accounts
+import Buffers
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// A stream's presence at a key.
+struct StreamPresence {
+    let name: RecordName
+    let terms: PresenceMarker.Terms
+    /// Until the key's shard has counted the client: the number by which its answer finds this
+    /// presence.
+    var request: UInt32?
+    var held: HeldBytes?
+
+    /// The memory of a stream's presence, besides the bytes of its key.
+    static let ownBytes = 192
+}
+
+/// Present keys on the shard of the connection: from a request to a presence, and back.
+extension Shard {
+    /// Checks the rules of a presence. The key's shard checks the record's owner later.
+    mutating func admitPresence(
+        table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ asker: Asker, lingerMs: Int64
+    ) throws(RequestRefusal) -> StreamPresence {
+        guard let number = unsafe store.table(table, for: asker, writes: true) else {
+            throw unsafe RequestRefusal(store.tableRefusal(table, asker))
+        }
+        let reach = unsafe store.writing(number, asker).reach(at: key)
+        guard reach != .nothing else {
+            throw RequestRefusal(
+                .error(.forbidden, Store.mayNotWrite(store.rules(of: number), asker)))
+        }
+        return unsafe StreamPresence(
+            name: RecordName(table: number, key: Array(key)),
+            terms: .init(principal: asker.principal, reach: reach, lingerMs: lingerMs))
+    }
+
+    /// Begins the presences of a subscribe URL. The reply's head waits for them.
+    mutating func beginPresences(_ stream: UInt32, _ presences: [StreamPresence]) {
+        for presence in presences {
+            beginPresence(stream, presence) { shard, refusal, isWanted in
+                guard isWanted else { return }
+                if let refusal { return shard.refusePresence(stream, RequestRefusal(refusal)) }
+                shard.sendHeadIfChecked(stream)
+                shard.askNext(stream)
+            }
+        }
+    }
+
+    private mutating func refusePresence(_ stream: UInt32, _ refusal: RequestRefusal) {
+        let line = unsafe transport.line(live.subscribers.slots.place(stream).pointee.connection)
+        guard case .webSocket(let session) = line.session else {
+            return refuseStream(stream, refusal)
+        }
+        let isPassing = refusal.status == .serviceUnavailable
+        unsafe end(
+            line, session, isPassing ? .tryAgainLater : .policyViolation, "The key can't be held")
+    }
+
+    /// `then` gets the refusal, if any, and whether the stream still wants the presence.
+    mutating func beginPresence(
+        _ number: UInt32, _ wanted: StreamPresence,
+        then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
+    ) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        unsafe stream.pointee.flags.formUnion([.hasPresence, .needsToken])
+        let (request, home) = (live.subscribers.nextStreamSerial(), self.number)
+        let (name, terms, asker) = unsafe (
+            wanted.name, wanted.terms, stream.pointee.credential.asker
+        )
+        let line = unsafe transport.line(stream.pointee.connection)
+        noticeSilence(of: line)
+        let held = memory(for: number)
+        let bytes = StreamPresence.ownBytes + name.key.count + terms.value.count
+        replyMemory.dropUnusedTexts(for: bytes)
+        let hasMemory = held.grow(by: bytes)
+        live.presences[UInt64(number)] =
+            presences(of: number) + [
+                StreamPresence(name: name, terms: terms, request: request, held: held)
+            ]
+        runLater(on: shard(of: name)) { shard in
+            let answer: (inout Shard, Outcome?) -> Void = { shard, refusal in
+                shard.run(on: home) { shard in
+                    let isWanted = shard.confirmPresence(
+                        number, name, request, isPresent: refusal == nil)
+                    then(&shard, refusal, isWanted && line.state == .open)
+                }
+            }
+            guard hasMemory else { return answer(&shard, Self.tooManyPresences) }
+            shard.addPresentClient(of: name, asker, terms, then: answer)
+        }
+    }
+
+    /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
+    /// its network is gone. By default the kernel would try for a quarter of an hour.
+    private mutating func noticeSilence(of line: Line) {
+        var timeoutMs = UInt32(ShardSettings.sendStallMs)
+        unsafe setsockopt(
+            transport.fd(of: line), Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, &timeoutMs,
+            socklen_t(MemoryLayout<UInt32>.size))
+    }
+
+    /// False: the stream has ended meanwhile, or has released the key.
+    private mutating func confirmPresence(
+        _ stream: UInt32, _ name: RecordName, _ request: UInt32, isPresent: Bool
+    ) -> Bool {
+        guard var presence = presences(of: stream).first(where: { $0.request == request }) else {
+            if isPresent { run(on: shard(of: name)) { $0.removePresentClient(of: name) } }
+            return false
+        }
+        // A second presence of the same key replaces the first.
+        releasePresences(of: stream) {
+            $0.request == request || (isPresent && $0.request == nil && $0.name == name)
+        }
+        presence.request = nil
+        if isPresent { live.presences[UInt64(stream)] = presences(of: stream) + [presence] }
+        return true
+    }
+
+    /// Returns whether there was such a presence.
+    @inline(never) @discardableResult
+    mutating func releasePresences(of stream: UInt32, where ends: (StreamPresence) -> Bool) -> Bool
+    {
+        let all = presences(of: stream)
+        let kept = all.filter { !ends($0) }
+        live.presences[UInt64(stream)] = kept.isEmpty ? nil : kept
+        for presence in all where ends(presence) && presence.request == nil {
+            run(on: shard(of: presence.name)) { $0.removePresentClient(of: presence.name) }
+        }
+        return kept.count < all.count
+    }
+
+    mutating func presences(of stream: UInt32) -> [StreamPresence] {
+        live.presences[UInt64(stream)] ?? []
+    }
+
+    /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
+    /// has ended.
+    mutating func endIfPresenceIsLost(_ line: Line, _ stream: UInt32) -> Bool {
+        let asker = unsafe live.subscribers.slots.place(stream).pointee.credential.asker
+        for presence in presences(of: stream) {
+            let access = store.writing(presence.name.table, asker)
+            let reach = unsafe presence.name.key.withUnsafeBytes { unsafe access.reach(at: $0) }
+            let needed = presence.terms.reach.subtracting(.onlyNamed)
+            if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
+                continue
+            }
+            endStream(line)
+            return true
+        }
+        return false
+    }
+
+    private mutating func shard(of name: RecordName) -> Int {
+        unsafe name.key.withUnsafeBytes { unsafe store.shard(of: $0, in: name.table) }
+    }
+}
+
+extension RequestRefusal {
+    init(_ outcome: Outcome) {
+        self.init(status: outcome.status, sentence: outcome.error ?? "")
+    }
+}

@@ -1,0 +1,99 @@
+import Keyspace
+import Wire
+
+/// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
+/// no event as it is. Its keys carry messages, and its prefixes records.
+protocol StreamTranslator: AnyObject {
+    /// Not nil while the client may get what `translate` returns, unless that is `except` this.
+    var sharingID: UInt64? { get }
+
+    /// A message for all clients; nil if each must `hear` it. `except` is 0 or a `sharingID`.
+    func translate(_ text: [UInt8], of key: [UInt8]) -> (text: [UInt8], except: UInt64)?
+
+    func hear(_ text: [UInt8], of key: [UInt8], in shard: inout Shard)
+
+    /// A subscription has become live, perhaps not for the first time.
+    func isListening(to topic: [UInt8], isKey: Bool, in shard: inout Shard)
+
+    /// The records of all prefixes will be heard again.
+    func beginListing()
+
+    /// The client has missed an event. It must get no later one.
+    func miss(in shard: inout Shard)
+}
+
+extension Subscriber {
+    var isTranslated: Bool { format == .webSocket && flags.contains(.hasForm) }
+}
+
+extension Shard {
+    /// Opens a stream without topics for a WebSocket that has a translator.
+    mutating func openTranslatedStream(_ line: Line, _ listener: Listener) -> Bool {
+        guard openStream(line, format: .webSocket, [], listener, mayGrow: true),
+            case .events(let number) = line.stream
+        else { return false }
+        unsafe live.subscribers.slots.place(number).pointee.flags.insert(.hasForm)
+        return true
+    }
+
+    mutating func translator(of number: UInt32) -> (any StreamTranslator)? {
+        let stream = unsafe live.subscribers.slots.place(number)
+        guard unsafe stream.pointee.isTranslated else { return nil }
+        return unsafe transport.line(stream.pointee.connection).webSocket?.pointee.translator
+    }
+
+    /// Sends a translator's own message. False: the client has not read the earlier ones.
+    mutating func sendTranslated(_ text: [UInt8], to number: UInt32) -> Bool {
+        guard unsafe canHold(live.subscribers.slots.place(number), 0) else { return false }
+        sendMessage(number, capacity: text.count) { writer in
+            unsafe text.withUnsafeBytes { unsafe writer.write($0) }
+        }
+        return true
+    }
+
+    /// A message is translated once for all clients of the shard.
+    @inline(never)
+    mutating func pushTranslated(_ frame: UnsafeMutablePointer<Frame>, to number: UInt32) {
+        guard let translator = translator(of: number) else { return }
+        let (key, text) = unsafe (FramePool.key(frame), FramePool.text(frame))
+        if unsafe frame.pointee.isMessage {
+            guard unsafe frame.pointee.skipped == 0 else { return translator.miss(in: &self) }
+            if let id = translator.sharingID {
+                if unsafe frame.pointee.translation == nil,
+                    let made = unsafe translator.translate(Array(text), of: Array(key))
+                {
+                    let message = unsafe makeMessage(capacity: made.text.count) { _, writer in
+                        unsafe made.text.withUnsafeBytes { unsafe writer.write($0) }
+                    }
+                    unsafe message.pointee.seq = made.except
+                    unsafe frame.pointee.translation = message
+                }
+                if let message = unsafe frame.pointee.translation {
+                    guard unsafe message.pointee.seq != id else { return }
+                    return unsafe add(
+                        message, message.pointee.textStart, message.pointee.dataEnd, to: number)
+                }
+            }
+        }
+        unsafe translator.hear(Array(text), of: Array(key), in: &self)
+    }
+
+    /// Hands a catch-up page to a translator.
+    @inline(never)
+    mutating func translatePage(
+        _ memory: UnsafeMutableRawPointer, for translator: any StreamTranslator, _ number: UInt32
+    ) {
+        let listener = unsafe memory.load(as: EventPage.Head.self).subscription
+        let topic = live.subscribers.topics.topic(of: listener)
+        let bytes = unsafe Array(topic.bytes)
+        let state = unsafe live.subscribers.topics.subscription(listener).pointee.state
+        var entries = unsafe EventPage.Entries(memory)
+        while let entry = entries.next() {
+            unsafe translator.hear(Array(entry.text), of: Array(entry.key), in: &self)
+        }
+        if SubscriptionState(rawValue: state).isLive {
+            translator.isListening(to: bytes, isKey: topic.isKey, in: &self)
+        }
+        askNext(number)
+    }
+}

@@ -1,0 +1,179 @@
+import Keyspace
+import Machine
+import Wire
+
+/// This shard's subscribers, and the events on their way to them.
+@safe struct Subscribers: ~Copyable {
+    /// The most subscriptions of one shard beside the first of each stream: at a hundred bytes each
+    /// they take 25 MiB. Beyond this limit, or beyond the share of the client's address, the node
+    /// asks the client to reconnect later.
+    static let subscriptionsMax = 262_144
+    /// The most parts of frames that all streams of a shard hold at a time.
+    static let piecesMax = 1 << 20
+    /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
+    /// buffered bytes to the node.
+    static let sendBufferBytes: Int32 = 32 * 1024
+
+    var topics: TopicIndex
+    var slots: Slab<Subscriber>
+    var shares = FairShares(countMax: subscriptionsMax)
+    var pieces = Slab<Piece>(countMax: piecesMax)
+    var frames = FramePool()
+    /// How much memory of the frames is counted in `ClientMemory`.
+    var countedFrameBytes = 0
+    var queue = FanOutQueue()
+    /// The last event that has left `queue` for the queues of its topics.
+    var order = EventOrder()
+    /// By the number of the topic.
+    var queues: [UInt32: TopicQueue] = [:]
+    var spareQueues: [TopicQueue] = []
+    /// When a send last completed for a stream with a backlog. A client that has stopped reading
+    /// never sets this.
+    var slowSendMs: UInt64 = 0
+    /// The queues that wait for their turn.
+    private var firstInTurn: TopicQueue?
+    private var lastInTurn: TopicQueue?
+    private(set) var turnCount = 0
+    /// The node and its epoch, as event ids contain them.
+    let origin: UInt64
+    private var streamSerial: UInt32 = 0
+    private var askSerial: UInt32 = 0
+    private var random: UInt64
+
+    /// Room for the topics that match an event.
+    let matched: UnsafeMutablePointer<UInt32>
+    /// The SSE comment that serves as a heartbeat. All streams share it.
+    let heartbeat: UnsafeMutablePointer<Frame>
+    /// The empty line that ends a message if no id followed it.
+    let messageEnd: UnsafeMutablePointer<Frame>
+
+    init(hashing: KeyHash, origin: UInt64, streamsMax: Int, seed: UInt64) {
+        topics = TopicIndex(hashing: hashing, subscriptionsMax: streamsMax + Self.subscriptionsMax)
+        slots = Slab(countMax: streamsMax)
+        self.origin = origin
+        random = seed | 1
+        unsafe matched = .allocate(capacity: TopicIndex.matchesMax)
+        unsafe heartbeat = frames.make(EventStream.heartbeat)
+        unsafe messageEnd = frames.make("\n")
+        // These two belong to no client.
+        countedFrameBytes = frames.bytesInUse
+    }
+
+    deinit { unsafe matched.deallocate() }
+
+    /// A topic's queue. A new one waits for its turn.
+    mutating func topicQueue(of topic: UInt32) -> TopicQueue {
+        if let queue = queues[topic] { return queue }
+        let queue = spareQueues.popLast() ?? TopicQueue()
+        (queue.topic, queue.seen) = (topic, order)
+        queue.isOfKey = self.topic(of: queue).isKey
+        queues[topic] = queue
+        giveTurn(to: queue)
+        return queue
+    }
+
+    func topic(of queue: TopicQueue) -> Topic {
+        topics.topic(of: topics.firstSubscription(ofTopic: queue.topic))
+    }
+
+    /// The queue's events are dropped in its next turn.
+    mutating func abandon(_ queue: TopicQueue) {
+        (queue.isAbandoned, queue.nextListener) = (true, TopicIndex.none)
+        queues[queue.topic] = nil
+    }
+
+    mutating func giveTurn(to queue: TopicQueue) {
+        if let lastInTurn { lastInTurn.nextInTurn = queue } else { firstInTurn = queue }
+        lastInTurn = queue
+        turnCount += 1
+    }
+
+    mutating func takeTurn() -> TopicQueue? {
+        guard let queue = firstInTurn else { return nil }
+        firstInTurn = queue.nextInTurn.take()
+        turnCount -= 1
+        if turnCount == 0 { lastInTurn = nil }
+        return queue
+    }
+
+    mutating func nextStreamSerial() -> UInt32 {
+        streamSerial &+= 1
+        return streamSerial
+    }
+
+    /// The serial number of the next catch-up request: 24 bits, never 0.
+    mutating func nextAskSerial() -> UInt32 {
+        askSerial = askSerial >= 0xFF_FFFF ? 1 : askSerial + 1
+        return askSerial
+    }
+
+    /// Visits the first `most` topics of a stream.
+    func forEachTopic(of stream: UInt32, most: Int = .max, _ visit: (Topic) -> Void) {
+        var (next, left) = unsafe (slots.place(stream).pointee.firstSubscription, most)
+        while next != TopicIndex.none, left > 0 {
+            visit(topics.topic(of: next))
+            (next, left) = unsafe (topics.subscription(next).pointee.nextOfStream, left - 1)
+        }
+    }
+
+    /// A random number below `bound`, for jitter.
+    mutating func roll(_ bound: UInt64) -> UInt64 {
+        random ^= random << 13
+        random ^= random >> 7
+        random ^= random << 17
+        return bound == 0 ? 0 : random % bound
+    }
+}
+
+/// What has arrived for a shard's subscribers, in order: events, catch-up pages, and notices of lost
+/// events.
+@safe struct FanOutQueue: ~Copyable {
+    @safe enum Item {
+        case event(UnsafeMutablePointer<Frame>)
+        /// An `EventPage`.
+        case page(UnsafeMutableRawPointer)
+        case lost(from: Int)
+    }
+
+    private var items: UnsafeMutablePointer<Item>
+    private var capacity = 64
+    private var first = 0
+    private(set) var count = 0
+
+    init() { unsafe items = .allocate(capacity: capacity) }
+
+    deinit { unsafe items.deallocate() }
+
+    mutating func append(_ item: Item) {
+        if count == capacity { grow() }
+        unsafe (items + (first + count) & (capacity - 1)).initialize(to: item)
+        count += 1
+    }
+
+    mutating func popFirst() -> Item? {
+        guard count > 0 else { return nil }
+        let item = unsafe items[first]
+        first = (first + 1) & (capacity - 1)
+        count -= 1
+        return item
+    }
+
+    /// Undoes the last `popFirst`.
+    mutating func putBack(_ item: Item) {
+        if count == capacity { grow() }
+        first = (first - 1) & (capacity - 1)
+        count += 1
+        unsafe items[first] = item
+    }
+
+    private mutating func grow() {
+        let larger = UnsafeMutablePointer<Item>.allocate(capacity: capacity * 2)
+        for place in 0..<count {
+            unsafe (larger + place).initialize(to: items[(first + place) & (capacity - 1)])
+        }
+        unsafe items.deallocate()
+        unsafe items = unsafe larger
+        capacity *= 2
+        first = 0
+    }
+}

@@ -1,0 +1,186 @@
+import Keyspace
+import Storage
+
+/// The events that wait for the subscribers of one topic on this shard. An idle topic has no queue.
+///
+/// Delivery goes in *rounds*. A round visits each subscriber once, and gives it all the round's
+/// events that it lacks. While delivery keeps up, new events join the round that is under way.
+///
+/// ```
+/// events   … │ every subscriber gets these │ joined during the round │ for later rounds
+///            ▲ first                       ▲ done                    ▲ taken
+/// ```
+@safe final class TopicQueue {
+    @safe struct Event {
+        let frame: UnsafeMutablePointer<Frame>
+        let order: EventOrder
+        var queuedMs: UInt64
+        /// Another topic's queue has the frame too.
+        let isShared: Bool
+        /// A message that this node had to drop. Its subscribers get `lagged`.
+        let isLost: Bool
+        /// How many earlier events of the key this one replaces in this queue.
+        var skipped: UInt32 = 0
+        /// If those were entries of a log: the offset before the first.
+        var logFrom: LogOffset? = nil
+
+        /// How many changes a subscriber misses with this event.
+        var changeCount: UInt32 { unsafe 1 &+ skipped &+ frame.pointee.skipped }
+        /// Enough for the data with its id, its framing and `lagged`.
+        var bytes: Int { unsafe Int(frame.pointee.dataEnd - frame.pointee.dataStart) + 96 }
+        var messageBytes: Int { unsafe frame.pointee.isMessage && !isLost ? bytes : 0 }
+    }
+
+    /// Some events as one stream got them, in one frame. Streams at the same place share it.
+    @safe struct Batch {
+        let events: Range<Int>
+        let format: Subscriber.Format
+        let frame: UnsafeMutablePointer<Frame>
+        let byteCount: UInt32
+    }
+
+    /// If events wait for this long, delivery is behind.
+    private static let behindMs: UInt64 = 50
+
+    var topic = TopicIndex.none
+    var isOfKey = false
+    /// The topic has no subscribers left, or they have all restarted.
+    var isAbandoned = false
+    var nextInTurn: TopicQueue?
+    /// Set while publishers wait for this queue.
+    var fullTopic: FullTopics.Name?
+
+    private(set) var events: [Event] = []
+    private var first = 0
+    private var done = 0
+    private(set) var taken = 0
+    private var takenBytes = 0
+    private var laterBytes = 0
+    private(set) var messageBytes = 0
+    private var unconflatedCount = 0
+    /// A stream may have got the events up to this one ahead of their round.
+    var seen = EventOrder()
+
+    /// The subscription that the round visits next; none between two rounds.
+    var nextListener = TopicIndex.none
+    var visitedCount = 0
+    /// How many of the visited streams had not yet sent their earlier events.
+    var backedUpCount = 0
+    /// One of those has filled half of its buffer.
+    var hasHalfFullStream = false
+    /// Until this time, rounds take no events, and only count the streams that are backed up.
+    var pausedUntilMs: UInt64 = 0
+    var batches: [Batch] = []
+
+    var count: Int { events.count - first }
+
+    func append(_ event: Event) {
+        events.append(event)
+        laterBytes += event.bytes
+        messageBytes += event.messageBytes
+        unconflatedCount += 1
+    }
+
+    /// The index of the first event after `order`.
+    func index(after order: EventOrder) -> Int {
+        var (low, high) = (first, events.count)
+        while low < high {
+            let middle = (low + high) / 2
+            if events[middle].order.isAfter(order) { high = middle } else { low = middle + 1 }
+        }
+        return low
+    }
+
+    // MARK: Rounds
+
+    /// Begins or continues a round, with as many events as fit `bytesMax`, and at least one.
+    func fillRound(bytesMax: Int, nowMs: UInt64) {
+        let begins = visitedCount == 0
+        defer { if begins { done = taken } }
+        guard nowMs >= pausedUntilMs else { return }
+        guard begins || first < taken && nowMs &- events[first].queuedMs < Self.behindMs else {
+            return
+        }
+        while taken < events.count {
+            let bytes = events[taken].bytes
+            guard taken == first || takenBytes + bytes <= bytesMax else { return }
+            (takenBytes, laterBytes, taken) = (takenBytes + bytes, laterBytes - bytes, taken + 1)
+        }
+    }
+
+    /// Removes the events that every subscriber has, or all if the queue is abandoned.
+    func endRound(_ frames: inout FramePool, delivered: (Event) -> Void) {
+        let end = isAbandoned ? events.count : done
+        for place in first..<end {
+            let event = events[place]
+            takenBytes -= event.bytes
+            messageBytes -= event.messageBytes
+            if !isAbandoned { delivered(event) }
+            unsafe frames.release(event.frame)
+        }
+        while let batch = batches.popLast() { unsafe frames.release(batch.frame) }
+        (first, visitedCount, backedUpCount, hasHalfFullStream) = (end, 0, 0, false)
+        guard 2 * first >= events.count else { return }
+        events.removeFirst(first)
+        (first, taken) = (0, max(0, taken - first))
+    }
+
+    // MARK: Conflation
+
+    /// Whether the events for later rounds wait too long, and are more than one round can take.
+    func isBehind(roundBytes: Int, nowMs: UInt64) -> Bool {
+        guard taken < events.count else { return false }
+        return nowMs &- events[taken].queuedMs >= Self.behindMs
+            && (laterBytes > roundBytes || events[taken].skipped > 0)
+    }
+
+    /// Among the events for later rounds, the last of each key replaces the others. A pass runs only
+    /// if half of these events are new, so its cost for each event is constant.
+    func conflate(beyond bytes: Int = 0, _ frames: inout FramePool) {
+        guard laterBytes > bytes, 2 * unconflatedCount >= events.count - taken else { return }
+        unconflatedCount = 0
+        var newest: [UInt64: Int] = [:]
+        var kept = events.count
+        for place in (taken..<events.count).reversed() {
+            let event = events[place]
+            if event.messageBytes == 0 {
+                let key = unsafe event.frame.pointee.hash ^ (event.isLost ? 1 : 0)
+                if let later = newest[key], replace(event, by: later) {
+                    laterBytes -= event.bytes
+                    unsafe frames.release(event.frame)
+                    continue
+                }
+                newest[key] = kept - 1
+            }
+            kept -= 1
+            events[kept] = event
+        }
+        events.removeSubrange(taken..<kept)
+    }
+
+    private func replace(_ event: Event, by later: Int) -> Bool {
+        let (old, new) = unsafe (event.frame, events[later].frame)
+        let logHead = unsafe LogEventHead(in: FramePool.text(old))
+        guard unsafe FramePool.key(old).elementsEqual(FramePool.key(new)),
+            unsafe (logHead == nil) == (LogEventHead(in: FramePool.text(new)) == nil),
+            // Who may see the earlier event may not see the later one.
+            unsafe old.pointee.owner == new.pointee.owner
+        else { return false }
+        if let logHead {
+            // Readers take the entries from the log instead. The reader of a prefix keeps no offset,
+            // so it would read an entry again that it has got in another way.
+            guard isOfKey || !event.isShared && event.order.isAfter(seen) else { return false }
+            events[later].logFrom = event.logFrom ?? logHead.before
+        }
+        events[later].skipped &+= event.changeCount
+        events[later].queuedMs = event.queuedMs
+        return true
+    }
+}
+
+/// The place of an event among all that have reached this shard. The number wraps around.
+struct EventOrder: BitwiseCopyable {
+    var number: UInt32 = 0
+
+    func isAfter(_ other: EventOrder) -> Bool { Int32(bitPattern: number &- other.number) > 0 }
+}

@@ -1,0 +1,43 @@
+import Machine
+
+/// What a shard needs to work with the others: messages that found a mailbox full, and replies that
+/// are pending because another thread makes them.
+@safe struct Mail: ~Copyable {
+    /// Replies that are pending, or that wait for earlier ones.
+    var pending: PendingReplies
+    /// The buffer for a reply that must wait for earlier ones.
+    let deferBuffer: UnsafeMutablePointer<UInt8>
+    /// The slot of the deferred reply that is being written; `none` means the connection's last
+    /// slot.
+    var deferringPlace = PendingReplies.none
+    let askedReads: UnsafeMutablePointer<AskedRead>
+    /// This turn's answers to other shards that reveal a write: they leave after the commit point.
+    var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
+    /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.
+    var postponed: [(inout Shard) -> Void] = []
+    /// The work of `after(ms:)`, and when the first is due; `.max` if there is none.
+    var timers: [(dueMs: UInt64, step: (inout Shard) -> Void)] = []
+    var timersDueMs = UInt64.max
+    /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
+    /// The work may go on after its client has left, so the connection limit does not bound it.
+    var prefixRequests = FairShares(countMax: 256)
+    /// The requests about many groups that this shard has asked for, or serves.
+    var gatherings = 0
+    /// Answers to each shard that found its mailbox full.
+    var backlogs: [[UnsafeRawBufferPointer]]
+    /// In this turn a request waits for room in the mailbox of its key's shard.
+    var awaitsMailRoom = false
+
+    static func make(_ start: ShardStart) throws(SystemError) -> Mail {
+        unsafe Mail(
+            pending: try PendingReplies.make(countedIn: start.state.pointee.clientMemory),
+            shards: start.state.pointee.shardCount)
+    }
+
+    private init(pending: consuming PendingReplies, shards: Int) {
+        self.pending = pending
+        unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
+        unsafe askedReads = .allocate(capacity: PlainRead.aheadMax)
+        unsafe backlogs = unsafe Array(repeating: [], count: shards)
+    }
+}

@@ -1,0 +1,120 @@
+import Buffers
+import Keyspace
+
+/// The messages between shards. Each begins with its kind; the rest is plain data, written in
+/// place in the mailbox.
+enum Message {
+    enum Kind: UInt32 {
+        case connection = 1
+        case work
+        case answer
+        case list
+        case page
+        case login
+        case forgetLogin
+        case order
+        case survey
+        case task
+        case listen
+        case ask
+        case catchUpPage
+        case event
+        case lost
+        case command
+        case commandReply
+        case lock
+        case release
+        case read
+        case readAnswer
+        case invalidated
+        case abandoned
+        case strong
+    }
+
+    /// The most bytes that a request takes as a message, unless heads may be longer than by
+    /// default: the parts of its head that are sent along, and a value.
+    static let requestBytesMax = ReplyMemory.inlineBytesMax + 16 * 1024
+
+    struct Connection {
+        var kind = Kind.connection
+        var fd: Int32
+        var listener: UInt32
+    }
+
+    @safe struct Work {
+        var kind = Kind.work
+        var work: TableWork.Kind
+        var form: TableWork.Form
+        var contentType: UInt16
+        var needsSync: Bool
+        var isHead: Bool
+        var argument: TableWork.Argument.Kind
+        var asker: Asker
+        var table: TableNumber
+        var hash: UInt64
+        var ticket: UInt64
+        var ttlMs: Int64
+        var keyCount: UInt32
+        /// -1: the request has no such field.
+        var ifMatchCount: Int32
+        var argumentCount: UInt32
+        var valueCount: UInt32
+        /// A separate allocation with the value, which the receiver frees. Nil: the value follows
+        /// the message.
+        var valueMemory: UnsafeMutableRawPointer?
+    }
+
+    /// A GET of a key in an open table, without fields that change the reply. The key
+    /// follows.
+    struct Read {
+        var kind = Kind.read
+        var table: TableNumber
+        var hash: UInt64
+        var ticket: UInt64
+        var asker: Asker
+    }
+
+    /// The whole HTTP reply to a `Read`, from its status line on.
+    struct ReadAnswer {
+        var kind = Kind.readAnswer
+        var count: UInt32
+        var ticket: UInt64
+    }
+
+    @safe struct Answer {
+        var kind = Kind.answer
+        var status: UInt16
+        var hasTag: Bool
+        /// With a reason, the body is the error's sentence, and no JSON yet.
+        var reason: Outcome.Reason
+        var extras: AnswerExtras
+        var ticket: UInt64
+        var version: UInt64
+        var stamp: UInt64
+        var bodyCount: UInt32
+        /// A reference to a long body, which the receiver takes over. Nil: the body follows the
+        /// message.
+        var long: UnsafeMutableRawPointer?
+    }
+
+    /// Requests a page of a table's records, in key order. The prefix follows, then the key after
+    /// which the page begins.
+    struct List {
+        var kind = Kind.list
+        var connection: UInt32
+        /// Distinguishes this listing from earlier ones of the same slot.
+        var serial: UInt32
+        var table: TableNumber
+        var withRecords: Bool
+        var asker: Asker
+        var prefixCount: UInt32
+        var afterCount: UInt32
+    }
+
+    @safe struct Page {
+        var kind = Kind.page
+        var connection: UInt32
+        var serial: UInt32
+        var page: ListingPage
+    }
+}

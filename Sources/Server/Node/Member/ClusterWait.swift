@@ -1,0 +1,31 @@
+/// Why a connection's input waits for other nodes.
+enum ClusterWait: Equatable {
+    /// Until this node has the write lease of the group, or with nil the common lease.
+    case lease(group: Int?)
+    /// Until this node has caught up with the strong log.
+    case agreement(session: UInt64)
+    /// Until this node has the write that `X-Needletail-Token` names.
+    case write(wait: UInt64)
+    /// Until other nodes have answered the commands that were passed to them.
+    case passedCommands
+}
+
+extension Shard {
+    /// Parses none of the connection's input until `endWait`.
+    mutating func awaitCluster(_ line: Line, _ wait: ClusterWait) {
+        line.flags.insert(.awaitsCluster)
+        peers.waits[line.number] = wait
+    }
+
+    /// Lets a connection go on, and returns it. nil: it has closed, and another connection may have
+    /// its slot by now.
+    @discardableResult
+    mutating func endWait(of number: UInt32, _ wait: ClusterWait) -> Line? {
+        guard peers.waits[number] == wait else { return nil }
+        peers.waits[number] = nil
+        let line = transport.line(number)
+        guard line.flags.remove(.awaitsCluster) != nil, line.state == .open else { return nil }
+        makeRunnable(line)
+        return line
+    }
+}

@@ -1,0 +1,87 @@
+import HTTPAPI
+import Replication
+import Storage
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+import Wire
+
+/// Requests about the cluster, from clients and from other nodes.
+extension Shard {
+    var filePort: FilePort { FilePort(peers.exchange) }
+
+    /// All members; empty: the node is alone.
+    var clusterNodes: [ClusterView.Node] {
+        mutating get { peers.exchange.view.withLock { $0?.nodes ?? [] } }
+    }
+
+    mutating func member(named id: UnsafeRawBufferPointer) -> ClusterView.Node? {
+        clusterNodes.first { node in
+            unsafe id.elementsEqual(node.nodeID.utf8)
+                || id.elementsEqual(Self.clusterID(node.nodeID).utf8)
+        }
+    }
+
+    /// The node's id in the forty hexadecimal digits that cluster clients expect.
+    static func clusterID(_ nodeID: String) -> String {
+        var text = ""
+        for byte in nodeID.utf8 {
+            text += byte < 16 ? "0" : ""
+            text += String(byte, radix: 16)
+        }
+        return String((text + String(repeating: "0", count: 40)).prefix(40))
+    }
+
+    /// `CLUSTER FORGET`: a member is gone for good.
+    mutating func forgetNode(_ origin: Origin) { peers.exchange.send(.forget(origin)) }
+
+    /// `CLUSTER FORGET` with FORCE, for when the remaining members are not a majority.
+    mutating func regroup(without gone: [Origin]) {
+        peers.exchange.send(.regroup(without: gone))
+    }
+
+    /// Why this node is not ready to serve as a member; nil if it is.
+    var clusterRefusal: ErrorText? { peers.exchange.refusal(atMs: turn.nowMs) }
+
+    /// Makes this shard one of a single node, and releases all that waits for other members.
+    mutating func stopReplicating() {
+        store.outbox.isReplicating = false
+        unsafe state.pointee.redisAdmin.set(.cluster, false)
+        store.outbox.changes = []
+        peers.unsafeChanges = []
+        store.outbox.unsafeBytes = 0
+        store.outbox.late = [:]
+        store.outbox.spliced = [:]
+        peers.transfers = []
+        peers.syncs = []
+        peers.walks = [:]
+        giveUpStrongRequests()
+        breakFlows(with: nil)
+        let leaseWaiters = peers.leaseWaiters
+        peers.leaseWaiters.barriers = []
+        peers.leaseWaiters.receiptSteps = [:]
+        peers.leaseWaiters.querySteps = [:]
+        for step in leaseWaiters.receiptSteps.values { step(&self, Receipts(count: 0, others: 0)) }
+        for step in leaseWaiters.querySteps.values { step(&self, nil) }
+        peers.isDiskFull = false
+        peers.absences = [:]
+        setBlock(nil)
+        resumeAsLeader(hasMajority: true)
+        peers.leaseWaiters.isOpen = false
+        setBlocks(slow: [], refused: [])
+        openLeases(of: .all)
+        peers.groupWaiters.open = []
+    }
+}
+
+extension ClusterExchange {
+    func refusal(atMs nowMs: UInt64) -> ErrorText? {
+        guard let view = self.view.withLock({ $0 }) else {
+            return nowMs < expectedUntilMs.load(ordering: .relaxed)
+                ? "The node runs alone, but a cluster lists its address: see its log" : nil
+        }
+        if let trouble = view.trouble { return ErrorText(trouble) }
+        return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
+    }
+}

@@ -1,0 +1,40 @@
+import Cluster
+import Journal
+import Keyspace
+import Replication
+import Storage
+
+extension Shard {
+    mutating func beginAudit() { peers.exchange.send(.audit) }
+
+    /// Replaces or drops a record that an audit found to differ, unless it was written since.
+    mutating func mend(_ entry: Entry, seen: Stamp, drops: Bool) {
+        unsafe entry.value.withUnsafeBytes { bytes in
+            guard var record = unsafe JournalRecord(travelled: bytes),
+                let table = unsafe store.table(record.space, record.table)
+            else { return }
+            let key = unsafe Key(table, record.key, store.keyspace.hashing)
+            // The next audit finds what has to wait.
+            guard store.keyspace.lastVersion(of: key)?.stamp ?? seen == seen,
+                !hasLocks || !mustWait(key.hash),
+                store.hasJournalRoom(changes: 2, valueBytes: bytes.count)
+            else { return }
+            guard drops else {
+                if seen >= record.stamp { store.keyspace.forget(key, upTo: seen) }
+                return merge(record)
+            }
+            // An eviction leaves no tombstone. This one must not reach the other nodes.
+            record.kind = .evicted
+            store.outbox.isReplicating = false
+            merge(record)
+            store.outbox.isReplicating = true
+        }
+    }
+
+    /// For tests of the audit: changes the last byte of a value on this node alone, or drops it.
+    mutating func damage(_ name: RecordName, drops: Bool) {
+        guard var entry = store.entry(of: name) else { return }
+        if !drops { entry.value[entry.value.count - 1] ^= 1 }
+        mend(entry, seen: entry.stamp, drops: drops)
+    }
+}

@@ -1,0 +1,83 @@
+import Monitoring
+import Replication
+import Storage
+import Cluster
+import Keyspace
+
+/// Passes the committed changes in the store's outbox to the cluster thread.
+extension Shard {
+    /// Sends the changes that are now committed. Called after the commit point.
+    mutating func sendChanges() {
+        if acceptsNoMoreRequests {
+            _ = flushChanges()
+        } else if !store.outbox.late.isEmpty, turn.nowMs >= store.outbox.lateDueMs,
+            !peers.isSendingWhole
+        {
+            transferLate()
+        }
+        sendSafeChanges()
+        if !peers.transfers.isEmpty { tendTransfers() }
+        answerSyncs()
+        if peers.isDiskFull != (metrics.counters.diskTrouble != 0) {
+            peers.isDiskFull.toggle()
+            peers.exchange.send(.disk(shard: number, isFull: peers.isDiskFull))
+        }
+        if !peers.leaseWaiters.barriers.isEmpty { passBarriers() }
+    }
+
+    mutating func sendSafeChanges() {
+        let limit = store.deliverable
+        if !store.outbox.changes.isEmpty {
+            let bytes = store.outbox.changes.reduce(0) { $0 + $1.value.count }
+            peers.unsafeChanges.append((store.keyspace.position, store.outbox.changes, bytes))
+            store.outbox.unsafeBytes += bytes
+            store.outbox.changes = []
+        }
+        while let first = peers.unsafeChanges.first, first.position <= limit {
+            peers.exchange.queue(.changed(first.entries))
+            peers.hasQueued = true
+            peers.sentCount += UInt64(first.entries.count)
+            store.outbox.unsafeBytes -= first.bytes
+            peers.unsafeChanges.removeFirst()
+        }
+    }
+
+    /// Called after the turn's replies are sent, because the woken thread may preempt this shard.
+    @inline(never)
+    mutating func wakeClusterThread() {
+        peers.hasQueued = false
+        flushFlows()
+        peers.exchange.wakeThread()
+    }
+
+    // MARK: Syncs
+
+    mutating func beginSync(_ number: UInt64) {
+        let flush = flushChanges()
+        let stamp = store.keyspace.step(at: turn.wallMs)
+        let position = store.keyspace.position
+        peers.syncs.append(
+            Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
+        if let journal = unsafe store.journal {
+            unsafe journal.pointee.wantSync(upTo: position, from: 0)
+        }
+    }
+
+    private mutating func answerSyncs() {
+        while let first = peers.syncs.first, let journal = unsafe store.journal,
+            unsafe journal.pointee.covers(first.position, from: 0),
+            peers.isDone(first.flush)
+        {
+            peers.exchange.send(.synced(number: first.number, first.stamp))
+            peers.syncs.removeFirst()
+        }
+    }
+}
+
+extension Shard {
+    /// The number of changes sent to the cluster thread, and of those that are still to be sent.
+    var notedChangeCount: UInt64 {
+        let count = peers.unsafeChanges.reduce(store.outbox.changes.count) { $0 + $1.entries.count }
+        return peers.sentCount + UInt64(count)
+    }
+}

@@ -1,0 +1,204 @@
+import HTTPAPI
+import Replication
+import Storage
+import Buffers
+import Cluster
+import Keyspace
+import Wire
+
+/// Strong requests of HTTP and WebSocket, and the change of a table's consistency.
+extension Shard {
+    /// A request may raise the consistency of its table. Only a read may lower it. nil stands for
+    /// a table that this node does not know.
+    mutating func needsAgreement(
+        _ table: TableNumber?, _ wanted: TableConsistency, isRead: Bool
+    ) -> Bool {
+        if wanted == .strong { return store.isInCluster }
+        if isRead, wanted == .eventual { return false }
+        guard let table else { return store.isInCluster && store.limits.isStrongByDefault }
+        return store.isStrong(table)
+    }
+
+    @inline(never)
+    mutating func needsAgreement(_ work: TableWork) -> Bool {
+        needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
+    }
+
+    /// Requests can wait for other nodes for seconds, so they leave a quarter of the reply slots
+    /// free.
+    var mayWaitForCluster: Bool {
+        mutating get { mail.pending.hasFree(PendingReplies.capacity / 4) }
+    }
+
+    /// Whether client memory has room for a copy of a request. Short requests always pass, because
+    /// the reply slots limit their number.
+    mutating func mayPropose(bytes: Int) -> Bool {
+        if bytes <= Key.bytesMax || clientMemory.hasRoom(bytes) { return true }
+        replyMemory.callForRoom()
+        return false
+    }
+
+    /// Proposes a connection's work. The outcome is delivered to the ticket.
+    @inline(never)
+    mutating func propose(_ work: TableWork, from line: Line, ticket: UInt64) {
+        if let place = mail.pending.place(of: ticket), case .line = mail.pending.recipient(place) {
+            let places = unsafe mail.pending.places
+            unsafe places[Int(place)].shape.insert(.agreed)
+            // A later eventual request could overtake this strong one.
+            if !store.isStrong(work.table) { pause(line, until: ticket) }
+        }
+        propose(work, ticket: ticket)
+    }
+
+    /// Proposes work on a table that this node does not know. A strong write on another node may
+    /// have just created the table. False: too many requests wait.
+    @inline(never)
+    mutating func propose(
+        _ work: TableWork, inUnknown table: UnsafeRawBufferPointer, _ line: Line,
+        _ shape: ReplyShape
+    ) -> Bool {
+        guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return false }
+        let (kept, name) = (KeptWork(work), unsafe Array(table))
+        let ticket = awaitAnswer(line, shape.union(.agreed), pauses: true)
+        let request = StrongRequest(then: { shard, isAgreed in
+            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
+            guard isAgreed, let table else {
+                let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
+                return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
+            }
+            var work = kept.work
+            work.table = table
+            work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key)
+            shard.propose(work, ticket: ticket)
+        })
+        propose(request, bytes: kept.byteCount, on: number)
+        return true
+    }
+
+    mutating func propose(_ work: TableWork, ticket: UInt64) {
+        let (kept, asker) = (KeptWork(work), number)
+        let request = StrongRequest(
+            [.init(table: work.table, key: unsafe Array(work.key))],
+            writes: work.kind != .get && work.kind != .check,
+            growthBytes: work.grows ? kept.byteCount : 0,
+            run: { $0.draft(kept, for: asker, ticket: ticket) },
+            fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
+        propose(
+            request, bytes: kept.byteCount, on: unsafe store.shard(of: work.key, in: work.table))
+    }
+
+    private mutating func draft(
+        _ kept: KeptWork, for asker: Int, ticket: UInt64
+    ) -> StrongRequest.Reply {
+        var outcome = runWork(kept.work)
+        let (owners, replicas) = (store.owners, peers.replicas)
+        let isRead = kept.work.kind == .get || outcome.status == .preconditionFailed
+        if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
+            outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
+        }
+        let body = SharedBytes(outcome.bodyCount(owners), countedIn: clientMemory) {
+            guard case .stored(let text) = outcome.body else {
+                return outcome.writeBody(owners, into: &$0)
+            }
+            text.write(replicas: replicas, into: &$0)
+        }
+        if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }
+        return { [outcome] shard in
+            shard.answer(kept, outcome, to: asker, ticket: ticket)
+            withExtendedLifetime(body) {}
+        }
+    }
+
+    private mutating func answer(
+        _ kept: KeptWork, _ outcome: Outcome, to asker: Int, ticket: UInt64
+    ) {
+        if kept.work.form == .value { countUse(kept.work, outcome) }
+        sendAnswer(outcome, to: asker, ticket: ticket)
+    }
+
+    static func outcome(of failure: StrongRequest.Failure) -> Outcome {
+        switch failure {
+        case .noMajority: .error(.serviceUnavailable, noMajority)
+        case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
+        case .notHere: .refused(.moved)
+        case .outOfMemory: .outOfMemory
+        case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
+        case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")
+        }
+    }
+
+    // MARK: Changing a table's consistency
+
+    /// Calls `step` at the write leader, with nil if the table's consistency may change, or with
+    /// the refusal.
+    mutating func checkConsistencyChange(
+        of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        // A member that missed the change would go on with eventual writes.
+        let absent = Outcome.error(
+            .serviceUnavailable,
+            "This table rule can change only while all nodes are up: nothing was changed")
+        let isWaiting = afterAgreement { shard, isAgreed in
+            guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
+                return step(&shard, absent)
+            }
+            shard.withMajority { shard, hasMajority in
+                hasMajority ? shard.checkEmpty(table, step) : step(&shard, absent)
+            }
+        }
+        if !isWaiting { step(&self, Self.outcome(of: .noMajority)) }
+    }
+
+    private mutating func checkEmpty(
+        _ table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
+    ) {
+        pinLease()
+        let finish = { (shard: inout Shard, result: Result<TableSizes, GatherFailure>) in
+            switch result {
+            case .success(let found):
+                let full = Outcome.error(
+                    .conflict,
+                    "Only an empty table can change its consistency or stop being spread")
+                step(&shard, found.tables.isEmpty ? nil : full)
+            case .failure(let failure): step(&shard, .error(.serviceUnavailable, failure.sentence))
+            }
+            shard.unpinLease()
+        }
+        let census = unsafe TableCensus(.anyRecord(Array(store.tableName(table))))
+        if store.isSpread(table) {
+            return gather(census, from: .all, having: [.heard, .agreed], then: finish)
+        }
+        runOnAllShards(census) { finish(&$0, .success(TableSizes(joining: $1))) }
+    }
+}
+
+/// A `TableWork` that owns a copy of its bytes.
+@safe private final class KeptWork {
+    let work: TableWork
+    let byteCount: Int
+
+    init(_ original: TableWork) {
+        var count = 0
+        func copy(_ bytes: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+            let own = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes.count, alignment: 8)
+            unsafe own.copyMemory(from: bytes)
+            count += bytes.count
+            return UnsafeRawBufferPointer(own)
+        }
+        var work = original
+        work.isDraft = true
+        unsafe work.key = copy(original.key)
+        unsafe work.value = copy(original.value)
+        unsafe work.ifMatch = original.ifMatch.map(copy)
+        if work.argument.kind != .none { unsafe work.argument.bytes = copy(work.argument.bytes) }
+        self.work = work
+        byteCount = count
+    }
+
+    deinit {
+        unsafe work.key.deallocate()
+        unsafe work.value.deallocate()
+        unsafe work.ifMatch?.deallocate()
+        if work.argument.kind != .none { unsafe work.argument.bytes.deallocate() }
+    }
+}

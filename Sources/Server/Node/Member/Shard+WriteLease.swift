@@ -1,0 +1,274 @@
+import HTTPAPI
+import Replication
+import Storage
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+import Wire
+
+/// One shard's work that waits for the lease, for barriers or for acknowledgements. Each waiting
+/// step has a pending-reply slot or a slot in the account service, which bounds their number.
+struct LeaseWaiters {
+    enum Condition {
+        /// The transactions of this round have ended. `isCommon`: so have the common lease's users.
+        case closed(round: UInt32, isCommon: Bool)
+        /// The requests that waited for locks, up to this number, have run.
+        case unlocked(Int)
+        /// The long writes that began until this time have ended.
+        case finished(sinceMs: UInt64)
+        case idle(GroupSet)
+        /// The thread has the changes that were flushed.
+        case sent(Peers.Flush)
+        case synced(CommitPosition, untilMs: UInt64)
+    }
+
+    enum Status { case here, waits, refused(WriteBlock) }
+
+    var isOpen = false
+    var block: WriteBlock?
+    var hasAsked = false
+    var openedTurn: UInt32 = 0
+    /// How many admitted changes of accounts and rules are running.
+    var users = 0
+    var steps: [(inout Shard, _ hasMajority: Bool) -> Void] = []
+    /// The tickets of blocked clients that were woken while the lease was refused.
+    var woken: [UInt64] = []
+    var barriers: [(number: UInt64, condition: Condition)] = []
+    var receiptSteps: [UInt64: (inout Shard, Receipts) -> Void] = [:]
+    var querySteps: [UInt64: (inout Shard, Int?) -> Void] = [:]
+    /// The answers to a query, until its step runs.
+    var connectionRows: [UInt64: [Origin: ConnectionRows]] = [:]
+    var lastWait: UInt64 = 0
+
+    /// Why writes that read first are refused.
+    var refusal: WriteBlock? { block == .slow ? nil : block }
+}
+
+/// A read-modify-write runs only while this node is the cluster's write leader. See `WriteLease`.
+extension Shard {
+    var receiptWaitCount: Int { mutating get { peers.leaseWaiters.receiptSteps.count } }
+
+    /// How long a change of access rights waits for a live member to acknowledge it.
+    private static var receiptWaitMs: Int64 { 10_000 }
+
+    /// What `Outcome.Body.moved` is in RESP.
+    static var notHereReply: String { "-TRYAGAIN \(WriteBlock.moved.sentence)\r\n" }
+    static var noMajority: StaticString { WriteBlock.noMajority.sentence }
+    static var unconfirmed: StaticString {
+        "No majority of the nodes confirmed the change: it may still take effect"
+    }
+
+    /// Call when a write is refused. The other reasons are on the list of problems while they last.
+    @inline(never)
+    static func reportRefusal(_ block: WriteBlock?) {
+        guard block == .noMajority || block == .noMajorityOfGroup else { return }
+        problems.begin(
+            .noMajority, "Writes were refused for lack of a majority in the last minute.",
+            forMs: Problem.recentMs)
+    }
+
+    // MARK: Waiting for the lease
+
+    /// Whether this node is the write leader, and so may run a write. If not, it asks to become the
+    /// write leader. A plain write, which does not read first, goes on without a lease that is slow
+    /// or out of reach. `group` comes from `leaseGroup`.
+    @inline(never)
+    mutating func requestLease(_ group: Int? = nil, isPlain: Bool = false) -> LeaseWaiters.Status {
+        guard store.isInCluster else { return .here }
+        if let group { return requestLease(ofGroup: group, isPlain: isPlain) }
+        if let block = peers.leaseWaiters.refusal {
+            return isPlain && !block.refusesAll ? .here : .refused(block)
+        }
+        let isOpen = peers.leaseWaiters.isOpen
+        if isOpen, turn.nowMs < peers.exchange.leaseUntilMs.load(ordering: .acquiring) {
+            return .here
+        }
+        if !peers.leaseWaiters.hasAsked { peers.exchange.send(.wantLease(anew: isOpen)) }
+        peers.leaseWaiters.hasAsked = true
+        return isPlain && peers.leaseWaiters.block == .slow ? .here : .waits
+    }
+
+    @inline(never)
+    mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
+        requestLease(unsafe leaseGroup(of: work.key, in: work.table))
+    }
+
+    /// The reply to a client's write while this node takes none at all.
+    var writeRefusal: Outcome? {
+        guard let block = peers.leaseWaiters.block, block.refusesAll else { return nil }
+        return .refused(block)
+    }
+
+    /// Call after `requestLease` has failed. Calls `then` once this node is the write leader, or
+    /// with the reason why it cannot be.
+    mutating func asLeader(
+        _ group: Int? = nil, _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        let step = { (shard: inout Shard, block: WriteBlock?) in
+            Self.reportRefusal(block)
+            then(&shard, block)
+        }
+        if let group { return peers.groupWaiters.steps.append((group, step)) }
+        peers.leaseWaiters.steps.append { shard, _ in
+            let refusal = shard.peers.leaseWaiters.refusal
+            step(&shard, refusal)
+        }
+    }
+
+    /// Asks all members to make this node the write leader. Calls `then` with whether a majority
+    /// has answered.
+    mutating func withMajority(_ then: @escaping (inout Shard, _ hasMajority: Bool) -> Void) {
+        guard store.isInCluster else { return then(&self, true) }
+        let step = { (shard: inout Shard, hasMajority: Bool) in
+            if !hasMajority { Self.reportRefusal(shard.peers.leaseWaiters.refusal ?? .noMajority) }
+            then(&shard, hasMajority)
+        }
+        guard peers.leaseWaiters.refusal == nil else { return step(&self, false) }
+        peers.leaseWaiters.steps.append(step)
+        peers.exchange.send(.wantLease(anew: true))
+    }
+
+    /// This node stays the write leader from `pinLease` until `unpinLease`.
+    mutating func pinLease() { peers.leaseWaiters.users += 1 }
+    mutating func unpinLease() { peers.leaseWaiters.users -= 1 }
+
+    mutating func resumeAsLeader(hasMajority: Bool) {
+        peers.leaseWaiters.isOpen = true
+        peers.leaseWaiters.openedTurn = turn.number
+        takeNewRules()
+        serveWaiting()
+        runSteps(hasMajority: hasMajority)
+        wakeLines()
+    }
+
+    mutating func setBlock(_ block: WriteBlock?) {
+        peers.leaseWaiters.block = block
+        if peers.leaseWaiters.refusal != nil {
+            runSteps(hasMajority: false)
+        } else {
+            unsafe resp.pointee.called += peers.leaseWaiters.woken
+            peers.leaseWaiters.woken = []
+        }
+        wakeLines()
+        if store.mapView != nil { reviewGroupWaiters() }
+    }
+
+    private mutating func runSteps(hasMajority: Bool) {
+        let steps = peers.leaseWaiters.steps
+        peers.leaseWaiters.steps = []
+        peers.leaseWaiters.hasAsked = false
+        for step in steps { step(&self, hasMajority) }
+    }
+
+    /// Lets the connections that wait for the lease try again.
+    private mutating func wakeLines() {
+        for (number, wait) in peers.waits where wait == .lease(group: nil) {
+            // The request of another protocol is a step, which its successors must not overtake.
+            if !peers.leaseWaiters.steps.isEmpty, unsafe transport.line(number).resp == nil {
+                continue
+            }
+            endWait(of: number, wait)
+        }
+    }
+
+    // MARK: Receipts
+
+    /// Calls `step` once all living members, or `count` members, have applied the changes that this
+    /// node has made so far, or when the time is over. With `groups`, only their replicas count.
+    mutating func afterReceipts(
+        count: Int? = nil, of groups: GroupSet = [], timeoutMs: Int64? = nil,
+        _ step: @escaping (inout Shard, Receipts) -> Void
+    ) {
+        guard store.isInCluster else { return step(&self, Receipts(count: 0, others: 0)) }
+        peers.leaseWaiters.lastWait += 1
+        let wait = ReceiptWait(
+            shard: number, number: peers.leaseWaiters.lastWait, count: count, groups: groups,
+            timeoutMs: timeoutMs ?? Self.receiptWaitMs)
+        peers.leaseWaiters.receiptSteps[wait.number] = step
+        peers.exchange.send(.wantReceipts(wait))
+    }
+
+    /// Delivers a reply once all living members have applied the change that it reports.
+    mutating func deliverAfterReceipts(
+        _ ticket: UInt64, _ render: @escaping (inout Shard, Line, ReplyShape) -> Void
+    ) {
+        afterReceipts { shard, _ in shard.deliver(ticket, render) }
+    }
+
+    // MARK: Barriers
+
+    /// Returns false if the barrier must wait for a later turn.
+    mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
+        let condition: LeaseWaiters.Condition
+        switch barrier {
+        case .merged: condition = .sent(Peers.Flush())
+        case .sent: condition = .sent(flushChanges())
+        case .stored(let versions):
+            guard !versions.contains(where: { lacks($0) }) else {
+                peers.exchange.send(.failed(number: number))
+                return true
+            }
+            let position = store.keyspace.position
+            unsafe store.journal?.pointee.wantSync(upTo: position, from: 0)
+            condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
+        case .closed(let groups):
+            // Connections that waited for the lease get one turn before it is given up again.
+            if peers.leaseWaiters.openedTurn == turn.number { return false }
+            if let groups {
+                peers.groupWaiters.open.subtract(groups)
+            } else {
+                peers.leaseWaiters.isOpen = false
+            }
+            condition = .closed(round: peers.groupWaiters.endRound(), isCommon: groups == nil)
+        case .idle(let groups):
+            readMailboxes()
+            condition = .idle(groups)
+        case .drained:
+            readMailboxes()
+            condition = .unlocked(transactions.locks.waitingNumbers.upperBound)
+        }
+        peers.leaseWaiters.barriers.append((number, condition))
+        return true
+    }
+
+    /// Reports the barriers that the shard has reached. Called after the commit point.
+    mutating func passBarriers() {
+        let barriers = peers.leaseWaiters.barriers
+        peers.leaseWaiters.barriers = []
+        for (number, var condition) in barriers {
+            if isMet(&condition) {
+                peers.exchange.send(.passed(number: number))
+            } else if case .synced(_, let untilMs) = condition, turn.nowMs >= untilMs {
+                peers.exchange.send(.failed(number: number))
+            } else {
+                peers.leaseWaiters.barriers.append((number, condition))
+            }
+        }
+    }
+
+    private mutating func isMet(_ condition: inout LeaseWaiters.Condition) -> Bool {
+        switch condition {
+        case .closed(let round, let isCommon):
+            publishMailboxes()
+            if isCommon, peers.leaseWaiters.users > 0 { return false }
+            let end = store.mapView == nil ? peers.groupWaiters.round : round
+            return !peers.groupWaiters.hasTransactions(upTo: end) && !hasUnsentMail()
+        case .unlocked(let end):
+            guard transactions.locks.waitingNumbers.lowerBound >= end else { return false }
+            // Under a map the leases that stay open admit more long writes.
+            condition = .finished(sinceMs: store.mapView == nil ? .max : turn.nowMs)
+            return isMet(&condition)
+        case .finished(let sinceMs):
+            guard !hasLongWrite(since: sinceMs) else { return false }
+            condition = .sent(flushChanges())
+            sendSafeChanges()
+            tendTransfers()
+            return isMet(&condition)
+        case .idle(let groups): return !hasRequests(of: groups)
+        case .sent(let flush): return peers.isDone(flush)
+        case .synced(let position, _):
+            return unsafe store.journal?.pointee.covers(position, from: 0) == true
+        }
+    }
+}

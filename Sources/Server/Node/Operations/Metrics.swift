@@ -1,0 +1,15 @@
+import Keyspace
+import Monitoring
+
+/// The counters of this shard, and the copy that other shards can read.
+struct Metrics {
+    var counters = ShardCounters()
+    let shown: ShardMetrics
+    /// Requests whose duration has been counted.
+    var timedRequests: UInt64 = 0
+    /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
+    var notes = RequestNotes()
+    var checks = ShardChecks()
+
+    init(shown: ShardMetrics) { self.shown = shown }
+}

@@ -1,0 +1,90 @@
+import HTTPAPI
+import Machine
+import Monitoring
+import Replication
+import Storage
+import Synchronization
+
+/// Finds the problems that show in the shards' counters, so that no request pays for them.
+///
+/// The main thread runs it once a second while shards work, and a shard before it shows the list.
+@safe final class ProblemCheck: @unchecked Sendable {
+    private struct Seen {
+        var refusedForMemory: UInt64 = 0
+        var oldestLock: UInt64 = 0
+        var pendingSync: UInt64 = 0
+    }
+
+    /// deploy/alerts.yaml has the same bound.
+    private static let connectionsPercentMax = 90
+
+    private let state: UnsafeMutablePointer<NodeState>
+    private let durability: Durability
+    private let exchange: ClusterExchange
+    private let seen: Guarded<[Seen]>
+
+    init(
+        _ state: UnsafeMutablePointer<NodeState>, _ durability: Durability,
+        _ exchange: ClusterExchange
+    ) {
+        unsafe self.state = unsafe state
+        self.durability = durability
+        self.exchange = exchange
+        let count = unsafe state.pointee.shardCount
+        seen = Guarded(Array(repeating: Seen(), count: count))
+    }
+
+    /// Why the node should get no clients, apart from its disk. nil: it is ready.
+    var whyNotReady: ErrorText? {
+        if unsafe state.pointee.stage.load(ordering: .relaxed) != .serving {
+            return "The node is shutting down"
+        }
+        if !durability.isReady { return "The node is still loading" }
+        return exchange.refusal(atMs: Clock.monotonicMs())
+    }
+
+    func run() {
+        seen.withLock { seen in
+            let reason = whyNotReady
+            problems.set(.notReady, reason.map { "Not ready. " + $0.string + "." })
+            // This may end without a turn of any shard.
+            if reason != nil { problems.checkSoon() }
+            for shard in seen.indices { check(shard, &seen[shard]) }
+
+            let sockets = unsafe state.pointee.sockets
+            let areFew = sockets.count * 100 > sockets.countMax * Self.connectionsPercentMax
+            problems.set(
+                .fewConnections, areFew ? "The node is close to its connection limit." : nil)
+        }
+    }
+
+    private func check(_ shard: Int, _ seen: inout Seen) {
+        let counters = unsafe state.pointee.metrics[shard].counters
+        let evicts = unsafe state.pointee.options.evicts
+        let isFull = counters.memoryLimitReached != 0 && !evicts
+        problems.set(
+            .memoryFull, isFull ? "Memory is full, so writes are refused. Reads still work." : nil,
+            source: shard)
+        if counters.refusedForMemory != seen.refusedForMemory {
+            seen.refusedForMemory = counters.refusedForMemory
+            problems.begin(
+                .memoryFull, "Writes were refused for lack of memory in the last minute.",
+                source: -1, forMs: Problem.recentMs)
+        }
+        watch(
+            counters.oldestLock, &seen.oldestLock, shard, .lockStalled,
+            "Keys have been locked for over 30 s, and their requests wait.")
+        watch(
+            counters.pendingSync, &seen.pendingSync, shard, .syncStalled,
+            "A sync of the journal has taken over 30 s, so new writes are not on the disk.")
+    }
+
+    /// `work` numbers what is in progress, or is 0. It has stalled if the number stays the same.
+    private func watch(
+        _ work: UInt64, _ seen: inout UInt64, _ shard: Int, _ problem: Problem, _ message: String
+    ) {
+        guard work != seen else { return }
+        seen = work
+        problems.set(problem, work == 0 ? nil : message, source: shard, afterMs: Problem.stallMs)
+    }
+}

@@ -1,0 +1,97 @@
+import Files
+import HTTPAPI
+import HookDelivery
+import Monitoring
+import Outbox
+import Replication
+import Storage
+import Keyspace
+import Machine
+import Synchronization
+import Wire
+
+/// Collects the node's metrics, and publishes those of this shard.
+extension Shard {
+    mutating func snapshot() -> NodeSnapshot {
+        var snapshot = unsafe NodeSnapshot(
+            state.pointee.facts, state.pointee.metrics, state.pointee.checks.memory.withLock { $0 },
+            &store)
+        snapshot.isDraining = acceptsNoMoreRequests
+        snapshot.bodyBytes = unsafe state.pointee.bodyBytes.load(ordering: .relaxed)
+        snapshot.bodyBytesMax = settings.bodyBudgetBytes
+        snapshot.blockPoolBytes = settings.blockPoolBytes
+        snapshot.connectionsMax = settings.connectionsMax
+        snapshot.certificateEndsS = transport.certificates?.endsS
+        snapshot.hooks = hooks.currentMetrics
+        snapshot.files = fileStore.metrics
+        snapshot.outboxLagMs = unsafe state.pointee.outboxReader?.lagMs
+        snapshot.cluster = peers.exchange.view.withLock { $0 }
+        return snapshot
+    }
+
+    /// The node's problems, up to the last turn of each shard.
+    var currentProblems: [Problems.Entry] {
+        unsafe state.pointee.problemCheck.run()
+        return problems.all
+    }
+
+    // MARK: Counting
+
+    /// Publishes the turn's figures, at its end.
+    ///
+    /// The duration of a request is that of the turn that answered it, from the arrival of its
+    /// batch of input to this call. So the clock is read once a turn, however many requests there
+    /// were.
+    mutating func publishMetrics() {
+        let ns = Clock.monotonicNs() &- turn.startNs
+        if ns > TimeCheck.turnNsMax { endLongTurn() }
+        let all = metrics.counters.requests
+        let requests = all &- metrics.timedRequests
+        metrics.timedRequests = all
+        metrics.counters.turnNs &+= ns
+        metrics.counters.serviceNs &+= ns &* requests
+        metrics.counters.connectionsOpen = UInt64(truncatingIfNeeded: transport.openCount)
+        metrics.counters.blocksInUse = UInt64(truncatingIfNeeded: transport.pool.used)
+        metrics.counters.oldestLock = oldestLock
+        publishCounters()
+        metrics.shown.countTurn(ns: ns, requests: requests)
+    }
+
+    @inline(__always)
+    private mutating func publishCounters() {
+        metrics.counters.keyspaceHits = store.counts.hits
+        metrics.counters.keyspaceMisses = store.counts.misses
+        metrics.counters.expired = store.counts.expired
+        metrics.counters.evicted = store.counts.evicted
+        metrics.counters.refusedForMemory = store.counts.refusedForMemory
+        metrics.counters.memoryLimitReached = store.counts.memoryLimitReached
+        metrics.shown.publish(&metrics.counters)
+    }
+
+    /// Counts the time that a turn has spent on a snapshot or a dump.
+    mutating func countSlice(since startNs: UInt64) {
+        let ns = Clock.monotonicNs() &- startNs
+        metrics.shown.countSlice(ns: ns)
+        metrics.counters.sliceNs &+= ns
+    }
+
+    /// Measures the keyspace before the replies to writes leave, so that clients find their own
+    /// writes counted. Not called every turn, because the compiler copies the keyspace's struct to
+    /// read it.
+    mutating func measureKeyspace() {
+        var own = 0
+        for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
+        metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
+        metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
+        metrics.counters.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        let indexed =
+            own - store.keyspace.count(of: ReservedTable.logs)
+            - store.keyspace.count(of: ReservedTable.holds) + store.tables.count
+        metrics.counters.indexBytes = UInt64(
+            clamping: store.keyspace.heapBytes + indexed * MemoryCheck.Allowance.indexEntry)
+        store.noteMemoryRoom()
+        metrics.counters.changes = store.keyspace.position
+        metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
+        publishCounters()
+    }
+}

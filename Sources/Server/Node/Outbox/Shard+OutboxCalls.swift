@@ -1,0 +1,110 @@
+import HTTPAPI
+import Keyspace
+import Machine
+import Outbox
+import Storage
+import Wire
+
+extension HTTPStatus {
+    /// Whether a call from PostgreSQL would get this refusal at any later time, too.
+    var isFinal: Bool { self == .conflict || self == .contentTooLarge }
+}
+
+/// Carries out the stored calls from PostgreSQL on the shard of their key. No rule of a table binds them.
+extension Shard {
+    /// No client's `Producer-Id` gives a side record of this name.
+    private static var outboxSide: [UInt8] { Array("outbox".utf8) }
+
+    /// `work.value` has the run's values. A draft may call this twice.
+    mutating func carryOut(_ run: CallRun, _ work: TableWork, _ key: Key, deadlineMs: UInt64)
+        -> RunResult
+    {
+        // The clock is read after the turn's, which makes the stamps. So a process that freezes
+        // below this line writes with old stamps, and they lose to those of the next reader.
+        guard Clock.monotonicMs() < deadlineMs else {
+            return RunResult(delay: "The write did not begin in time")
+        }
+        store.keyspace.sparesReserve = true
+        defer { store.keyspace.sparesReserve = false }
+        var result = RunResult()
+        if run.kind == .entries {
+            do throws(DurableReply) {
+                result.failures = Array(repeating: nil, count: try appendOnce(run, work, key))
+            } catch {
+                result.delay = error.error?.string ?? ""
+                if error.status.isFinal {
+                    result.failures = Array(repeating: result.delay, count: run.calls.count)
+                }
+            }
+            return result
+        }
+        for call in run.calls {
+            let outcome = write(call, work, key)
+            let isApplied = outcome.status.rawValue < 300 || outcome.status == .notFound
+            guard isApplied || outcome.status.isFinal else {
+                result.delay = outcome.error?.string ?? ""
+                break
+            }
+            result.failures.append(isApplied ? nil : outcome.error?.string ?? "Refused")
+        }
+        return result
+    }
+
+    private mutating func write(_ call: CallRun.Call, _ work: TableWork, _ key: Key) -> Outcome {
+        var command = unsafe Command(
+            call.place.isEmpty ? .delete : .put, key, by: .postgres, reach: .all,
+            value: Value(.json, UnsafeRawBufferPointer(rebasing: work.value[call.place])))
+        if call.ttlMs > 0 { command.expiry = .at(turn.wallMs + call.ttlMs) }
+        return outcome(of: command)
+    }
+
+    /// Appends as an idempotent producer, and returns how many calls are in the log.
+    private mutating func appendOnce(_ run: CallRun, _ work: TableWork, _ key: Key)
+        throws(DurableReply) -> Int
+    {
+        let record = try outboxLog(key)
+        // The side has the last number, and as its epoch the one before that run.
+        let last = lastAppend(Self.outboxSide, of: record)
+        let applied = last.map { $0.isLost ? $0.epoch : $0.sequence } ?? 0
+        // Repeated calls are confirmed before new ones follow, so only the last run can be lost.
+        let repeatedCount = run.calls.prefix { $0.number <= applied }.count
+        guard repeatedCount == 0 else { return repeatedCount }
+
+        let log = Log(record)
+        guard log.holdsJSON else { throw .error(.conflict, "This is not a JSON log") }
+        var options = AppendOptions()
+        options.count = run.keep
+        var write = LogWrite(key, by: .postgres, reach: .all)
+        write.retention = options.retention(replacing: log.retention)
+        var next = LastAppend(end: log.end, closes: false, nil)
+        (next.epoch, next.sequence) = (applied, run.calls.last?.number ?? applied)
+        _ = try unsafe change(
+            write, run.calls.map(\.place), of: work.value,
+            noting: [(Self.outboxSide, next, isCharged: false)])
+        return run.calls.count
+    }
+
+    /// The log at a key, which is made if there is none.
+    private mutating func outboxLog(_ key: Key) throws(DurableReply) -> Record {
+        if let record = store.keyspace.get(key, at: turn.wallMs) {
+            guard record.kind == .log else {
+                throw .error(.conflict, "The key holds a value that is not a log")
+            }
+            // A log keeps its owner. Where that decides who reads, a user's log has to go.
+            let rules = store.rules(of: key.table)
+            let goesByOwner =
+                rules.read == .owner
+                || !rules.isReadSet && (rules.read == .open || rules.read == .authenticated)
+            if record.owner.isHidden || !goesByOwner { return record }
+            let deletion = outcome(of: Command(.delete, key, by: .postgres, reach: .all))
+            guard deletion.status == .ok else { throw DurableReply(deletion) }
+        }
+        let type: StaticString = "application/json"
+        var write = LogWrite(key, by: .postgres, reach: .all)
+        unsafe write.contentType = unsafe UnsafeRawBufferPointer(
+            start: type.utf8Start, count: type.utf8CodeUnitCount)
+        try unsafe change(write)
+        guard let record = store.keyspace.get(key, at: turn.wallMs) else { throw .incomplete }
+        return record
+    }
+}

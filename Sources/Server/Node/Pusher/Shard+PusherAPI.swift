@@ -1,0 +1,92 @@
+import HTTPAPI
+import Machine
+import Pusher
+import Wire
+
+/// Pusher's HTTP API at `/apps/ID/…`, and the admin's list of channels.
+extension Shard {
+    func isPusherAPI(_ path: UnsafeRawBufferPointer) -> Bool {
+        guard let app = unsafe state.pointee.pusherApp, unsafe path.bytes.begins(with: "/apps/")
+        else { return false }
+        return unsafe APIRequest.isBelowApp(Array(path), of: app)
+    }
+
+    /// Whether the app's backend has signed the request's head.
+    @inline(never)
+    mutating func isFromPusherBackend(_ request: borrowing Request) -> Bool {
+        guard unsafe isPusherAPI(request.rawPath), let app = pusherApp else { return false }
+        let target = unsafe Array(request.rawTarget)
+        return (try? APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)) != nil
+    }
+
+    @inline(never)
+    mutating func routePusherAPI(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        guard !isLoading, let app = pusherApp else { return replyLoading(line, shape) }
+        let target = unsafe Array(request.rawTarget)
+        do throws(APIRefusal) {
+            let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
+            begin(try APICall(head, body: unsafe Array(request.body)), line, shape)
+        } catch {
+            replyError(line, shape, error.status, ErrorText(error.sentence))
+        }
+    }
+
+    /// `GET /admin/channels`
+    @inline(never)
+    mutating func routeChannels(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        if isLoading { return replyLoading(line, shape) }
+        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let prefix = request.parameter("prefix", scratch: scratch) ?? ""
+        begin(APICall(overviewOf: pusherApp, prefix: Array(prefix.utf8)), line, shape)
+    }
+
+    private mutating func begin(_ call: APICall, _ line: Line, _ shape: ReplyShape) {
+        // The pause keeps a connection's events in order, and bounds what it holds to one request.
+        let ticket = awaitAnswer(line, shape, pauses: true)
+        guard let query = call.query else { return finish(call, Census(), ticket) }
+        takeCensus(query) { shard, census in
+            if let census { return shard.finish(call, census, ticket) }
+            shard.refuse(ticket, .serviceUnavailable, "A node of the cluster does not answer")
+        }
+    }
+
+    private mutating func finish(_ call: APICall, _ census: Census, _ ticket: UInt64) {
+        do throws(APIRefusal) {
+            let reply = try call.reply(census)
+            submitAll(.put, call.records, ticket) { shard in
+                shard.submitAll(.publish, call.messages, ticket) {
+                    $0.sendAnswer(.ok, AnswerExtras(noStore: true), .json(reply), ticket: ticket)
+                }
+            }
+        } catch {
+            refuse(ticket, error.status, ErrorText(error.sentence))
+        }
+    }
+
+    /// Submits all at once, so that a busy channel delays no other. Calls `then` if none is refused.
+    private mutating func submitAll(
+        _ kind: TableWork.Kind, _ writes: [APICall.Write], _ ticket: UInt64,
+        then: @escaping (inout Shard) -> Void
+    ) {
+        if writes.isEmpty { return then(&self) }
+        var left = writes.count
+        var refusal: (status: HTTPStatus, sentence: ErrorText)?
+        let ttlMs = kind == .put ? PusherLimits.cacheMs : 0
+        for write in writes {
+            submitToPusher(kind, write.key, value: write.value, ttlMs: ttlMs) { shard, answer in
+                let status = answer?.status ?? .serviceUnavailable
+                if status.rawValue >= 300 { refusal = (status, answer?.error ?? .tooBusy) }
+                left -= 1
+                guard left == 0 else { return }
+                guard let refusal else { return then(&shard) }
+                shard.refuse(ticket, refusal.status, refusal.sentence)
+            }
+        }
+    }
+
+    private mutating func refuse(_ ticket: UInt64, _ status: HTTPStatus, _ sentence: ErrorText) {
+        let isPassing = status == .tooManyRequests || status == .serviceUnavailable
+        let extras = AnswerExtras(retryAfterS: isPassing ? 1 : 0)
+        sendAnswer(status, extras, .error(sentence), ticket: ticket)
+    }
+}

@@ -1,0 +1,167 @@
+import Accounts
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Pusher
+import Storage
+import Wire
+
+/// Pusher's WebSocket protocol. `PusherClient` decides, and this carries its actions out on the
+/// connection's stream. The stream has the node's own rights, and only topics of the table `pusher`.
+extension Shard {
+    // MARK: Opening
+
+    /// Serves `/app/KEY`. False: the request is not Pusher's.
+    mutating func routePusherSocket(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
+    ) -> Bool {
+        guard let app = pusherApp, request.path.begins(with: "/app/"),
+            !line.flags.contains(.operations)
+        else { return false }
+        let isKnown = unsafe request.rawPath.dropFirst("/app/".utf8.count).elementsEqual(app.key)
+        guard case .open(let key) = request.opening else {
+            if isKnown { openSocket(line, request, shape, .pusher) }
+            return isKnown
+        }
+        guard upgrade(line, request, shape, key: key, .pusher, Credential()),
+            let session = unsafe line.webSocket, unsafe session.pointee.ending.stage == .open
+        else { return true }
+        // 0 stands for no socket.
+        let client = PusherClient(app, socket: SocketID(rawValue: max(1, Randomness.word())))
+        let connection = PusherConnection(line, client)
+        unsafe session.pointee.translator = connection
+        var listener = Listener()
+        listener.credential = Credential(asker: .node(.pusher))
+        listener.network = unsafe session.pointee.address.network
+        guard !isLoading, openTranslatedStream(line, listener) else {
+            unsafe end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
+            return true
+        }
+        let refusal: PusherClose? =
+            !isKnown ? .unknownApp : !speaksVersion(of: request) ? .unknownProtocol : nil
+        stepClient(connection) { [refusal.map(PusherClient.Action.close) ?? $0.greeting] }
+        return true
+    }
+
+    private func speaksVersion(of request: borrowing Request) -> Bool {
+        let all = unsafe request.bytes.bytes
+        var items = request.queryItems
+        while let item = items.next(in: all) {
+            guard QueryName.isNamed(all.slice(item.name), "protocol") else { continue }
+            return PusherClient.speaks(
+                unsafe all.slice(item.value).withUnsafeBytes { unsafe Array($0) })
+        }
+        return true
+    }
+
+    mutating func receivePusherMessage(
+        _ line: Line, _ message: UnsafeRawBufferPointer, from address: IPAddress
+    ) {
+        guard let connection = line.pusherConnection else { return }
+        let (start, nowMs) = (Clock.ticks(), turn.nowMs)
+        stepClient(connection) { unsafe $0.receive(Array(message), at: nowMs) }
+        if tookLong(since: start) {
+            charge(.nobody, since: start, for: "pusher", at: address)
+            watchShare(line)
+        }
+    }
+
+    // MARK: Actions
+
+    /// Gives the client an input, unless its connection has ended meanwhile.
+    mutating func stepClient(
+        _ connection: PusherConnection, _ input: (inout PusherClient) -> [PusherClient.Action]
+    ) {
+        guard let stream = stream(of: connection) else { return }
+        let actions = input(&connection.client)
+        guard connection.countMemory({ memory(for: stream) }) else {
+            return close(connection, .overCapacity, stream)
+        }
+        for action in actions where self.stream(of: connection) != nil {
+            carryOut(action, connection, stream)
+        }
+    }
+
+    private func stream(of connection: PusherConnection) -> UInt32? {
+        let line = connection.line
+        guard !connection.isClosing, line.state == .open, let session = unsafe line.webSocket,
+            unsafe session.pointee.translator === connection,
+            unsafe session.pointee.ending.stage == .open, case .events(let number) = line.stream
+        else { return nil }
+        return number
+    }
+
+    private mutating func carryOut(
+        _ action: PusherClient.Action, _ connection: PusherConnection, _ stream: UInt32
+    ) {
+        guard let table = pusherTable() else { return close(connection, .overCapacity, stream) }
+        switch action {
+        case .send(let text):
+            if !sendTranslated(text, to: stream) { close(connection, .missedEvents, stream) }
+        case .listen(let topic):
+            let wanted = Wanted(topic, in: table)
+            guard listen(stream, wanted, nil, skipsInitial: wanted.isKey) else {
+                return close(connection, .overCapacity, stream)
+            }
+            askNext(stream)
+        case .stopListening(let topic):
+            // The topic may have had one of the stream's requests, which others wait for.
+            if removeTopic(stream, Wanted(topic, in: table)) { askNext(stream) }
+        case .hold(let key, let value, let lingerMs):
+            let presence = StreamPresence(
+                name: RecordName(table: table, key: key.bytes),
+                terms: .init(principal: .pusher, reach: .all, lingerMs: lingerMs, value: value))
+            beginPresence(stream, presence) { shard, refusal, isWanted in
+                guard isWanted else { return }
+                shard.stepClient(connection) { $0.isHolding(key, isRefused: refusal != nil) }
+            }
+        case .release(let key):
+            let name = RecordName(table: table, key: key.bytes)
+            releasePresences(of: stream) { $0.name == name }
+        case .readCache(let channel):
+            submitToPusher(.get, .cache(channel)) { shard, answer in
+                shard.stepClient(connection) { client in
+                    guard let answer, answer.status == .ok || answer.status == .notFound else {
+                        return [.close(.overCapacity)]
+                    }
+                    let record = answer.status == .ok ? unsafe Array(answer.body) : nil
+                    return client.cacheIsRead(channel, record: record)
+                }
+            }
+        case .publish(let channel, let event):
+            submitToPusher(.publish, .events(channel), value: event.value) { shard, answer in
+                guard answer?.status == .accepted else {
+                    return shard.stepClient(connection) { [$0.refusalOfEvent] }
+                }
+                shard.notifyPusherWebhook(.clientEvent(channel, event))
+            }
+        case .notify(let event): notifyPusherWebhook(event)
+        case .close(let why): close(connection, why, stream)
+        }
+    }
+
+    private mutating func close(
+        _ connection: PusherConnection, _ why: PusherClose, _ stream: UInt32
+    ) {
+        connection.isClosing = true
+        if let frame = why.frame { _ = sendTranslated(frame, to: stream) }
+        runLater(on: number) { shard in
+            let line = connection.line
+            guard line.state == .open, line.pusherConnection === connection,
+                let session = unsafe line.webSocket
+            else { return }
+            unsafe shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)
+        }
+    }
+}
+
+extension Shard.Wanted {
+    fileprivate init(_ topic: PusherClient.Topic, in table: TableNumber) {
+        switch topic {
+        case .messages(let key): self.init(table: table, isKey: true, bytes: key.bytes)
+        case .members(let channel):
+            self.init(table: table, isKey: false, bytes: ChannelKey.members(of: channel))
+        }
+    }
+}

@@ -1,0 +1,34 @@
+import Keyspace
+import Pusher
+import Storage
+
+/// The table `pusher`, which the node reads and writes for Pusher's clients and backends.
+extension Shard {
+    /// Nil without the variables.
+    var pusherApp: PusherApp? {
+        mutating get { unsafe state.pointee.pusherApp }
+    }
+
+    /// Nil while the node loads, or if it can have no more tables.
+    mutating func pusherTable() -> TableNumber? {
+        if isLoading { return nil }
+        return unsafe ChannelKey.table.withUnsafeBytes { unsafe store.table($0, adding: true) }
+    }
+
+    /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
+    mutating func submitToPusher(
+        _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
+        then: @escaping (inout Shard, Answer?) -> Void
+    ) {
+        guard let table = pusherTable() else { return then(&self, nil) }
+        unsafe key.bytes.withUnsafeBytes { key in
+            unsafe value.withUnsafeBytes { value in
+                let work = unsafe TableWork(
+                    kind: kind, asker: .node(.pusher), table: table,
+                    hash: store.keyspace.hashing.hash(table, key), ttlMs: ttlMs, key: key,
+                    value: value)
+                _ = submit(work, then: then)
+            }
+        }
+    }
+}

@@ -1,0 +1,6 @@
+import HookDelivery
+import Pusher
+
+extension Shard {
+    func notifyPusherWebhook(_ event: WebhookEvent) { hooks.post(event) }
+}

@@ -1,0 +1,82 @@
+import Keyspace
+import Wire
+
+extension Message {
+    /// A message between the shard that runs a long command and the shard of the command's client.
+    struct Abandoned {
+        var kind = Kind.abandoned
+        /// True: asks whether the client is still there. False: reports that it is gone.
+        var isQuestion: Bool
+        /// The command has run for longer than `halfOpenMsMax`.
+        var isOld = false
+        var ticket: UInt64
+    }
+}
+
+/// Long commands whose client has disconnected.
+///
+/// A read is cancelled. A write still runs, because a client may send it, disconnect, and expect it
+/// to take effect.
+extension Shard {
+    /// How often another shard is asked whether the client is still there.
+    private static var askEveryMs: UInt64 { 100 }
+    /// A client that has half-closed its connection may still read, or may be gone: the two cases
+    /// look the same. Its command runs for at most this long.
+    static var halfOpenMsMax: UInt64 { 1000 }
+
+    /// Ends a command whose client has left, before its next step.
+    mutating func endIfAbandoned(_ long: UnsafeMutablePointer<LongCommand>) {
+        let head = unsafe long.pointee.head
+        guard head.facts.flags.contains(.readonly), head.ticket != 0 else { return }
+        let isOld = unsafe turn.nowMs &- long.pointee.sinceMs > Self.halfOpenMsMax
+        let asker = unsafe long.pointee.asker
+        if asker == number {
+            if isAbandoned(head.ticket, isOld) { unsafe long.pointee.work = .abandoned }
+        } else if unsafe turn.nowMs &- long.pointee.askedMs >= Self.askEveryMs {
+            unsafe long.pointee.askedMs = turn.nowMs
+            sendAbandoned(
+                asker, Message.Abandoned(isQuestion: true, isOld: isOld, ticket: head.ticket))
+        }
+    }
+
+    /// Ends the wait of a blocked command if its client has left.
+    mutating func askWhetherAbandoned(_ ticket: UInt64, of asker: Int) {
+        guard asker == number else {
+            return sendAbandoned(asker, Message.Abandoned(isQuestion: true, ticket: ticket))
+        }
+        if isAbandoned(ticket, false) { endWaiting(ticket, of: asker) }
+    }
+
+    mutating func receiveAbandoned(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        let about = unsafe message.load(as: Message.Abandoned.self)
+        if about.isQuestion {
+            guard isAbandoned(about.ticket, about.isOld) else { return }
+            return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
+        }
+        endWaiting(about.ticket, of: shard)
+        for place in unsafe resp.pointee.longCommands.indices {
+            let long = unsafe resp.pointee.longCommands[place]
+            if unsafe long.pointee.asker == shard && long.pointee.head.ticket == about.ticket {
+                unsafe long.pointee.work = .abandoned
+            }
+        }
+    }
+
+    private mutating func sendAbandoned(_ shard: Int, _ about: Message.Abandoned) {
+        var message = about
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+    }
+
+    /// Whether nobody waits for the reply to a ticket of this shard.
+    private mutating func isAbandoned(_ ticket: UInt64, _ isOld: Bool) -> Bool {
+        var ticket = ticket
+        if let place = mail.pending.place(of: ticket),
+            case .transaction(let transaction, _) = mail.pending.recipient(place)
+        {
+            if unsafe transaction.pointee.hasBegunWriting { return false }
+            ticket = unsafe transaction.pointee.ticket
+        }
+        guard let line = line(of: ticket) else { return true }
+        return isOld && line.flags.contains(.peerEnded)
+    }
+}

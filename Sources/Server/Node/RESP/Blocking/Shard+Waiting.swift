@@ -1,0 +1,490 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// Serves blocked clients, which wait for elements.
+///
+/// If all keys of a client are on one shard, the client waits there. That shard runs the command as
+/// soon as a key has an element. If the keys are on several shards, the client's own shard keeps
+/// the command and joins the queue of each key. When a key's shard wakes it, it retries the command
+/// as a transaction.
+extension Shard {
+
+    /// Blocks the command that has just run, and keeps a copy of its words.
+    mutating func beginWaiting(
+        _ head: Message.Command, _ words: RESPWords, _ wait: (kind: ValueKind, ms: UInt64),
+        from shard: Int
+    ) {
+        let retried = scratch.retriedWords.take()
+        let table = head.context.table
+        let keys = waitedKeys(head.facts, words).map {
+            unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
+        }
+        guard let held = holdForWaiting(words) else {
+            return unsafe RESPTransaction.outOfRoom.withUnsafeBytes {
+                unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
+            }
+        }
+        var command = CommandQueue()
+        if let retried {
+            retried.withWords { _ = command.append(head.facts, head.context, $0) }
+        } else {
+            command.append(head.facts, head.context, words)
+        }
+        countWaiting(1)
+        block(
+            WaitingClients.Client(
+                asker: shard, ticket: head.ticket, keys: keys, kind: wait.kind,
+                untilMs: wait.ms == 0 ? 0 : turn.nowMs + wait.ms, command: command, held: held,
+                group: waitedGroup(head.facts, words)))
+        // The client may have left while its command waited for a lock.
+        askWhetherAbandoned(head.ticket, of: shard)
+    }
+
+    /// Counts what a blocked command takes on all shards: its words, the names of its keys twice,
+    /// and a queue for each key. nil: client memory is full. A short command always fits.
+    private mutating func holdForWaiting(_ words: RESPWords) -> HeldBytes? {
+        let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
+        let held = HeldBytes(countedIn: clientMemory)
+        replyMemory.dropUnusedTexts(for: bytes)
+        if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
+        replyMemory.callForRoom()
+        return nil
+    }
+
+    /// The keys that a client waits for. The target key of a move is not one of them.
+    private func waitedKeys(_ facts: CommandFacts, _ words: RESPWords) -> [Int] {
+        if facts.command == .blmove || facts.command == .brpoplpush { return [1] }
+        return Array(facts.keys(words))
+    }
+
+    private func waitedKind(_ command: RESPCommand) -> ValueKind {
+        switch command {
+        case .bzpopmin, .bzpopmax, .bzmpop: .sortedSet
+        case .xread, .xreadgroup: .log
+        default: .list
+        }
+    }
+
+    private func waitedGroup(_ facts: CommandFacts, _ words: RESPWords) -> [UInt8]? {
+        facts.command == .xreadgroup ? unsafe Array(words[StreamReadPlaces(words).group]) : nil
+    }
+
+    private func countWaiting(_ more: Int) {
+        unsafe state.pointee.blockedClients.wrappingAdd(more, ordering: .relaxed)
+    }
+
+    // MARK: Serving
+
+    /// Notes a change that may unblock a waiting client.
+    mutating func noteForWaiting(_ changed: ChangedKey) {
+        store.hasBlockedClients = unsafe !resp.pointee.waiting.isEmpty
+        if !store.hasBlockedClients { store.hasBlockedConsumers = false }
+        unsafe resp.pointee.waiting.note(.init(table: changed.table, name: changed.key))
+    }
+
+    private mutating func block(_ client: WaitingClients.Client) {
+        store.hasBlockedClients = true
+        if client.group != nil { store.hasBlockedConsumers = true }
+        unsafe resp.pointee.waiting.add(client)
+        // The key's group may have left while the command was on its way here.
+        if store.mapView != nil { releaseIfMoved(client) }
+    }
+
+    /// Called after each command or transaction. The client that has waited longest is served
+    /// first.
+    @inline(__always)
+    mutating func serveWaiting() {
+        if unsafe resp.pointee.waiting.hasChanged { serveLines() }
+    }
+
+    @inline(never)
+    private mutating func serveLines() {
+        guard unsafe !resp.pointee.isServingWaiting, store.journalRange.transaction == 0 else {
+            return
+        }
+        unsafe resp.pointee.isServingWaiting = true
+        var locked: [WaitingClients.WaitingKey] = []
+        while let key = unsafe resp.pointee.waiting.nextChanged() {
+            // No client may take a transaction's writes before the transaction has ended.
+            let hash = unsafe key.name.withUnsafeBytes {
+                unsafe store.keyspace.hashing.hash(key.table, $0)
+            }
+            if !(hasLocks && mustWait(hash)), mayServe(key) {
+                serve(key)
+            } else {
+                locked.append(key)
+            }
+        }
+        for key in locked { unsafe resp.pointee.waiting.note(key) }
+        unsafe resp.pointee.isServingWaiting = false
+    }
+
+    /// In a cluster, only the write leader hands out elements. Any node serves readers.
+    private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
+        if !store.isInCluster || store.isStrong(key.table) { return true }
+        if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
+        if case .here = requestLease(leaseGroup(of: RecordName(table: key.table, key: key.name))) {
+            return true
+        }
+        return false
+    }
+
+    private mutating func serve(_ key: WaitingClients.WaitingKey) {
+        serveStreamReaders(key)
+        // A client that blocked before its table became strong would pop without agreement.
+        if store.isStrong(key.table) { return }
+        // Elements stay reserved for clients that were already woken, until those decline them.
+        var promised = 0
+        for number in unsafe resp.pointee.waiting.line(key) {
+            guard let client = unsafe resp.pointee.waiting[number] else { continue }
+            let found = unsafe key.name.withUnsafeBytes { name in
+                unsafe store.keyspace.get(
+                    Key(key.table, name, store.keyspace.hashing), at: turn.wallMs)
+            }
+            guard let found, found.kind != .log else { return }
+            guard found.kind == client.kind else { continue }
+            let count =
+                found.kind == .list
+                ? unsafe ListForm(found.value).count : unsafe Members(found.value).count
+            guard count > promised else { return }
+            if let command = client.command {
+                if runBlocked(command, for: client) {
+                    unsafe resp.pointee.waiting.remove(number)
+                    countWaiting(-1)
+                }
+                continue
+            }
+            promised += 1
+            if client.isCalled { continue }
+            unsafe resp.pointee.waiting.call(number)
+            sendWaitNotice(.call, client.ticket, [], to: client.asker)
+        }
+    }
+
+    /// Every XREAD gets a stream's new entries. The consumers of a group take turns until one finds
+    /// none. They also run if the stream is gone, and then fail.
+    private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey) {
+        let isStream = unsafe key.name.withUnsafeBytes { name in
+            let key = unsafe Key(key.table, name, store.keyspace.hashing)
+            return store.keyspace.get(key, at: turn.wallMs)?.kind == .log
+        }
+        if !isStream, !store.hasBlockedConsumers { return }
+        let isStrong = store.isStrong(key.table)
+        var doneGroups = Set<[UInt8]>()
+        for number in unsafe resp.pointee.waiting.line(key) {
+            guard let client = unsafe resp.pointee.waiting[number], client.kind == .log,
+                client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
+            else { continue }
+            if let command = client.command {
+                if runBlocked(command, for: client) {
+                    unsafe resp.pointee.waiting.remove(number)
+                    countWaiting(-1)
+                    continue
+                }
+            } else if !client.isCalled {
+                unsafe resp.pointee.waiting.call(number)
+                sendWaitNotice(.call, client.ticket, [], to: client.asker)
+            }
+            if let group = client.group { doneGroups.insert(group) }
+        }
+    }
+
+    /// Runs the command of a blocked client. False: it found no element after all.
+    private mutating func runBlocked(
+        _ command: CommandQueue, for client: WaitingClients.Client
+    ) -> Bool {
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
+        let revealedBefore = store.revealedWrite
+        let (version, mayWait) = unsafe (resp.pointee.out.version, scratch.mayWait)
+        let commandClient = store.commandClient
+        store.revealedWrite = 0
+        scratch.mayWait = true
+        let entry = command.entries[0]
+        unsafe resp.pointee.out.version = entry.context.version
+        command.withWords(0) { words in
+            unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
+        }
+        let isServed = scratch.waits == nil
+        (scratch.waits, scratch.retriedWords) = (nil, nil)
+        if isServed {
+            let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+            unsafe postReply(
+                reply, Self.parts(resp.pointee.out, from: start),
+                telling: store.revealedWrite,
+                to: client.asker, ticket: client.ticket)
+        }
+        store.commandClient = commandClient
+        scratch.mayWait = mayWait
+        store.revealedWrite = revealedBefore
+        unsafe resp.pointee.out.version = version
+        if start == 0 {
+            unsafe resp.pointee.out.removeAll()
+        } else {
+            unsafe resp.pointee.out.rewind(to: start)
+        }
+        return isServed
+    }
+
+    // MARK: Between shards
+
+    /// Sends a notice between a client's shard and the shard of one of its keys. No reply is
+    /// expected.
+    private mutating func sendWaitNotice(
+        _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
+    ) {
+        guard let facts = unsafe Self.facts(.unwatch, resp) else { return }
+        var context = RESPContext(table: 0)
+        context.step = step
+        let words = [Array("wait".utf8), Array("\(number)".utf8), Array("\(ticket)".utf8)] + keys
+        PackedCommand(words).withWords { post(facts, $0, context, to: target, ticket: 0) }
+    }
+
+    /// Handles a message from `sendWaitNotice` or from the last parts of a blocking transaction.
+    /// Its words are a consumer's group or any name, the asking shard, the ticket of the reply, and
+    /// the keys.
+    mutating func executeWaiting(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        guard let asker = unsafe RESPNumber.integer(words[1]),
+            let ticket = unsafe UInt64(String(decoding: words[2], as: UTF8.self))
+        else { return }
+        switch context.step {
+        case .wait:
+            let keys = (3..<words.count).map {
+                unsafe WaitingClients.WaitingKey(table: context.table, name: Array(words[$0]))
+            }
+            block(
+                WaitingClients.Client(
+                    asker: Int(asker), ticket: ticket, keys: keys, kind: waitedKind(facts.command),
+                    untilMs: 0, command: nil,
+                    group: facts.command == .xreadgroup ? unsafe Array(words[0]) : nil))
+            out.ok()
+        case .leave:
+            endWaiting(
+                ticket, of: Int(asker), error: words.count > 3 ? unsafe Array(words[3]) : nil)
+        default: unsafe resp.pointee.called.append(ticket)
+        }
+    }
+
+    /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
+    mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
+        guard let client = unsafe resp.pointee.waiting.remove(asker: asker, ticket: ticket),
+            // The client's reply slot stays reserved until it gets a reply.
+            client.command != nil
+        else { return }
+        guard let error else { return answerNothing(client) }
+        countWaiting(-1)
+        unsafe error.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
+    }
+
+    private mutating func answerNothing(_ client: WaitingClients.Client) {
+        countWaiting(-1)
+        let version = client.command?.entries.first?.context.version ?? 2
+        let nothing = RESPText.nullArray(version: version)
+        unsafe nothing.withUnsafeBytes {
+            unsafe postReply($0, telling: 0, to: client.asker, ticket: client.ticket)
+        }
+    }
+
+    // MARK: Keys on several shards
+
+    /// Called when all keys of a command are empty. Asks their shards for a wake-up while the keys
+    /// are still locked, so that no element is missed. Then the transaction ends, and the client
+    /// keeps waiting.
+    mutating func wait(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords, _ keys: [Int],
+        _ nothing: [UInt8]
+    ) -> Bool {
+        guard unsafe transaction.pointee.kind == .single, facts.flags.contains(.blocking) else {
+            return unsafe answered(transaction, number, nothing)
+        }
+        if unsafe transaction.pointee.waitsUntilMs == nil {
+            let ms = timeoutMs(facts, words)
+            unsafe transaction.pointee.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
+        }
+        let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
+        if untilMs != 0, untilMs <= turn.nowMs {
+            let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
+            return unsafe answered(transaction, number, Array(nothing.utf8))
+        }
+        guard let held = holdForWaiting(words) else {
+            return unsafe answered(transaction, number, RESPTransaction.outOfRoom)
+        }
+        unsafe transaction.pointee.heldForWaiting = held
+        var parts: [RESPTransaction.Part] = []
+        for place in keys {
+            let shard = unsafe store.shard(of: words[place], in: context.table)
+            if let part = parts.firstIndex(where: { $0.shard == shard }) {
+                parts[part].words.append(place)
+            } else {
+                parts.append(RESPTransaction.Part(shard: shard, words: [place]))
+            }
+        }
+        unsafe transaction.pointee.parts = parts
+        unsafe transaction.pointee.isParked = true
+        unsafe transaction.pointee.waitsOn = parts.map(\.shard)
+        var asked = context
+        asked.step = .wait
+        let ticket = unsafe transaction.pointee.ticket
+        let name = waitedGroup(facts, words) ?? Array("wait".utf8)
+        let head = [name, Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
+        for part in parts.indices {
+            let names = parts[part].words.map { unsafe Array(words[$0]) }
+            unsafe sendPart(transaction, part, facts, asked, head + names)
+        }
+        return false
+    }
+
+    /// The timeout of a command whose words were checked.
+    private func timeoutMs(_ facts: CommandFacts, _ words: RESPWords) -> UInt64 {
+        if facts.readsStreams {
+            return unsafe UInt64(RESPNumber.integer(words[StreamReadPlaces(words).timeout]) ?? 0)
+        }
+        let timeout = unsafe words[facts.countAt > 0 ? 1 : words.count - 1]
+        return unsafe UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
+    }
+
+    /// Saves the command of a transaction whose client keeps waiting, for the retry.
+    mutating func park(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+        let ticket = unsafe transaction.pointee.ticket
+        let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
+        countWaiting(1)
+        unsafe resp.pointee.parked[ticket] = ParkedCommand(
+            queue: transaction.pointee.queue, shards: transaction.pointee.waitsOn,
+            untilMs: untilMs, held: transaction.pointee.heldForWaiting)
+        guard untilMs > 0 else { return }
+        block(
+            WaitingClients.Client(
+                asker: Self.ownClock, ticket: ticket, keys: [], kind: .list, untilMs: untilMs,
+                command: nil))
+    }
+
+    /// Replaces the shard number in an entry that only tracks a client's timeout.
+    private static var ownClock: Int { -1 }
+
+    /// Removes a client from the wait queues, because it has its reply or has disconnected.
+    mutating func leaveLines(_ ticket: UInt64, _ shards: [Int]) {
+        for shard in shards { sendWaitNotice(.leave, ticket, [], to: shard) }
+    }
+
+    /// Runs once a turn: retries the commands of woken clients, and replies to clients that timed
+    /// out.
+    mutating func tendWaiting() {
+        resumePaused()
+        if unsafe resp.pointee.waiting.hasLeaving {
+            unsafe resp.pointee.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
+        }
+        serveWaiting()
+        if unsafe !resp.pointee.called.isEmpty {
+            let called = unsafe resp.pointee.called
+            unsafe resp.pointee.called = []
+            for ticket in called { tryAgain(ticket) }
+        }
+        while let client = unsafe resp.pointee.waiting.nextDue(at: turn.nowMs) {
+            if client.asker == Self.ownClock {
+                endParked(client.ticket)
+            } else {
+                answerNothing(client)
+            }
+        }
+    }
+
+    var waitingDueMs: UInt64? {
+        mutating get {
+            let due = unsafe resp.pointee.waiting.dueMs
+            guard let endsMs = pauseEndsMs else { return due }
+            return min(due ?? endsMs, endsMs)
+        }
+    }
+    var hasWaitingWork: Bool {
+        mutating get { unsafe !resp.pointee.called.isEmpty || resp.pointee.waiting.hasLeaving }
+    }
+
+    private mutating func tryAgain(_ ticket: UInt64) {
+        guard let parked = unsafe resp.pointee.parked[ticket] else { return }
+        switch parked.queue.writes
+            ? requestLeases(leases(of: parked.queue), isPlain: false) : (.here, nil)
+        {
+        case (.here, _): break
+        case (.waits, let group): return asLeader(group) { shard, _ in shard.tryAgain(ticket) }
+        case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
+        }
+        guard mail.pending.hasFreeForRequest else {
+            return unsafe resp.pointee.called.append(ticket)
+        }
+        unsafe resp.pointee.parked[ticket] = nil
+        countWaiting(-1)
+        unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        guard !begin(again: parked, ticket) else { return }
+        leaveLines(ticket, parked.shards)
+        answerWaiting(
+            ticket,
+            "-MISCONF The node cannot write to its disk, so it refuses writes; see /ready\r\n")
+    }
+
+    /// Sends a reply to a client of this shard that waits for it.
+    mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
+        let bytes = Array(reply.utf8)
+        deliver(ticket) { shard, line, _ in
+            let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0) }
+            if !isSent { shard.close(line) }
+        }
+    }
+
+    // MARK: Clients that leave
+
+    static var unblocked: String { "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n" }
+    static var sentTooMuch: String {
+        "-UNBLOCKED a blocked client may send at most 1 MiB of further commands\r\n"
+    }
+
+    /// Ends a client's wait with `error`, or else as a timeout does. False: the client does not
+    /// wait, or is being served.
+    mutating func unblock(_ line: Line, error: String?) -> Bool {
+        guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
+            return false
+        }
+        if let passing = unsafe line.resp?.pointee.passing, unblockPassed(passing, error: error) {
+            return true
+        }
+        let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
+        let ticket = mail.pending.ticket(line.lastPending)
+        if target > 0 {
+            sendWaitNotice(
+                .leave, ticket, error.map { [Array($0.utf8)] } ?? [], to: Int(target) - 1)
+            return true
+        }
+        return endParked(ticket, error: error)
+    }
+
+    /// Answers a blocking transaction that waits, with `error` or else as a timeout does. False: it
+    /// does not wait.
+    @discardableResult
+    private mutating func endParked(_ ticket: UInt64, error: String? = nil) -> Bool {
+        guard let parked = unsafe resp.pointee.parked.removeValue(forKey: ticket) else {
+            return false
+        }
+        countWaiting(-1)
+        unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        leaveLines(ticket, parked.shards)
+        let version = parked.queue.entries[0].context.version
+        answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))
+        return true
+    }
+
+    /// Cancels the wait of a blocked connection. Such a connection is closed when its client
+    /// leaves.
+    mutating func forgetWaiting(_ place: UInt32) {
+        let target = unsafe mail.pending.places[Int(place)].waitsOn
+        let ticket = mail.pending.ticket(place)
+        if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
+        endParked(ticket)
+    }
+}

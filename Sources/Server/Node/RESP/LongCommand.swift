@@ -1,0 +1,448 @@
+import Buffers
+import Keyspace
+import Machine
+import Monitoring
+import RedisCommands
+import Storage
+import Wire
+
+/// A command that is too slow for one turn: it goes through a long list, a large collection, or all
+/// keys of a table.
+///
+/// The shard that owns the key runs the command in slices, between other requests, and sends one
+/// reply at the end. The key is locked meanwhile, as in a transaction, so other requests for the
+/// key wait. KEYS locks nothing.
+@safe struct LongCommand: ~Copyable {
+    enum Work {
+        case list(ListWalk)
+        case members(MembersWalk)
+        case keys(KeysWalk)
+        /// Runs in one step, in the part of a turn that is reserved for long commands.
+        case whole
+        /// The command's client has disconnected.
+        case abandoned
+        /// The command ends with this error, before it has changed anything.
+        case refused(StaticString)
+    }
+
+    let head: Message.Command
+    /// The command's words, packed, in memory of its own.
+    let memory: UnsafeMutableRawPointer
+    /// Set if the words also carry records of other shards.
+    let lent: LentRecords?
+    let asker: Int
+    /// The id under which the command holds its lock. 0: it needs no lock, or its transaction holds
+    /// one.
+    let lock: UInt64
+    var work: Work
+    /// The positions of the keys that existed when the command began, each key once.
+    var presentKeys: [Int] = []
+    /// The last changes of those keys at that time, as one number.
+    var seen: UInt64 = 0
+    /// How often the command has begun, including the first time.
+    var beginnings = 0
+    /// The members that the command has collected so far. During a step they are in
+    /// `RESPState.members`.
+    var gathered = MemberBuffer()
+    /// The client memory that `gathered` takes.
+    var held: HeldBytes? = nil
+    /// The command changes its key in several steps, and has written the first of them to the
+    /// journal.
+    var isWriting = false
+    /// The journal position of the command's last change, which its transaction needs.
+    var last: CommitPosition = 0
+    var out: RESPWriter
+    let sinceMs: UInt64
+    /// When the client's shard was last asked whether the client is still there.
+    var askedMs: UInt64 = 0
+    /// Later commands of the same transaction. They wait, because its commands run in order.
+    var followers: [Follower] = []
+
+    @safe struct Follower {
+        let message: UnsafeMutableRawBufferPointer
+        let asker: Int
+    }
+
+    init(
+        _ head: Message.Command, _ memory: UnsafeMutableRawPointer, asker: Int, lock: UInt64,
+        _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
+    ) {
+        out = RESPWriter(capacity: 4096, countedIn: clientMemory)
+        sinceMs = nowMs
+        var whole = head
+        whole.context.step = .whole
+        self.head = whole
+        lent = head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory)) : nil
+        unsafe self.memory = unsafe memory
+        self.asker = asker
+        self.lock = lock
+        self.work = work
+    }
+
+    deinit { unsafe memory.deallocate() }
+
+    var words: RESPWords {
+        if let lent { return lent.command }
+        return unsafe RESPWords(packed: memory)
+    }
+
+    /// The command's writes need a transaction of their own, and it has not begun.
+    var mustBeginWriting: Bool { head.facts.changesInSlices && lock != 0 && !isWriting }
+
+    /// Whether the next step may write. A command that stores a result only reads while it gathers.
+    var isReadyToWrite: Bool {
+        guard case .members(let walk) = work else { return false }
+        return !head.facts.storesResult || walk.isGathered
+    }
+}
+
+/// Runs long commands in slices.
+extension Shard {
+    /// The same threshold for all commands of a transaction together.
+    private static var longQueueEffortUs: Int { 2000 }
+    /// The time that each turn has for slices.
+    private static var slicesNs: UInt64 { 500_000 }
+    /// Collected members are counted as client memory in steps of this size.
+    private static var uncountedBytesMax: Int { 256 * 1024 }
+    /// How many long commands run concurrently, slice by slice, in the order of their arrival.
+    private static var concurrentMax: Int { 4 }
+    /// Extra slots, one for each user who has no running command. They keep one user from delaying
+    /// all others.
+    private static var extraSlotsMax: Int { 4 }
+    /// How often a union and its like may begin. Otherwise sources that expire one after
+    /// another would keep all its keys locked.
+    private static var beginningsMax: Int { 4 }
+    private static var overtaken: StaticString {
+        "ERR the command's keys keep expiring or being evicted while it runs: try again"
+    }
+
+    // MARK: How long
+
+    @inline(__always)
+    mutating func isLong(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> Bool {
+        facts.flags.intersection([.costly, .blocking]) == .costly
+            && effort(facts, words, context) > Call.longEffortUs
+    }
+
+    /// Whether a transaction's commands together take too long for one turn.
+    mutating func isLong(_ queue: CommandQueue) -> Bool {
+        var effort = 0
+        for number in queue.entries.indices {
+            let entry = queue.entries[number]
+            let one = queue.withWords(number) { self.effort(entry.facts, $0, entry.context) }
+            effort += one
+            let isCostly = entry.facts.flags.contains(.costly)
+            if entry.context.asker.isOrdinaryUser {
+                // Only a coordinated transaction is weighed, and reads the clock between commands.
+                if isCostly || !entry.facts.hasKeys || store.isJournalBehind { return true }
+                let stored = queue.withWords(number) {
+                    self.inspect(entry.facts, $0, entry.context).size()
+                }
+                effort += (stored.bytes + queue.bytes) / 4096
+            }
+            if effort > Self.longQueueEffortUs || (isCostly && one > Call.longEffortUs) {
+                return true
+            }
+        }
+        return false
+    }
+
+    // MARK: Slices
+
+    /// Starts a command that runs in slices. Takes ownership of the message's memory.
+    mutating func beginLong(
+        _ head: Message.Command, _ words: RESPWords, from shard: Int
+    ) {
+        var memory = unsafe head.memory
+        if unsafe memory == nil {
+            let copy = UnsafeMutableRawPointer.allocate(
+                byteCount: words.packedBytes, alignment: 8)
+            unsafe words.pack(to: copy)
+            unsafe memory = unsafe copy
+        }
+        var lock: UInt64 = 0
+        if !head.context.ownsLocks {
+            let lockSet = lockSet(head.facts, words, head.context)
+            if !lockSet.isEmpty {
+                lock = store.nextTransaction()
+                transactions.locks.lock(lockSet, for: lock)
+            }
+        }
+        let place = UnsafeMutablePointer<LongCommand>.allocate(capacity: 1)
+        unsafe place.initialize(
+            to: LongCommand(
+                head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
+                nowMs: turn.nowMs, countedIn: clientMemory))
+        unsafe resp.pointee.longCommands.append(place)
+    }
+
+    var hasLongCommands: Bool {
+        mutating get { unsafe !resp.pointee.longCommands.isEmpty }
+    }
+
+    /// Queues a transaction's command if an earlier one of the same transaction is still running.
+    /// False: none is, and the command can run now.
+    mutating func queueBehindLongCommand(
+        _ message: UnsafeRawBufferPointer, _ transaction: UInt64, from shard: Int
+    ) -> Bool {
+        for place in unsafe resp.pointee.longCommands.indices {
+            let long = unsafe resp.pointee.longCommands[place]
+            guard unsafe long.pointee.head.context.transaction == transaction else { continue }
+            let copy = UnsafeMutableRawBufferPointer.allocate(
+                byteCount: message.count, alignment: 8)
+            unsafe copy.copyMemory(from: message)
+            unsafe long.pointee.followers.append(
+                LongCommand.Follower(message: copy, asker: shard))
+            return true
+        }
+        return false
+    }
+
+    /// Runs the slices of this turn.
+    mutating func continueLongCommands() {
+        guard hasLongCommands else { return }
+        let startNs = Clock.monotonicNs()
+        admitOtherUsers()
+        var place = unsafe resp.pointee.nextLongPlace
+        repeat {
+            if unsafe place >= resp.pointee.runningLongCount { place = 0 }
+            let long = unsafe resp.pointee.longCommands[place]
+            unsafe endIfAbandoned(long)
+            metrics.counters.longSteps &+= 1
+            if unsafe continueCommand(long) {
+                unsafe resp.pointee.longCommands.remove(at: place)
+                unsafe resp.pointee.runningLongCount -= 1
+                unsafe end(long)
+                admitInOrder()
+            } else {
+                place += 1
+            }
+        } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
+        unsafe resp.pointee.nextLongPlace = place
+    }
+
+    /// Starts the oldest waiting commands, until `concurrentMax` are running.
+    private mutating func admitInOrder() {
+        let least = unsafe min(resp.pointee.longCommands.count, Self.concurrentMax)
+        unsafe resp.pointee.runningLongCount = max(resp.pointee.runningLongCount, least)
+    }
+
+    /// Also starts the oldest waiting command of each user who has none running.
+    private mutating func admitOtherUsers() {
+        admitInOrder()
+        func user(_ place: Int) -> Principal {
+            unsafe resp.pointee.longCommands[place].pointee.head.context.asker.principal
+        }
+        for place in unsafe resp.pointee.runningLongCount..<resp.pointee.longCommands.count {
+            let running = unsafe resp.pointee.runningLongCount
+            // A snapshot waits for transactions, while commands that wait for it may fill all slots.
+            let isAwaited =
+                unsafe transactions.blocksLongWriters
+                && resp.pointee.longCommands[place].pointee.head.context.ownsLocks
+            if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
+            if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
+            let long = unsafe resp.pointee.longCommands.remove(at: place)
+            unsafe resp.pointee.longCommands.insert(long, at: running)
+            unsafe resp.pointee.runningLongCount += 1
+        }
+    }
+
+    /// Runs one step of a command. True: the command is done, and its reply has been sent.
+    private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        let head = unsafe long.pointee.head
+        let start = Clock.ticks()
+        defer { charge(head.context.asker, since: start, for: head.facts.command) }
+        guard unsafe prepareStep(long) else { return false }
+        let revealedBefore = store.revealedWrite
+        store.revealedWrite = 0
+        store.commandClient = head.context.client
+        let range = store.journalRange
+        store.journalRange = JournalRange(
+            transaction: unsafe long.pointee.isWriting
+                ? long.pointee.lock : head.context.transaction)
+        unsafe long.pointee.out.version = head.context.version
+        if !head.facts.takesOut { unsafe long.pointee.out.countMax = .max }
+        let step = unsafe runStep(long)
+        unsafe long.pointee.out.countMax = 0
+        let isDone = unsafe step.isDone || long.pointee.out.isFull
+        store.noteUncommitted(store.journalRange)
+        unsafe long.pointee.last = max(long.pointee.last, store.journalRange.last)
+        // The reply may resume a transaction, whose next command must not overtake these events.
+        announceChanges()
+        if isDone {
+            if !step.isCounted { countCommand(head.facts) }
+            let last = unsafe long.pointee.last
+            if unsafe long.pointee.isWriting {
+                endWriting(unsafe long.pointee.lock, hasWritten: last > 0)
+            }
+            if unsafe long.pointee.out.count > ReplyMemory.copiedBytesMax
+                || long.pointee.out.isFull
+            {
+                unsafe settleReply(head.facts, from: 0, &long.pointee.out)
+            }
+            if head.ticket != 0 {
+                unsafe postReply(
+                    long.pointee.out.written, Self.parts(long.pointee.out),
+                    telling: store.revealedWrite, last: last,
+                    to: long.pointee.asker, ticket: head.ticket)
+            }
+        }
+        store.journalRange = range
+        store.commandClient = Store.noCommand
+        store.revealedWrite = revealedBefore
+        return isDone
+    }
+
+    /// Does what must come before a step. False: the step has to wait for a later turn.
+    private mutating func prepareStep(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+        // Expired fields of a hash are removed first. None are removed while the command iterates
+        // over it.
+        if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
+            let record = inspect(head.facts, words, head.context).hashWithExpired(),
+            store.expireFields(of: record) == .more
+        {
+            return false
+        }
+        if case .members(let walk) = unsafe long.pointee.work, !walk.isChanging,
+            unsafe hasChanged(long)
+        {
+            unsafe long.pointee.beginnings += 1
+            let givesUp =
+                unsafe walk.combination != nil && long.pointee.beginnings > Self.beginningsMax
+            unsafe long.pointee.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
+        }
+        if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
+            if store.isHeldBack(head.context.asker) {
+                unsafe long.pointee.work = .refused(Store.heldBack)
+            } else {
+                // The write may have to wait for a snapshot to end.
+                guard beginWriting(unsafe long.pointee.lock) else { return false }
+                unsafe long.pointee.isWriting = true
+            }
+        }
+        return true
+    }
+
+    /// Does one slice of the command's work. `isCounted`: the caller must not count the command.
+    private mutating func runStep(_ long: UnsafeMutablePointer<LongCommand>) -> (
+        isDone: Bool, isCounted: Bool
+    ) {
+        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+        var isDone: Bool
+        var isCounted = false
+        switch unsafe long.pointee.work {
+        case .list(var walk):
+            // Drops the second reference to the walk's arrays, so that changing them does not copy
+            // them.
+            unsafe long.pointee.work = .keys(KeysWalk())
+            if unsafe hasChanged(long) { walk = ListWalk() }
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk)
+            }
+            unsafe long.pointee.work = .list(walk)
+        case .members(var walk):
+            let mayStore = unsafe !long.pointee.mustBeginWriting
+            unsafe scratch.lent = long.pointee.lent
+            unsafe swap(&scratch.members, &long.pointee.gathered)
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk, mayStore: mayStore)
+            }
+            unsafe swap(&scratch.members, &long.pointee.gathered)
+            scratch.lent = nil
+            unsafe long.pointee.work = .members(walk)
+            if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
+        case .keys(var walk):
+            unsafe long.pointee.work = .list(ListWalk())
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+                $0.step(&walk)
+            }
+            unsafe long.pointee.work = .keys(walk)
+        case .whole:
+            unsafe execute(head.facts, words, head.context, into: &long.pointee.out)
+            isDone = true
+            isCounted = true
+        case .refused(let why):
+            unsafe long.pointee.out.error(why)
+            isDone = true
+        case .abandoned:
+            unsafe long.pointee.out.removeAll()
+            unsafe long.pointee.out.error(
+                "ERR the client stopped sending during a long command")
+            isDone = true
+            isCounted = true
+        }
+        return (isDone, isCounted)
+    }
+
+    /// Whether a key of the command has changed since its last step: it has expired or was evicted.
+    /// Then the command starts again with the current data.
+    private mutating func hasChanged(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        if unsafe long.pointee.seen == lastChanges(long) { return false }
+        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+        var hashes = Set<UInt64>()
+        unsafe long.pointee.presentKeys = head.facts.keys(words).filter { place in
+            let key = unsafe Key(head.context.table, words[place], store.keyspace.hashing)
+            return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
+                && hashes.insert(key.hash).inserted
+        }
+        unsafe long.pointee.seen = lastChanges(long)
+        unsafe long.pointee.out.removeAll()
+        return true
+    }
+
+    private mutating func lastChanges(_ long: UnsafeMutablePointer<LongCommand>) -> UInt64 {
+        let (table, words) = unsafe (long.pointee.head.context.table, long.pointee.words)
+        var changes: UInt64 = 1
+        for place in unsafe long.pointee.presentKeys {
+            let key = unsafe Key(table, words[place], store.keyspace.hashing)
+            let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
+            changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
+        }
+        return changes
+    }
+
+    /// Counts the members that a command has collected as client memory. False: client memory is full,
+    /// and the reply is now an error.
+    private mutating func countGathered(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        let more = unsafe long.pointee.gathered.usedBytes - (long.pointee.held?.count ?? 0)
+        guard more > Self.uncountedBytesMax else { return true }
+        let held = unsafe long.pointee.held ?? HeldBytes(countedIn: clientMemory)
+        unsafe long.pointee.held = held
+        replyMemory.dropUnusedTexts(for: more)
+        if held.grow(by: more) { return true }
+        replyMemory.callForRoom()
+        unsafe long.pointee.out.removeAll()
+        unsafe long.pointee.out.error(RedisError.outOfRoom)
+        return false
+    }
+
+    /// Frees a command, releases its lock, and runs the requests that waited for it.
+    private mutating func end(_ long: UnsafeMutablePointer<LongCommand>) {
+        let (lock, followers) = unsafe (long.pointee.lock, long.pointee.followers)
+        // The words of a long command are counted as client memory until here, because many such
+        // commands may wait.
+        let head = unsafe long.pointee.head
+        if unsafe head.memory != nil { clientMemory.release(Int(head.packedBytes)) }
+        unsafe long.deinitialize(count: 1)
+        unsafe long.deallocate()
+        if lock != 0 { releaseLocks(lock) }
+        for follower in followers {
+            unsafe receive(UnsafeRawBufferPointer(follower.message), from: follower.asker)
+            unsafe follower.message.deallocate()
+        }
+    }
+}
+
+extension CommandFacts {
+    fileprivate var longWork: LongCommand.Work {
+        switch slices {
+        case .none: .whole
+        case .list: .list(ListWalk())
+        case .members: .members(MembersWalk())
+        case .keys: .keys(KeysWalk())
+        }
+    }
+}

@@ -1,0 +1,407 @@
+import Buffers
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Wire
+
+/// SUBSCRIBE, PUBLISH and similar commands. A shard knows the channels of its own connections. A
+/// published message goes to every shard, and each delivers it to its own subscribers.
+extension Shard {
+    /// The blocks of output that may wait for one subscriber: 4 MiB. Past that the connection is
+    /// closed, as in Redis.
+    private static var waitingBlocksMax: UInt32 { 256 }
+    /// The most channels and patterns that one connection may subscribe to.
+    private static var subscriptionsMax: Int { 16_384 }
+    /// The most patterns per connection that are not of the form `prefix*`. Each may have to be
+    /// matched against every published channel.
+    private static var comparedMax: Int { 1024 }
+    /// How many subscriptions of closed connections are removed in one turn: this takes half a
+    /// millisecond.
+    private static var endedPerTurn: Int { 1024 }
+
+    // MARK: Subscribing
+
+    mutating func subscription(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) {
+        unsafe resp.pointee.confirms = true
+        let kind: Channels.Kind =
+            switch facts.command {
+            case .psubscribe, .punsubscribe: .pattern
+            case .ssubscribe, .sunsubscribe: .sharded
+            default: .channel
+            }
+        if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
+            if !mayListen(line) {
+                line.flags.insert(.closeAfterReply)
+                return unsafe resp.pointee.out.error("ERR max number of clients reached")
+            }
+            for place in 1..<max(1, words.count) {
+                unsafe addSubscription(line, session, words[place], kind)
+            }
+            return
+        }
+        for place in 1..<max(1, words.count) {
+            unsafe removeSubscription(session, words[place], kind)
+            unsafe confirm(session, facts.command, words[place])
+        }
+        guard words.count == 1 else { return }
+        let own = unsafe Self.own(session, kind)
+        if own.count == 0 { unsafe confirm(session, facts.command, nil) }
+        while let name = unsafe resp.pointee.channels.firstName(of: own.subscriber) {
+            unsafe name.withUnsafeBytes { name in
+                unsafe removeSubscription(session, name, kind)
+                unsafe confirm(session, facts.command, name)
+            }
+        }
+    }
+
+    private mutating func addSubscription(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ name: UnsafeRawBufferPointer, _ kind: Channels.Kind
+    ) {
+        var own = unsafe Self.own(session, kind)
+        let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
+        let cost = unsafe resp.pointee.channels.cost(
+            of: own.subscriber, name, kind: kind)
+        if let cost {
+            let count = unsafe session.pointee.subscriptionCount
+            guard count < Self.subscriptionsMax, own.compared < Self.comparedMax || !isCompared
+            else {
+                return unsafe resp.pointee.out.error("ERR Too many subscriptions")
+            }
+            let held = unsafe session.pointee.subscriptionMemory ?? memory(forRedis: line)
+            unsafe session.pointee.subscriptionMemory = held
+            replyMemory.dropUnusedTexts(for: cost)
+            guard held.grow(by: cost) else {
+                if !held.isOverShare { replyMemory.callForRoom() }
+                return unsafe resp.pointee.out.error(RedisError.outOfRoom)
+            }
+            let user = unsafe session.pointee.context.asker
+            if isCompared, user.isOrdinaryUser,
+                unsafe !resp.pointee.channels.add(pattern: name, for: user.principal)
+            {
+                held.shrink(by: cost)
+                return unsafe resp.pointee.out.error(
+                    "ERR Too many patterns for one user: those of the form prefix* do not count")
+            }
+            if own.subscriber == Channels.none {
+                own.subscriber = unsafe resp.pointee.channels.addSubscriber(line.number)
+            }
+            unsafe resp.pointee.channels.subscribe(own.subscriber, to: name, kind: kind)
+            own.count += 1
+            if isCompared { own.compared += 1 }
+            unsafe keep(own, kind, session)
+        }
+        let command: RESPCommand =
+            switch kind {
+            case .channel: .subscribe
+            case .pattern: .psubscribe
+            case .sharded: .ssubscribe
+            }
+        unsafe confirm(session, command, name)
+    }
+
+    private mutating func removeSubscription(
+        _ session: UnsafeMutablePointer<RESPSession>, _ name: UnsafeRawBufferPointer,
+        _ kind: Channels.Kind
+    ) {
+        var own = unsafe Self.own(session, kind)
+        let freed = unsafe resp.pointee.channels.unsubscribe(
+            own.subscriber, from: name, kind: kind)
+        guard freed > 0 else { return }
+        unsafe session.pointee.subscriptionMemory?.shrink(by: freed)
+        own.count -= 1
+        if kind == .pattern, unsafe !Channels.isBeginning(name) { own.compared -= 1 }
+        unsafe keep(own, kind, session)
+    }
+
+    private mutating func keep(
+        _ own: Channels.Own, _ kind: Channels.Kind, _ session: UnsafeMutablePointer<RESPSession>
+    ) {
+        switch kind {
+        case .channel: unsafe session.pointee.channels = own
+        case .pattern: unsafe session.pointee.patterns = own
+        case .sharded: unsafe session.pointee.shardedChannels = own
+        }
+    }
+
+    private static func own(
+        _ session: UnsafeMutablePointer<RESPSession>, _ kind: Channels.Kind
+    ) -> Channels.Own {
+        switch kind {
+        case .channel: unsafe session.pointee.channels
+        case .pattern: unsafe session.pointee.patterns
+        case .sharded: unsafe session.pointee.shardedChannels
+        }
+    }
+
+    /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
+    /// subscriptions are removed over the following turns.
+    mutating func dropSubscriptions(_ session: UnsafeMutablePointer<RESPSession>) {
+        unsafe resp.pointee.channels.leave(session.pointee.channels.subscriber)
+        unsafe resp.pointee.channels.leave(session.pointee.patterns.subscriber)
+        unsafe session.pointee.channels = Channels.Own()
+        unsafe session.pointee.patterns = Channels.Own()
+        unsafe resp.pointee.channels.leave(session.pointee.shardedChannels.subscriber)
+        unsafe session.pointee.shardedChannels = Channels.Own()
+        unsafe session.pointee.subscriptionMemory = nil
+        endSubscriptions()
+    }
+
+    /// Removes some of the subscriptions whose connections are closed.
+    mutating func endSubscriptions() {
+        guard unsafe resp.pointee.channels.hasLeaving else { return }
+        unsafe resp.pointee.channels.takeApart(most: Self.endedPerTurn)
+    }
+
+    private mutating func confirm(
+        _ session: UnsafeMutablePointer<RESPSession>, _ command: RESPCommand,
+        _ name: UnsafeRawBufferPointer?
+    ) {
+        unsafe resp.pointee.out.version = session.pointee.context.version
+        unsafe resp.pointee.out.push(3)
+        unsafe resp.pointee.out.bulk(command.rawValue)
+        if let name = unsafe name {
+            unsafe resp.pointee.out.bulk(name)
+        } else {
+            unsafe resp.pointee.out.null()
+        }
+        // Sharded channels are counted separately.
+        let isSharded = command == .ssubscribe || command == .sunsubscribe
+        unsafe resp.pointee.out.integer(
+            isSharded
+                ? session.pointee.shardedChannels.count
+                : session.pointee.channels.count + session.pointee.patterns.count)
+    }
+
+    /// Whether a subscribed RESP2 client may run a command. Such a client gets messages in the
+    /// place of replies, so only a few commands are allowed. False: the error has been written, or
+    /// the reply to PING.
+    mutating func isAllowedWhileSubscribed(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        switch facts.command {
+        case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe,
+            .quit, .reset:
+            return true
+        case .ping:
+            unsafe resp.pointee.out.array(2)
+            unsafe resp.pointee.out.bulk("pong")
+            if words.count > 1 {
+                unsafe resp.pointee.out.bulk(words[1])
+            } else {
+                unsafe resp.pointee.out.bulk("")
+            }
+        default:
+            unsafe resp.pointee.out.error(
+                "ERR Can't execute '", facts.command.rawValue,
+                "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+            )
+        }
+        return false
+    }
+
+    // MARK: Publishing
+
+    /// Delivers a message to this shard's subscribers, and replies with their number.
+    mutating func publish(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
+        if unsafe Self.isTopicChannel(words[1]) {
+            return publishToTopic(words, context, into: &out)
+        }
+        out.integer(unsafe deliver(words[1], words[2]) { _, _ in true })
+        // Every shard runs this, so only one of them forwards the message to the other nodes.
+        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: false) }
+    }
+
+    /// Delivers a message that was published on another node.
+    mutating func deliverPublished(
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
+    ) {
+        // A node of an earlier version has not checked the sender's rights.
+        guard unsafe isSharded || !Self.isTopicChannel(channel) else { return }
+        _ =
+            unsafe isSharded
+            ? deliverSharded(channel, message) : deliver(channel, message) { _, _ in true }
+    }
+
+    /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
+    /// number. Patterns never match.
+    mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
+        out.integer(unsafe deliverSharded(words[1], words[2]))
+        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: true) }
+    }
+
+    private mutating func deliverSharded(
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
+    ) -> Int {
+        let start = Clock.ticks()
+        defer { chargeNobody(since: start) }
+        var delivered = 0
+        var next = unsafe resp.pointee.channels.firstSubscription(of: channel, kind: .sharded)
+        while next != Channels.none {
+            let index = unsafe resp.pointee.channels.connection(of: next)
+            next = unsafe resp.pointee.channels.subscription(after: next)
+            guard index != Channels.none else { continue }
+            push(to: transport.line(index)) { out in
+                out.push(3)
+                out.bulk("smessage")
+                unsafe out.bulk(channel)
+                unsafe out.bulk(message)
+            }
+            delivered += 1
+        }
+        return delivered
+    }
+
+    /// Delivers a keyspace notification to those of this shard's subscribers that may read the
+    /// record.
+    mutating func deliverKeyEvent(_ words: RESPWords, _ context: RESPContext) {
+        let rules = store.rules(of: context.table)
+        let owner = context.asker.principal
+        // A client whose credential names topics gets no keyspace notifications, because they cover
+        // all keys.
+        _ = unsafe deliver(words[1], words[2]) {
+            rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
+        }
+    }
+
+    mutating func deliver(
+        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
+        where mayRead: (inout Shard, Asker) -> Bool
+    ) -> Int {
+        guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
+        let start = Clock.ticks()
+        defer { chargeNobody(since: start) }
+        var delivered = 0
+        var next = unsafe resp.pointee.channels.firstSubscription(of: channel)
+        while next != Channels.none {
+            let index = unsafe resp.pointee.channels.connection(of: next)
+            next = unsafe resp.pointee.channels.subscription(after: next)
+            guard index != Channels.none, case let reader = asker(on: transport.line(index)),
+                mayRead(&self, reader)
+            else {
+                continue
+            }
+            push(to: transport.line(index)) { out in
+                out.push(3)
+                out.bulk("message")
+                unsafe out.bulk(channel)
+                unsafe out.bulk(message)
+            }
+            delivered += 1
+        }
+        guard unsafe resp.pointee.channels.patternCount > 0 else { return delivered }
+        turn.isClockDue = true
+        var patterns: [UInt32] = []
+        unsafe resp.pointee.channels.findPatterns(for: channel, into: &patterns)
+        for number in patterns {
+            let pattern = unsafe resp.pointee.channels.pattern(number)
+            guard unsafe Glob.matches(pattern, channel) else { continue }
+            next = unsafe resp.pointee.channels.firstSubscription(ofPattern: number)
+            while next != Channels.none {
+                let index = unsafe resp.pointee.channels.connection(of: next)
+                next = unsafe resp.pointee.channels.subscription(after: next)
+                guard index != Channels.none, case let reader = asker(on: transport.line(index)),
+                    mayRead(&self, reader)
+                else {
+                    continue
+                }
+                push(to: transport.line(index)) { out in
+                    out.push(4)
+                    out.bulk("pmessage")
+                    unsafe out.bulk(pattern)
+                    unsafe out.bulk(channel)
+                    unsafe out.bulk(message)
+                }
+                delivered += 1
+            }
+        }
+        return delivered
+    }
+
+    private mutating func asker(on line: Line) -> Asker {
+        guard let session = unsafe line.resp else { return .nobody }
+        return unsafe session.pointee.context.asker
+    }
+
+    /// Sends a message that is not a reply to a connection of this shard. Nothing follows a
+    /// connection's last reply, such as that to QUIT.
+    mutating func push(to line: Line, _ write: (inout RESPWriter) -> Void) {
+        guard line.state == .open, !line.flags.contains(.closeAfterReply),
+            let session = unsafe line.resp
+        else { return }
+        guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
+        else { return close(line) }
+        unsafe resp.pointee.pushed.removeAll()
+        unsafe resp.pointee.pushed.version = session.pointee.context.version
+        unsafe write(&resp.pointee.pushed)
+        _ = writer(line)
+        if unsafe !append(line, resp.pointee.pushed.written) { close(line) }
+    }
+
+    // MARK: PUBSUB
+
+    mutating func pubsubCommand(_ words: RESPWords, into out: inout RESPWriter) {
+        guard let row = out.subcommand(of: .pubsub, words) else { return }
+        switch row.name {
+        case "channels", "shardchannels":
+            let start = out.count
+            var count = 0
+            let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
+            unsafe resp.pointee.channels.forEachChannel(kind: kind) { channel in
+                guard unsafe words.count < 3 || Glob.matches(words[2], channel) else { return }
+                unsafe out.bulk(channel)
+                count += 1
+            }
+            out.insertArrayHead(count, at: start)
+        case "numsub", "shardnumsub":
+            let kind: Channels.Kind = row.name == "numsub" ? .channel : .sharded
+            out.array((words.count - 2) * 2)
+            for place in 2..<max(2, words.count) {
+                unsafe out.bulk(words[place])
+                unsafe out.integer(
+                    resp.pointee.channels.listenerCount(of: words[place], kind: kind))
+            }
+        case "numpat":
+            guard unsafe state.pointee.shardCount > 1 else {
+                return out.integer(unsafe resp.pointee.channels.patternCount)
+            }
+            // Each shard lists its patterns instead of counting them, because two shards may have
+            // the same pattern.
+            unsafe out.array(resp.pointee.channels.patternCount)
+            unsafe resp.pointee.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
+        default: out.help(.pubsub)
+        }
+    }
+
+    /// Combines the replies of all shards to PUBSUB.
+    mutating func joinedChannels(_ parts: [RESPTransaction.Part], _ words: RESPWords) -> [UInt8] {
+        let name = unsafe words[1]
+        if unsafe name.isOption("numpat") {
+            let names = parts.map { part in
+                RESPText.elements(part.reply)
+            }
+            return RESPText.integer(Set(names.joined()).count)
+        }
+        let lists = parts.map { part in
+            RESPText.elements(part.reply)
+        }
+        if unsafe name.isOption("channels") || name.isOption("shardchannels") {
+            let names = Set(lists.joined())
+            return RESPText.array(names.count) + names.joined()
+        }
+        if unsafe name.isOption("numsub") || name.isOption("shardnumsub"), let first = lists.first {
+            var reply = RESPText.array(first.count)
+            for place in stride(from: 0, to: first.count, by: 2) {
+                let sum = lists.reduce(Int64(0)) { sum, list in
+                    sum
+                        + (RESPText.number(list[place + 1]) ?? 0)
+                }
+                reply += first[place] + RESPText.integer(sum)
+            }
+            return reply
+        }
+        return parts.first?.reply ?? []
+    }
+}

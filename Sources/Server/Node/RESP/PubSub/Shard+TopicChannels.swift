@@ -1,0 +1,130 @@
+import Cluster
+import HTTPAPI
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// The channels `__topic__:table/key`, which Redis clients share with the listeners of a key. The
+/// table's rules hold for them.
+extension Shard {
+    private static var topicPrefix: StaticString { "__topic__:" }
+
+    static func isTopicChannel(_ channel: UnsafeRawBufferPointer) -> Bool {
+        unsafe channel.bytes.begins(with: topicPrefix)
+    }
+
+    static func topic(ofChannel channel: UnsafeRawBufferPointer) -> RecordPath? {
+        guard unsafe isTopicChannel(channel) else { return nil }
+        return unsafe RecordPath(Array(channel[topicPrefix.utf8CodeUnitCount...]))
+    }
+
+    /// Runs a client's PUBLISH once its topic has room, or has had none for a second. False: the
+    /// command is tried again later.
+    @inline(never)
+    mutating func publishInTurn(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Bool {
+        let hasRoom = unsafe hasRoom(inChannel: words[1], session.pointee.context.asker)
+        let sinceMs = unsafe session.pointee.publishWaitsSinceMs.take() ?? turn.nowMs
+        if !hasRoom, turn.nowMs < sinceMs + Self.messageWaitMs, unsafe !resp.pointee.mustSend {
+            unsafe session.pointee.publishWaitsSinceMs = sinceMs
+            if unsafe session.pointee.isPaused { return false }
+            unsafe session.pointee.isPaused = true
+            let id = unsafe session.pointee.id
+            after(ms: 1) { shard in
+                guard let session = unsafe line.resp, unsafe session.pointee.id == id else {
+                    return
+                }
+                unsafe session.pointee.isPaused = false
+                shard.makeRunnable(line)
+            }
+            return false
+        }
+        guard hasRoom else {
+            unsafe resp.pointee.out.error(Self.topicIsFull)
+            return true
+        }
+        unsafe session.pointee.context.hasWaited = true
+        defer { unsafe session.pointee.context.hasWaited = false }
+        return unsafe runAnywhere(line, session, facts, words)
+    }
+
+    private static var topicIsFull: StaticString {
+        "TRYAGAIN too many messages are queued for this topic"
+    }
+
+    private mutating func hasRoom(inChannel channel: UnsafeRawBufferPointer, _ asker: Asker) -> Bool
+    {
+        guard !isLoading, let path = unsafe Self.topic(ofChannel: channel),
+            let table = unsafe path.table.withUnsafeBytes({
+                unsafe store.table($0, for: asker, writes: true)
+            })
+        else { return true }
+        return unsafe path.key.withUnsafeBytes {
+            unsafe hasRoomForMessage(table, store.keyspace.hashing.hash(table, $0), $0)
+        }
+    }
+
+    /// PUBLISH, which every shard runs. The key's shard sends the message, and each shard counts its
+    /// own subscribers.
+    mutating func publishToTopic(
+        _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
+    ) {
+        let asker = context.asker
+        guard let path = unsafe Self.topic(ofChannel: words[1])
+        else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
+        guard !isLoading else { return out.error("LOADING the node is still loading") }
+        let table = unsafe path.table.withUnsafeBytes {
+            unsafe store.table($0, for: asker, writes: true)
+        }
+        guard let table else { return out.error(RedisError.noPermission) }
+        unsafe path.key.withUnsafeBytes { key in
+            var count = 0
+            _ = unsafe deliver(words[1], key) { shard, reader in
+                if unsafe shard.store.reading(table, reader).covers(key, of: asker.author) {
+                    count += 1
+                }
+                return false
+            }
+            guard unsafe store.shard(of: key, in: table) == number else {
+                return out.integer(count)
+            }
+            // Only a node that has the record knows who may write its key.
+            guard unsafe store.place(of: key, in: table) == .here else {
+                return out.error("TRYAGAIN another node holds this topic's key")
+            }
+            var work = unsafe TableWork(
+                kind: .check, asker: asker, table: table,
+                hash: store.keyspace.hashing.hash(table, key), key: key)
+            var outcome = runWork(work)
+            unsafe work.value = unsafe words[2]
+            if outcome.status == .ok {
+                outcome = publish(work, isJSON: false, hasWaited: context.hasWaited)
+            }
+            switch outcome.status {
+            case .accepted: out.integer(count)
+            case .contentTooLarge: out.error("ERR a message to a topic must be at most 64 KiB")
+            case .serviceUnavailable: out.error(Self.topicIsFull)
+            default: out.error(RedisError.noPermission)
+            }
+        }
+    }
+
+    /// Delivers a message to those of this shard's subscribers that could read it as a record.
+    mutating func deliverToChannel(
+        _ message: TopicMessage, in table: TableNumber, by owner: Principal
+    ) {
+        guard unsafe !resp.pointee.channels.isEmpty else { return }
+        let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
+        unsafe (start + message.key).withUnsafeBytes { channel in
+            let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])
+            unsafe message.value.withUnsafeBytes { value in
+                _ = unsafe deliver(channel, value) {
+                    unsafe $0.store.reading(table, $1).covers(key, of: owner)
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,464 @@
+import Buffers
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// Keys whose values changed in one turn of a shard.
+struct InvalidatedKeys {
+    struct Entry {
+        let key: [UInt8]
+        let hash: UInt64
+        let table: TableNumber
+        let owner: RecordOwner
+        /// The id of the connection that changed the key; 0: none.
+        let writer: UInt64
+    }
+
+    /// Above this many keys, clients get one invalidation for all keys.
+    static let keysMax = 256
+
+    var entries: [Entry] = []
+    /// Clients must invalidate their whole cache.
+    private(set) var isAll = false
+    /// The one connection that these keys are redirected to; nil: they go to every client that
+    /// tracks them.
+    var receiver: (id: UInt64, place: ClientPlace)? = nil
+
+    var isEmpty: Bool { entries.isEmpty && !isAll }
+
+    static let everything: InvalidatedKeys = {
+        var all = InvalidatedKeys()
+        all.isAll = true
+        return all
+    }()
+
+    mutating func append(_ change: ChangedKey, hash: UInt64, writer: UInt64) {
+        if isAll { return }
+        if entries.count == Self.keysMax {
+            isAll = true
+            entries = []
+        } else {
+            entries.append(
+                Entry(
+                    key: change.key, hash: hash, table: change.table,
+                    owner: change.owner, writer: writer))
+        }
+    }
+}
+
+extension Message {
+    /// Tells every other shard which keys have changed, while any client uses tracking.
+    @safe struct Invalidated {
+        var kind = Kind.invalidated
+        /// An `InvalidatedBox`, retained for its receiver.
+        var keys: UnsafeMutableRawPointer
+    }
+}
+
+private final class InvalidatedBox {
+    let keys: InvalidatedKeys
+    /// Counts redirected keys as client memory, because each tracking client has its own list of
+    /// them.
+    let held: HeldBytes?
+
+    init(_ keys: InvalidatedKeys, heldBy held: HeldBytes? = nil) {
+        self.keys = keys
+        self.held = held
+    }
+}
+
+/// CLIENT TRACKING: clients that cache what they read are notified when it changes.
+///
+/// Every shard learns of every changed key, and the shard of a connection remembers which keys
+/// that client has read. The notification leaves at the end of the turn, after all replies made
+/// before the change.
+extension Shard {
+    mutating func invalidate(_ changed: ChangedKey, writer: UInt64) {
+        guard mayBeCached(changed.table) else { return }
+        let hash = unsafe changed.key.withUnsafeBytes { unsafe trackedHash($0) }
+        unsafe resp.pointee.invalidated.append(changed, hash: hash, writer: writer)
+    }
+
+    /// A notification names no database, so equal keys of all databases count as one.
+    private func trackedHash(_ key: UnsafeRawBufferPointer) -> UInt64 {
+        unsafe store.keyspace.hashing.hash(0, key)
+    }
+
+    // MARK: Reads
+
+    /// Remembers the keys that a command or a transaction is about to read.
+    mutating func trackReads(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) {
+        guard let tracking = unsafe session.pointee.tracking, facts.command != .client,
+            facts.command != .multi
+        else { return }
+        if let queue = unsafe session.pointee.queue, facts.command != .discard {
+            guard facts.command == .exec else { return }
+            // CLIENT CACHING may be one of the queued commands.
+            let mayCache = queue.entries.contains { $0.facts.command == .client }
+            for number in queue.entries.indices where mayCache || tracking.cachesNext {
+                queue.withWords(number) { remember(queue.entries[number].facts, $0, tracking) }
+            }
+        } else if tracking.cachesNext {
+            remember(facts, words, tracking)
+        }
+        tracking.hasCachingOverride = false
+    }
+
+    /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
+    @inline(never)
+    mutating func trackReads(ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords) {
+        guard let session = unsafe line(of: ticket)?.resp,
+            let tracking = unsafe session.pointee.tracking
+        else { return }
+        remember(facts, words, tracking)
+    }
+
+    private mutating func remember(
+        _ facts: CommandFacts, _ words: RESPWords, _ tracking: ClientTracking
+    ) {
+        // In a cluster a script may run in a draft on another shard, so track its declared keys.
+        let reads =
+            facts.command.runsScript ? store.isInCluster : facts.flags.contains(.readonly)
+        guard reads, !tracking.wantsAll
+        else { return }
+        guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
+        for place in facts.keys(words) where unsafe words[place].count <= Key.bytesMax {
+            tracking.remember(unsafe trackedHash(words[place]))
+        }
+    }
+
+    // MARK: Notifications
+
+    /// An admin has changed who may read what. A client may have cached that a key does not exist
+    /// because it could not read the record, so this shard's clients must forget everything.
+    mutating func forgetTracked() {
+        if store.hasTrackers { sendInvalidation(.everything) }
+    }
+
+    /// Notifies the clients of all shards of the keys that changed in this turn.
+    @inline(__always)
+    mutating func sendInvalidations() {
+        if unsafe !resp.pointee.invalidated.isEmpty { sendInvalidatedKeys() }
+    }
+
+    @inline(never)
+    private mutating func sendInvalidatedKeys() {
+        let keys = unsafe resp.pointee.invalidated
+        unsafe resp.pointee.invalidated = InvalidatedKeys()
+        let box = InvalidatedBox(keys)
+        for shard in unsafe 0..<state.pointee.shardCount where shard != number {
+            post(box, to: shard)
+        }
+        sendInvalidation(keys)
+    }
+
+    private mutating func post(_ box: InvalidatedBox, to shard: Int) {
+        var message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+    }
+
+    mutating func receiveInvalidated(_ message: UnsafeRawBufferPointer) {
+        let box = unsafe message.load(as: Message.Invalidated.self).keys
+        let keys = unsafe Unmanaged<InvalidatedBox>.fromOpaque(box).takeRetainedValue().keys
+        if keys.receiver == nil { sendInvalidation(keys) } else { deliverRedirected(keys) }
+    }
+
+    private mutating func sendInvalidation(_ invalidated: InvalidatedKeys) {
+        let trackers = unsafe resp.pointee.trackers
+        for index in trackers {
+            let line = transport.line(index)
+            guard let session = unsafe line.resp, let tracking = unsafe session.pointee.tracking,
+                tracking.mayHaveCached
+            else { continue }
+            let context = unsafe session.pointee.context
+            // A tracked read that is still in flight may see the new value. Keep tracking its key,
+            // or the client would miss the next change.
+            let isReading =
+                line.input.count > 0
+                || !line.flags.isDisjoint(with: [.defersReplies, .awaitsReply])
+            var keys = invalidated
+            keys.entries = []
+            for entry in invalidated.entries where tracking.wants(entry.key, hash: entry.hash) {
+                // The key stays tracked, because the client may cache what it has written.
+                if tracking.options.hasNoLoop, entry.writer == context.client { continue }
+                guard mayLearn(context.asker, of: entry) else { continue }
+                keys.entries.append(entry)
+                if !isReading { tracking.forget(entry.hash) }
+            }
+            if keys.isEmpty { continue }
+            if keys.isAll, !isReading { tracking.forgetAll() }
+            unsafe notify(line, session, of: keys)
+        }
+    }
+
+    private mutating func notify(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, of keys: InvalidatedKeys
+    ) {
+        guard let tracking = unsafe session.pointee.tracking else { return }
+        let context = unsafe session.pointee.context
+        if tracking.options.redirect != 0 {
+            redirect(keys, of: line, tracking, context)
+        } else if unsafe context.version == 3 || session.pointee.isGuest {
+            // A RESP2 client could not tell the notification from a reply.
+            push(to: line) {
+                $0.version = 3
+                Self.write(keys, into: &$0)
+            }
+        }
+    }
+
+    /// Hands a guest's notification on to its client. nil stands for all keys.
+    mutating func passInvalidation(_ notification: [UInt8]?, to line: Line) {
+        guard let session = unsafe line.resp else { return }
+        var parser = RESPReplyParser()
+        parser.feed(notification ?? [])
+        guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
+        else { return unsafe notify(line, session, of: .everything) }
+        let context = unsafe session.pointee.context
+        var keys = InvalidatedKeys()
+        for case .bulk(let key) in names {
+            keys.entries.append(
+                .init(
+                    key: key, hash: 0, table: context.table, owner: context.asker.principal,
+                    writer: 0))
+        }
+        unsafe notify(line, session, of: keys)
+    }
+
+    /// A client that may not read a record must not learn that it changed.
+    private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
+        unsafe entry.key.withUnsafeBytes {
+            unsafe store.reading(entry.table, asker).covers($0, of: entry.owner)
+        }
+    }
+
+    private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
+        if out.version == 3 {
+            out.push(2)
+            out.bulk("invalidate")
+        } else {
+            out.push(3)
+            out.bulk("message")
+            out.bulk("__redis__:invalidate")
+        }
+        if keys.isAll { return out.null() }
+        out.array(keys.entries.count)
+        for entry in keys.entries { unsafe entry.key.withUnsafeBytes { unsafe out.bulk($0) } }
+    }
+
+    // MARK: REDIRECT
+
+    /// Finds a connection of the same user. A client must not send anything to other users.
+    private func ownClient(_ id: UInt64, of asker: Asker) -> ClientPlace? {
+        let place = unsafe state.pointee.redisAdmin.clients.withLock { $0[id] }
+        return place?.user == asker.principal ? place : nil
+    }
+
+    private mutating func redirect(
+        _ keys: InvalidatedKeys, of line: Line, _ tracking: ClientTracking, _ context: RESPContext
+    ) {
+        let id = tracking.options.redirect
+        guard let place = ownClient(id, of: context.asker) else {
+            tracking.isRedirectBroken = true
+            guard context.version == 3 else { return }
+            return push(to: line) { out in
+                out.push(2)
+                out.bulk("tracking-redir-broken")
+                out.integer(Int64(id))
+            }
+        }
+        let held = HeldBytes(countedIn: clientMemory)
+        let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
+        var keys = held.grow(by: bytes) ? keys : .everything
+        keys.receiver = (id, place)
+        if place.shard == number { return deliverRedirected(keys) }
+        post(InvalidatedBox(keys, heldBy: held), to: place.shard)
+    }
+
+    private mutating func deliverRedirected(_ keys: InvalidatedKeys) {
+        guard let (id, place) = keys.receiver else { return }
+        let line = transport.line(place.line)
+        // The connection may have closed or changed its user while the keys were in the mailbox.
+        guard let session = unsafe line.resp, unsafe session.pointee.id == id,
+            unsafe session.pointee.context.asker.principal == place.user,
+            unsafe session.pointee.context.version == 3 || session.pointee.isSubscribed
+        else { return }
+        // The receiver may have a weaker credential than the client that read the keys.
+        let asker = unsafe session.pointee.context.asker
+        let keys = keys.entries.allSatisfy { mayLearn(asker, of: $0) } ? keys : .everything
+        push(to: line) { Self.write(keys, into: &$0) }
+    }
+
+    // MARK: Commands
+
+    mutating func track(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        into out: inout RESPWriter
+    ) {
+        let isOn = unsafe words[2].isOption("on")
+        guard unsafe isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
+        let asker = unsafe session.pointee.context.asker
+        guard var options = trackingOptions(words, asker, into: &out) else { return }
+        guard isOn else {
+            unsafe stopTracking(line, session)
+            return out.ok()
+        }
+        let before = unsafe session.pointee.tracking
+        if let earlier = before?.options {
+            guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
+                return out.error(
+                    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a different mode."
+                )
+            }
+            let known = Set(earlier.prefixes)
+            options.prefixes = earlier.prefixes + options.prefixes.filter { !known.contains($0) }
+        }
+        guard
+            options.prefixes.joined().count + options.prefixes.count
+                <= TrackingOptions.prefixBytesMax
+        else { return out.error("ERR The prefixes are too long") }
+        let tracking = before ?? ClientTracking(heldBy: memory(forRedis: line))
+        replyMemory.dropUnusedTexts(for: options.bytes)
+        guard tracking.adopt(options) else {
+            replyMemory.callForRoom()
+            return out.error(RedisError.outOfRoom)
+        }
+        if before == nil {
+            // Tracking was off when EXEC began, so the transaction's reads were not remembered.
+            if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
+            unsafe session.pointee.tracking = tracking
+            unsafe resp.pointee.trackers.insert(line.number)
+            countTrackers(1)
+        }
+        out.ok()
+    }
+
+    mutating func stopTracking(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
+        guard unsafe session.pointee.tracking != nil else { return }
+        unsafe session.pointee.tracking = nil
+        unsafe resp.pointee.trackers.remove(line.number)
+        countTrackers(-1)
+    }
+
+    /// The lock keeps the flag in step with the count when two shards change them at once.
+    private func countTrackers(_ change: Int) {
+        let state = unsafe state
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        redisAdmin.clients.withLock { _ in
+            let count = unsafe store.shared.pointee.trackers.add(
+                change, ordering: .sequentiallyConsistent)
+            redisAdmin.set(.trackers, count.newValue > 0)
+        }
+    }
+
+    /// Parses the options after ON or OFF. nil: they are invalid, and the error has been written.
+    private mutating func trackingOptions(
+        _ words: RESPWords, _ asker: Asker, into out: inout RESPWriter
+    ) -> TrackingOptions? {
+        var tracking = TrackingOptions()
+        var modes: [TrackingOptions.Mode] = []
+        var place = 3
+        while place < words.count {
+            let word = unsafe words[place]
+            place += 1
+            if unsafe word.isOption("bcast") {
+                modes.append(.broadcast)
+            } else if unsafe word.isOption("optin") {
+                modes.append(.optIn)
+            } else if unsafe word.isOption("optout") {
+                modes.append(.optOut)
+            } else if unsafe word.isOption("noloop") {
+                tracking.hasNoLoop = true
+            } else if unsafe word.isOption("prefix"), place < words.count {
+                unsafe tracking.prefixes.append(Array(words[place]))
+                place += 1
+            } else if unsafe word.isOption("redirect"), place < words.count {
+                guard let id = unsafe out.requireInteger(words[place]) else { return nil }
+                guard id > 0, ownClient(UInt64(id), of: asker) != nil else {
+                    out.error("ERR The client ID you want redirect to does not exist")
+                    return nil
+                }
+                tracking.redirect = UInt64(id)
+                place += 1
+            } else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+        }
+        if modes.contains(.optIn), modes.contains(.optOut) {
+            out.error("ERR You can't specify both OPTIN mode and OPTOUT mode")
+            return nil
+        }
+        if modes.contains(.broadcast), modes.contains(where: { $0 != .broadcast }) {
+            out.error("ERR OPTIN and OPTOUT are not compatible with BCAST")
+            return nil
+        }
+        tracking.mode = modes.first ?? .reads
+        guard tracking.mode == .broadcast || tracking.prefixes.isEmpty else {
+            out.error("ERR PREFIX option requires BCAST mode to be enabled")
+            return nil
+        }
+        if tracking.mode == .broadcast, tracking.prefixes.isEmpty { tracking.prefixes = [[]] }
+        return tracking
+    }
+
+    /// CLIENT CACHING says whether the next command's reads are tracked.
+    mutating func cache(
+        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        into out: inout RESPWriter
+    ) {
+        let tracking = unsafe session.pointee.tracking
+        let mode = tracking?.options.mode
+        guard mode == .optIn || mode == .optOut else {
+            return out.error(
+                "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
+            )
+        }
+        if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
+            // Inside a transaction, the override must not carry over to the command after EXEC.
+            tracking?.hasCachingOverride = unsafe session.pointee.lastCommand != .exec
+            out.ok()
+        } else if unsafe words[2].isOption("yes") {
+            out.error(
+                "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
+        } else if unsafe words[2].isOption("no") {
+            out.error(
+                "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
+        } else {
+            out.error(RedisError.syntax)
+        }
+    }
+
+    mutating func trackingInfo(
+        _ session: UnsafeMutablePointer<RESPSession>, into out: inout RESPWriter
+    ) {
+        let tracking = unsafe session.pointee.tracking
+        var flags: [String] = [tracking == nil ? "off" : "on"]
+        switch tracking?.options.mode {
+        case .broadcast: flags.append("bcast")
+        case .optIn: flags.append("optin")
+        case .optOut: flags.append("optout")
+        case .reads, nil: break
+        }
+        if let tracking, tracking.hasCachingOverride {
+            flags.append(tracking.cachesNext ? "caching-yes" : "caching-no")
+        }
+        if tracking?.options.hasNoLoop == true { flags.append("noloop") }
+        if tracking?.isRedirectBroken == true { flags.append("broken_redirect") }
+        out.map(3)
+        out.bulk("flags")
+        out.set(flags.count)
+        for flag in flags { out.bulk(flag) }
+        out.bulk("redirect")
+        out.integer(unsafe session.pointee.shownRedirect)
+        out.bulk("prefixes")
+        let prefixes = tracking?.options.prefixes ?? []
+        out.array(prefixes.count)
+        for prefix in prefixes { unsafe prefix.withUnsafeBytes { unsafe out.bulk($0) } }
+    }
+}

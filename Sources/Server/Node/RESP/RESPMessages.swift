@@ -1,0 +1,361 @@
+import Buffers
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Wire
+
+extension Message {
+    /// A RESP command, sent to the shard that owns its keys. The packed words follow in the same
+    /// message, or are in memory of their own if they are long.
+    @safe struct Command {
+        var kind = Kind.command
+        /// 0: no reply is expected.
+        var ticket: UInt64
+        var context: RESPContext
+        var facts: CommandFacts
+        var packedBytes: UInt32
+        /// Memory for a long command, which the receiver frees.
+        var memory: UnsafeMutableRawPointer?
+    }
+
+    /// The complete reply to a command, as the client receives it.
+    @safe struct CommandReply {
+        var kind = Kind.commandReply
+        var ticket: UInt64
+        var count: UInt32
+        /// The position of the last record that the command's transaction has in the journal of the
+        /// replying shard; 0: none.
+        var last: CommitPosition
+        /// The write that this reply reveals did not reach the journal. The client gets an error
+        /// instead.
+        var isWithheld = false
+        /// A retained reference to a `LongReply`, which the receiver releases. nil: the reply's
+        /// bytes follow in the same message.
+        var long: UnsafeMutableRawPointer?
+    }
+}
+
+/// Sends commands to other shards, and their replies back.
+extension Shard {
+    // MARK: Sending
+
+    /// Like `awaitAnswer`. A command whose reply is discarded takes a slot too, which limits how
+    /// many commands are in flight.
+    @inline(__always)
+    mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
+        let ticket = awaitAnswer(line, [], pauses: pauses)
+        if unsafe resp.pointee.mutes {
+            unsafe mail.pending.places[Int(line.lastPending)].isMuted = true
+        }
+        return ticket
+    }
+
+    /// Sends a command to the shard that owns its keys. The reply gets the next place in the
+    /// connection's order of replies. False: there is no room now, so the command must be tried
+    /// again next turn.
+    mutating func sendCommand(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords, to target: Int
+    ) -> Bool {
+        let resp = unsafe resp
+        let packed = words.packedBytes
+        let isInline = packed <= ReplyMemory.inlineBytesMax
+        let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
+        let mustSend = unsafe resp.pointee.mustSend
+        guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
+            return false
+        }
+        guard mail.pending.hasFreeForRequest else {
+            guard mustSend else { return false }
+            unsafe resp.pointee.out.error(Self.busy)
+            return true
+        }
+        if !isInline, !self.clientMemory.hasRoom(packed) {
+            replyMemory.callForRoom()
+            unsafe resp.pointee.out.error(RedisError.outOfRoom)
+            return true
+        }
+        flushReplies(line)
+        guard line.state == .open else { return true }
+        let blocks = facts.flags.contains(.blocking)
+        let ticket = awaitCommandReply(line, pauses: blocks)
+        if blocks {
+            unsafe mail.pending.places[Int(line.lastPending)].waitsOn = UInt8(target + 1)
+            line.flags.insert(.waiting)
+        }
+        unsafe post(facts, words, session.pointee.context, to: target, ticket: ticket)
+        return true
+    }
+
+    /// Puts a command into a shard's mailbox, or into the backlog if the mailbox is full. A command
+    /// for this shard itself runs at once, or waits while its keys are locked.
+    mutating func post(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, to target: Int,
+        ticket: UInt64
+    ) {
+        let packed = words.packedBytes
+        let isInline = packed <= ReplyMemory.inlineBytesMax
+        let headBytes = MemoryLayout<Message.Command>.stride
+        let size = headBytes + (isInline ? packed : 0)
+        let reserved =
+            unsafe target != number && mail.backlogs[target].isEmpty
+            ? mailbox(to: target).reserve(size) : nil
+        let place =
+            unsafe reserved ?? UnsafeMutableRawPointer.allocate(byteCount: size, alignment: 8)
+        var memory: UnsafeMutableRawPointer? = nil
+        if isInline {
+            unsafe words.pack(to: place + headBytes)
+        } else {
+            clientMemory.hold(packed)
+            unsafe memory = .allocate(byteCount: packed, alignment: 8)
+            unsafe words.pack(to: memory.unsafelyUnwrapped)
+        }
+        unsafe place.storeBytes(
+            of: Message.Command(
+                ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
+                memory: memory),
+            as: Message.Command.self)
+        guard unsafe reserved == nil else { return }
+        let message = unsafe UnsafeRawBufferPointer(start: place, count: size)
+        if target == number {
+            unsafe receiveCommand(message, from: number)
+            unsafe place.deallocate()
+        } else {
+            unsafe mail.backlogs[target].append(message)
+        }
+    }
+
+    // MARK: Receiving
+
+    mutating func receiveCommand(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        var head = unsafe message.load(as: Message.Command.self)
+        let packed =
+            unsafe head.memory.map { UnsafeRawPointer($0) }
+            ?? message.baseAddress.unsafelyUnwrapped + MemoryLayout<Message.Command>.stride
+        let words = unsafe RESPWords(packed: packed)
+        if head.context.ownsLocks {
+            if head.context.step == .weigh {
+                turn.isClockDue = true
+                replyWeight(head, words, to: shard)
+                return freeWords(head)
+            }
+            if !transactions.unlockedKeys.isEmpty { restrictToLocked(&head, words) }
+        } else if hasLocks, mustWait(head.facts, words, head.context) {
+            guard head.facts.hasOneKey || mayLock(head.facts, words, head.context) else {
+                return refuseToWait(head, from: shard, RedisError.noPermission)
+            }
+            if hasOverdueScript { return refuseToWait(head, from: shard, Self.busyScript) }
+            guard clientMemory.hasRoom(message.count) else {
+                replyMemory.callForRoom()
+                return refuseToWait(head, from: shard, RedisError.outOfRoom)
+            }
+            let lockSet = lockSet(head.facts, words, head.context)
+            return unsafe queueBehindLock(message, lockSet, from: shard)
+        }
+        if hasLongCommands, head.context.ownsLocks,
+            unsafe queueBehindLongCommand(message, head.context.transaction, from: shard)
+        {
+            return
+        }
+        if head.context.step == .whole, isLong(head.facts, words, head.context) {
+            guard mayLock(head.facts, words, head.context) else {
+                return refuseToWait(head, from: shard, RedisError.noPermission)
+            }
+            return beginLong(head, words, from: shard)
+        }
+        if head.context.step == .borrow, isLongWithLent(head.facts, words, head.context) {
+            return beginLong(head, words, from: shard)
+        }
+        let resp = unsafe resp
+        let start = unsafe resp.pointee.out.count
+        let revealedBefore = store.revealedWrite
+        store.revealedWrite = 0
+        unsafe resp.pointee.out.version = head.context.version
+        let range = store.journalRange
+        store.journalRange = JournalRange(transaction: head.context.transaction)
+        // An earlier step has reserved journal space for this one. Release it, so that this step
+        // can use it.
+        if head.context.ownsLocks { store.releaseJournalRoom(for: head.context.transaction) }
+        scratch.mayWait =
+            head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
+        unsafe execute(head.facts, words, head.context, into: &resp.pointee.out)
+        scratch.mayWait = false
+        if let wait = scratch.waits {
+            scratch.waits = nil
+            beginWaiting(head, words, wait, from: shard)
+            store.journalRange = range
+            store.revealedWrite = revealedBefore
+            return freeWords(head)
+        }
+        let last = store.journalRange.last
+        store.noteUncommitted(store.journalRange)
+        store.journalRange = range
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+        if head.ticket != 0 {
+            unsafe postReply(
+                reply, Self.parts(resp.pointee.out, from: start),
+                telling: store.revealedWrite,
+                last: last, to: shard, ticket: head.ticket)
+        }
+        store.revealedWrite = revealedBefore
+        if start == 0 {
+            unsafe resp.pointee.out.removeAll()
+        } else {
+            unsafe resp.pointee.out.rewind(to: start)
+        }
+        freeWords(head)
+        serveWaiting()
+    }
+
+    private mutating func freeWords(_ head: Message.Command) {
+        guard let memory = unsafe head.memory else { return }
+        turn.isClockDue = true
+        unsafe memory.deallocate()
+        clientMemory.release(Int(head.packedBytes))
+    }
+
+    /// Refuses a command that would have to wait for a lock, or to take one.
+    private mutating func refuseToWait(
+        _ head: Message.Command, from shard: Int, _ why: StaticString
+    ) {
+        if head.ticket != 0 {
+            let refusal = RESPText.error(why)
+            unsafe refusal.withUnsafeBytes {
+                unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
+            }
+        }
+        freeWords(head)
+    }
+
+    /// Sends a reply to the shard that waits for it: now, or once the write it reveals is durable.
+    mutating func postReply(
+        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part] = [],
+        telling position: CommitPosition, last: CommitPosition = 0, to target: Int,
+        ticket: UInt64
+    ) {
+        if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(position) {
+            return unsafe delayReply(
+                bytes, parts, telling: position, last: last, to: target, ticket: ticket)
+        }
+        if target == number {
+            return unsafe deliverReply(ticket, bytes, parts, last, from: number)
+        }
+        let size = unsafe Self.replyBytes(bytes, parts)
+        let reserved =
+            unsafe mail.backlogs[target].isEmpty ? mailbox(to: target).reserve(size) : nil
+        let place =
+            unsafe reserved ?? UnsafeMutableRawPointer.allocate(byteCount: size, alignment: 8)
+        unsafe write(bytes, parts, last: last, ticket: ticket, to: place)
+        if position > 0 { unsafe mail.revealingAnswers.append(place) }
+        if unsafe reserved == nil {
+            unsafe mail.backlogs[target].append(UnsafeRawBufferPointer(start: place, count: size))
+        }
+    }
+
+    /// Holds a reply back until the write that it reveals, at `position`, is durable.
+    mutating func delayReply(
+        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part] = [],
+        telling position: CommitPosition, last: CommitPosition = 0, to target: Int,
+        ticket: UInt64
+    ) {
+        let message = UnsafeMutableRawBufferPointer.allocate(
+            byteCount: unsafe Self.replyBytes(bytes, parts), alignment: 8)
+        unsafe write(
+            bytes, parts, last: last, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
+        unsafe store.commitPoint.hold(message, until: position, for: target)
+    }
+
+    private static func isInline(
+        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part]
+    ) -> Bool {
+        parts.isEmpty && bytes.count <= ReplyMemory.inlineBytesMax
+    }
+
+    private static func replyBytes(
+        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part]
+    ) -> Int {
+        unsafe MemoryLayout<Message.CommandReply>.stride
+            + (isInline(bytes, parts) ? bytes.count : 0)
+    }
+
+    private func write(
+        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part], last: CommitPosition,
+        ticket: UInt64, to place: UnsafeMutableRawPointer
+    ) {
+        var long: UnsafeMutableRawPointer? = nil
+        if unsafe Self.isInline(bytes, parts) {
+            if let start = bytes.baseAddress {
+                unsafe (place + MemoryLayout<Message.CommandReply>.stride).copyMemory(
+                    from: start, byteCount: bytes.count)
+            }
+        } else {
+            unsafe long = unsafe LongReply(LongText(Array(bytes), parts)).retained
+        }
+        unsafe place.storeBytes(
+            of: Message.CommandReply(
+                ticket: ticket, count: UInt32(bytes.count), last: last, long: long),
+            as: Message.CommandReply.self)
+    }
+
+    /// Marks a reply whose write did not reach the journal. See `Shard.commit`.
+    func withholdReply(_ place: UnsafeMutableRawPointer) {
+        unsafe place.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
+    }
+
+    mutating func receiveReply(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        let head = unsafe message.load(as: Message.CommandReply.self)
+        let long = unsafe head.long.map { unsafe LongReply.taken($0) }
+        if head.isWithheld {
+            let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
+            return unsafe deliverReply(
+                head.ticket,
+                UnsafeRawBufferPointer(
+                    start: refusal.utf8Start, count: refusal.utf8CodeUnitCount),
+                [], head.last, from: shard)
+        }
+        if let long {
+            return unsafe long.text.text.withUnsafeBytes {
+                unsafe deliverReply(head.ticket, $0, long.text.parts, head.last, from: shard)
+            }
+        }
+        let start = MemoryLayout<Message.CommandReply>.stride
+        unsafe deliverReply(
+            head.ticket,
+            UnsafeRawBufferPointer(rebasing: message[start..<start + Int(head.count)]), [],
+            head.last, from: shard)
+    }
+
+    private mutating func deliverReply(
+        _ ticket: UInt64, _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part],
+        _ last: CommitPosition, from shard: Int
+    ) {
+        guard let place = mail.pending.place(of: ticket) else { return }
+        if case .transaction(let transaction, let part) = mail.pending.recipient(place) {
+            let slot = Int(part)
+            mail.pending.give(place)
+            if last > 0 { unsafe transaction.pointee.note(last, of: shard) }
+            if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
+                return unsafe transactionReplied(
+                    transaction, slot, keep(bytes, of: transaction, isNeeded: last > 0))
+            }
+            if unsafe transaction.pointee.passesOn(slot) {
+                unsafe transaction.pointee.longReplies[slot] = LongText(Array(bytes), parts)
+                return unsafe transactionReplied(transaction, slot, [])
+            }
+            let all = unsafe LongText(Array(bytes), parts).flattened(
+                heldBy: transaction.pointee.heldReplies, isNeeded: last > 0)
+            if all == nil { replyMemory.callForRoom() }
+            return unsafe transactionReplied(
+                transaction, slot, all ?? RESPText.error(RedisError.outOfRoom))
+        }
+        let isMuted = unsafe mail.pending.places[Int(place)].isMuted
+        deliver(ticket) { shard, line, _ in
+            if line.flags.contains(.logsRefusals) {
+                unsafe shard.logRefusal(line, ticket, reply: bytes)
+            }
+            if isMuted { return }
+            if unsafe !shard.append(line, bytes, parts) { shard.close(line) }
+        }
+    }
+}

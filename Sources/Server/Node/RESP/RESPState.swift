@@ -1,0 +1,85 @@
+import Buffers
+import Cluster
+import Keyspace
+import Machine
+import RedisCommands
+import Wire
+
+/// The state that a shard needs to serve RESP. Its buffers are reused for every command.
+@safe struct RESPState: ~Copyable {
+    let lookup = CommandLookup.make()
+    let scratch = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
+    var out: RESPWriter
+    var arguments = RESPArguments()
+    /// Clients that wait for elements of this shard's keys.
+    var waiting = WaitingClients()
+    /// Blocked commands of this shard's clients that wait on several shards, by reply ticket; and
+    /// the tickets of those that were woken.
+    var parked: [UInt64: ParkedCommand] = [:]
+    var called: [UInt64] = []
+    var isServingWaiting = false
+    /// Interpreters that are ready for a script.
+    var machines = IdleMachines()
+    /// The script that was asked for last, and the value of `Scripts.forgotten` at that time.
+    var lastScript: (ScriptText, Int)? = nil
+    /// How many commands this shard had executed when their rate was last computed.
+    var ratedCommands: UInt64 = 0
+    /// Connections of this shard that have a session, for CLIENT LIST.
+    var sessions: [UInt32] = []
+    var nextID: UInt64
+    var channels: Channels
+    /// A buffer to write a subscriber's message in.
+    var pushed = RESPWriter(capacity: 1024)
+    /// The users, apart from the admin, whose long transaction is writing.
+    var longUsers = Set<Principal>()
+    /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
+    var waitingWriters: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    /// Long commands, which run in slices. Those that wait are in the order of their arrival.
+    var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
+    /// How many commands at the start of `longCommands` are running.
+    var runningLongCount = 0
+    /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
+    var nextLongPlace = 0
+    /// A transaction has used up its time in this turn, and continues in the next one.
+    var continues = false
+    /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
+    var stalled: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    /// Connections that wait for the reply to SAVE.
+    var saves: [SaveWaiter] = []
+    /// A message to another shard must be sent now, even if the mailbox is full: the command's
+    /// bytes are freed right after.
+    var mustSend = false
+    /// The client does not want a reply to the current command.
+    var mutes = false
+    /// Transactions that are complete, in the order of their end records in the journal. The client
+    /// gets the reply once the end record is durable.
+    var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
+    var confirms = false
+    /// Connections of this shard that sent CLIENT TRACKING ON.
+    var trackers: Set<UInt32> = []
+    /// Connections of this shard that sent MONITOR.
+    var monitors: Set<UInt32> = []
+    /// Connections of this shard whose next command is delayed by CLIENT PAUSE.
+    var paused: [UInt32] = []
+    /// The connection of the current command; nil: the connection is on another shard.
+    var served: UInt32? = nil
+    /// Keys that changed in this turn. Collected only while some client of the node uses tracking.
+    var invalidated = InvalidatedKeys()
+    /// Guests that wait until this node has the writes of all others.
+    var catchUps: [(inout Shard, Bool) -> Void] = []
+    /// How many DBSIZE and FLUSHDB are going through spread tables.
+    var tableWalks = 0
+    /// The groups that have just got a new primary.
+    var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
+
+    init(
+        shard: Int, hashing: KeyHash, tunables: Guarded<Tunables>,
+        countedIn clientMemory: ClientMemory
+    ) {
+        out = RESPWriter(capacity: 16 * 1024, countedIn: clientMemory)
+        nextID = UInt64(shard) + 1
+        channels = Channels(hashing: hashing)
+        unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: tunables))
+    }
+}

@@ -1,0 +1,89 @@
+import Keyspace
+import Machine
+import RedisCommands
+import Synchronization
+import Wire
+
+/// One execution of a script, either direct (without locks) or as a command of a transaction.
+@safe final class ScriptRun {
+    let machine: ScriptMachine
+    let text: ScriptText
+    let mayWrite: Bool
+    let mayAdminister: Bool
+    /// The context of the script's commands. SELECT changes it for the rest of the script.
+    var context: RESPContext
+    /// The slot of the declared keys, if their table is spread.
+    var slot: Shard.TableSlot? = nil
+    let startedMs: UInt64
+    /// The command that the script waits for, and whether it has been sent.
+    var calls: CommandFacts? = nil
+    var isSent = false
+    /// The event that stopped a direct run. The transaction that takes over handles it first.
+    var unhandled: ScriptMachine.Event? = nil
+
+    private let state: UnsafeMutablePointer<NodeState>
+    private let kills: Int
+    private(set) var hasWritten = false
+    private var isCounted = false
+    private var isOverdue = false
+
+    init(
+        _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
+        mayAdminister: Bool, atMs startedMs: UInt64,
+        state: UnsafeMutablePointer<NodeState>
+    ) {
+        self.machine = machine
+        self.text = text
+        self.context = context
+        self.mayWrite = mayWrite
+        self.mayAdminister = mayAdminister
+        self.startedMs = startedMs
+        unsafe self.state = unsafe state
+        unsafe kills = state.pointee.scripts.kills.load(ordering: .relaxed)
+    }
+
+    deinit {
+        guard isCounted else { return }
+        let id = ObjectIdentifier(self)
+        unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = nil }
+        unsafe state.pointee.scripts.running.subtract(1, ordering: .relaxed)
+        if hasWritten { unsafe state.pointee.scripts.written.subtract(1, ordering: .relaxed) }
+        if isOverdue { unsafe state.pointee.scripts.overdue.subtract(1, ordering: .relaxed) }
+    }
+
+    func noteWrite() {
+        if isCounted, !hasWritten {
+            unsafe state.pointee.scripts.written.add(1, ordering: .relaxed)
+        }
+        hasWritten = true
+    }
+
+    /// Why the script must end now; nil: it may go on.
+    func reasonToEnd(_ command: RESPCommand, _ words: RESPWords, atMs nowMs: UInt64)
+        -> StaticString?
+    {
+        let ms = nowMs &- startedMs
+        guard ms >= ScriptLimits.notedMs else { return nil }
+        if !isCounted {
+            isCounted = true
+            if command == .fcall || command == .fcallRO {
+                let call = RunningFunction(
+                    words, withArguments: mayAdminister, startedMs: startedMs)
+                let id = ObjectIdentifier(self)
+                unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = call }
+            }
+            unsafe state.pointee.scripts.running.add(1, ordering: .relaxed)
+            if hasWritten { unsafe state.pointee.scripts.written.add(1, ordering: .relaxed) }
+        }
+        let busyMs = unsafe state.pointee.redisAdmin.busyMs.load(ordering: .relaxed)
+        if busyMs > 0, ms >= busyMs, !isOverdue {
+            isOverdue = true
+            unsafe state.pointee.scripts.overdue.add(1, ordering: .relaxed)
+        }
+        if !hasWritten, unsafe state.pointee.scripts.kills.load(ordering: .relaxed) != kills {
+            return "ERR Script killed by user with SCRIPT KILL..."
+        }
+        return ms >= ScriptLimits.longestMs
+            ? "ERR the script was killed after 30 seconds" : nil
+    }
+}

@@ -1,0 +1,180 @@
+import Journal
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// FUNCTION: libraries of functions, which FCALL runs as EVAL runs scripts.
+extension Shard {
+    mutating func functionCommand(_ words: RESPWords, into out: inout RESPWriter) {
+        guard let row = out.subcommand(of: .function, words) else { return }
+        switch row.name {
+        case "flush" where words.count > 3, "restore" where words.count > 4:
+            let text = "ERR unknown subcommand or wrong number of arguments for '\(row.name)'."
+            out.error("", text + " Try FUNCTION HELP.")
+        case "load" where isOverMemoryMax(), "restore" where isOverMemoryMax():
+            out.error(RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
+        case "load":
+            let replaces = unsafe words.count == 4 && words[2].isOption("replace")
+            guard words.count == 3 || replaces else {
+                return out.error("ERR Unknown option given")
+            }
+            switch unsafe FunctionLibrary.read(
+                Array(words[words.count - 1]), countedIn: clientMemory)
+            {
+            case .success(let library):
+                guard changeLibraries(into: &out, { $0.add(library, replaces: replaces) }) else {
+                    return
+                }
+                unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
+            case .failure(let mistake): out.error("", mistake.text)
+            }
+        case "list": unsafe state.pointee.scripts.libraries.withLock { $0 }.list(words, into: &out)
+        case "delete":
+            let name = unsafe Array(words[2])
+            let isDone = changeLibraries(into: &out) {
+                $0.remove(name) ? nil : "ERR Library not found"
+            }
+            if isDone { out.ok() }
+        case "flush":
+            guard
+                unsafe words.count == 2
+                    || words.count == 3
+                        && (words[2].isOption("sync") || words[2].isOption("async"))
+            else { return out.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
+            let isDone =
+                libraryTexts.isEmpty
+                || changeLibraries(into: &out) {
+                    $0.removeAll()
+                    return nil
+                }
+            guard isDone else { return }
+            unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
+            out.ok()
+        case "dump":
+            unsafe RDBPayload.make(libraries: libraryTexts).withUnsafeBytes { unsafe out.bulk($0) }
+        case "restore": restoreLibraries(words, into: &out)
+        case "kill": killScript(isFunction: true, into: &out)
+        case "stats":
+            let all = unsafe state.pointee.scripts.libraries.withLock { $0.all }
+            out.map(2)
+            out.bulk("running_script")
+            describeRunning(into: &out)
+            out.bulk("engines")
+            out.map(1)
+            out.bulk("LUA")
+            out.map(2)
+            out.bulk("libraries_count")
+            out.integer(all.count)
+            out.bulk("functions_count")
+            out.integer(all.reduce(0) { $0 + $1.functions.count })
+        default: out.help(.function)
+        }
+    }
+
+    /// The function that has run for the longest time.
+    private func describeRunning(into out: inout RESPWriter) {
+        let oldest = unsafe state.pointee.scripts.runningFunctions.withLock { all in
+            all.values.min { $0.startedMs < $1.startedMs }
+        }
+        guard let oldest else { return out.null() }
+        out.map(3)
+        out.bulk("name")
+        unsafe oldest.words[1].withUnsafeBytes { unsafe out.bulk($0) }
+        out.bulk("command")
+        out.array(oldest.words.count)
+        for word in oldest.words { unsafe word.withUnsafeBytes { unsafe out.bulk($0) } }
+        out.bulk("duration_ms")
+        out.integer(max(0, Int(turn.nowMs) - Int(oldest.startedMs)))
+    }
+
+    // MARK: Loading
+
+    var libraryTexts: [[UInt8]] { unsafe state.pointee.scripts.libraries.withLock { $0.texts } }
+
+    /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
+    func changesLibraries(_ words: RESPWords) -> Bool {
+        let name = unsafe words[1]
+        return unsafe name.isOption("load") || name.isOption("delete") || name.isOption("flush")
+            || name.isOption("restore")
+    }
+
+    /// The shard that has the record of all libraries.
+    mutating func librariesShard() -> Int {
+        unsafe StoredSetting.functionsName.withUnsafeBytes {
+            unsafe store.shard(of: $0, in: ReservedTable.settings)
+        }
+    }
+
+    /// Changes a copy of the libraries, journals it, and then activates it. `body` returns an error
+    /// to refuse the change. False: the error has been written.
+    private mutating func changeLibraries(
+        into out: inout RESPWriter, _ body: (inout FunctionLibraries) -> String?
+    ) -> Bool {
+        var next = unsafe state.pointee.scripts.libraries.withLock { $0 }
+        if let refusal = body(&next) {
+            out.error("", refusal)
+            return false
+        }
+        // Journal the record outside any transaction, because other clients can call the function
+        // at once.
+        let range = store.journalRange
+        store.journalRange = JournalRange()
+        defer { store.journalRange = range }
+        let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
+            unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
+                let key = unsafe Key(ReservedTable.settings, name, store.keyspace.hashing)
+                let reach = unsafe store.writing(ReservedTable.settings, .admin).reach(at: name)
+                let reply = unsafe store.change(
+                    Command(
+                        .put, key, by: Asker.admin.author, reach: reach, value: Value(.bytes, bytes)
+                    ))
+                guard reply.status == .created || reply.status == .updated else {
+                    out.error(RedisError.refusal(reply.status, isInCluster: store.isInCluster))
+                    return false
+                }
+                store.revealedWrite = reply.position
+                return true
+            }
+        }
+        let libraries = next
+        if isStored { unsafe state.pointee.scripts.libraries.withLock { $0 = libraries } }
+        return isStored
+    }
+
+    private mutating func restoreLibraries(_ words: RESPWords, into out: inout RESPWriter) {
+        guard let texts = try? unsafe RDBPayload.readLibraries(words[2]) else {
+            return out.error("ERR DUMP payload version or checksum are wrong")
+        }
+        let isFlushing = unsafe words.count == 4 && words[3].isOption("flush")
+        let isReplacing = unsafe words.count == 4 && words[3].isOption("replace")
+        guard
+            unsafe words.count == 3
+                || words.count == 4
+                    && (isFlushing || isReplacing || words[3].isOption("append"))
+        else {
+            return out.error(
+                "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+        }
+        var read: [FunctionLibrary] = []
+        for text in texts {
+            switch FunctionLibrary.read(text, countedIn: clientMemory) {
+            case .success(let library): read.append(library)
+            case .failure(let mistake): return out.error("", mistake.text)
+            }
+        }
+        let isDone = changeLibraries(into: &out) { all in
+            if isFlushing { all.removeAll() }
+            for library in read {
+                if let refusal = all.add(library, replaces: isReplacing) {
+                    // Redis prints the library's name without quotes in this error.
+                    return refusal.filter { $0 != "'" }
+                }
+            }
+            return nil
+        }
+        if isDone { out.ok() }
+    }
+}

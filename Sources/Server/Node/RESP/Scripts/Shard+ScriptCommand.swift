@@ -1,0 +1,73 @@
+import Keyspace
+import Machine
+import RedisCommands
+import Synchronization
+import Wire
+
+/// SCRIPT: the scripts that the node knows.
+extension Shard {
+    mutating func scriptCommand(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter) {
+        guard let row = out.subcommand(of: .script, words) else { return }
+        switch row.name {
+        case "load": loadScript(words, asker, into: &out)
+        case "exists":
+            out.array(words.count - 2)
+            for place in 2..<words.count {
+                let name = unsafe ScriptName(words[place])
+                let isKnown = unsafe state.pointee.scripts.texts.withLock { texts in
+                    name.map { texts.knows($0) } ?? false
+                }
+                out.boolean(isKnown)
+            }
+        case "flush":
+            guard
+                unsafe words.count == 2
+                    || words.count == 3
+                        && (words[2].isOption("sync") || words[2].isOption("async"))
+            else { return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
+            unsafe state.pointee.scripts.texts.withLock { $0.flush() }
+            unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
+            out.ok()
+        case "kill": killScript(isFunction: false, into: &out)
+        default: out.help(.script)
+        }
+    }
+
+    private mutating func loadScript(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter)
+    {
+        let text = unsafe Array(words[2])
+        if let mistake = ScriptMachine.mistake(in: text) {
+            return out.error("ERR Error compiling script (new function): ", mistake)
+        }
+        // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
+        // shared cache.
+        switch addScript(text, isLoaded: !asker.isOrdinaryUser) {
+        case .success(let known): unsafe known.name.digits.withUnsafeBytes { unsafe out.bulk($0) }
+        case .failure(let mistake):
+            out.error("", mistake.text)
+        }
+    }
+
+    /// Ends all running scripts that have not written. Each checks `kills` at the end of its slice.
+    mutating func killScript(isFunction: Bool, into out: inout RESPWriter) {
+        let running = unsafe state.pointee.scripts.running.load(ordering: .relaxed)
+        let written = unsafe state.pointee.scripts.written.load(ordering: .relaxed)
+        guard running > 0 else {
+            return out.error("NOTBUSY No scripts in execution right now.")
+        }
+        let functions = unsafe state.pointee.scripts.runningFunctions.withLock { $0.count }
+        if isFunction, functions == 0 { return out.error(Self.busyScript) }
+        if !isFunction, functions >= running {
+            return out.error(
+                "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE."
+            )
+        }
+        guard running > written else {
+            return out.error(
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command."
+            )
+        }
+        unsafe state.pointee.scripts.kills.add(1, ordering: .relaxed)
+        out.ok()
+    }
+}

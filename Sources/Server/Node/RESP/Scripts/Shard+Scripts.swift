@@ -1,0 +1,499 @@
+import Buffers
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// EVAL, FCALL and their variants. A script runs its commands inside one transaction. It holds its
+/// locks until it ends, and its changes are journaled and published together. See
+/// docs/guides/scripts.md.
+extension Shard {
+    static var noScript: StaticString { "NOSCRIPT No matching script. Please use EVAL." }
+    static var busyScript: StaticString {
+        "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE."
+    }
+
+    /// Whether a script has run so long that commands for its keys are refused instead of waiting.
+    var hasOverdueScript: Bool {
+        mutating get { unsafe state.pointee.scripts.overdue.load(ordering: .relaxed) > 0 }
+    }
+
+    // MARK: Texts
+
+    /// Whether a script's words are well formed and its text is known; if not, the error has been
+    /// written.
+    mutating func hasScript(
+        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
+    ) -> Bool {
+        if let mistake = Self.mistakeInKeyCount(facts.command, words) {
+            out.error(mistake)
+            return false
+        }
+        switch findScript(facts.command, words) {
+        case .success: return true
+        case .failure(let mistake):
+            out.error("", mistake.text)
+            return false
+        }
+    }
+
+    private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPWords)
+        -> StaticString?
+    {
+        guard let count = unsafe RESPNumber.integer(words[2]) else {
+            if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
+            return RedisError.notInteger
+        }
+        if count > words.count - 3 {
+            return "ERR Number of keys can't be greater than number of args"
+        }
+        if count < 0 { return "ERR Number of keys can't be negative" }
+        return nil
+    }
+
+    /// What a command runs: a script, or a function of a library.
+    private struct FoundScript {
+        let text: ScriptText
+        var function: FunctionLibrary.Function? = nil
+        var mayWrite: Bool { function?.mayWrite ?? text.header.mayWrite }
+        var allowsOOM: Bool { function?.allowsOOM ?? text.header.allowsOOM }
+    }
+
+    /// Whether a command runs a script that is not declared read-only.
+    mutating func writesByScript(_ command: RESPCommand, _ words: RESPWords) -> Bool {
+        guard command.mayWriteByScript else { return false }
+        guard case .success(let found) = findScript(command, words) else { return true }
+        return found.mayWrite
+    }
+
+    private mutating func findScript(
+        _ command: RESPCommand, _ words: RESPWords
+    ) -> Result<FoundScript, ScriptHeader.Mistake> {
+        guard command == .fcall || command == .fcallRO else {
+            return script(command, words).map { FoundScript(text: $0) }
+        }
+        let name = unsafe Array(words[1])
+        guard
+            let (library, function) = unsafe state.pointee.scripts.libraries.withLock({
+                $0.find(name)
+            })
+        else { return .failure(ScriptHeader.Mistake("ERR Function not found")) }
+        return .success(FoundScript(text: library.text, function: function))
+    }
+
+    /// The script that a command names or contains. The last script is cached, because clients
+    /// often repeat it.
+    mutating func script(
+        _ command: RESPCommand, _ words: RESPWords
+    ) -> Result<ScriptText, ScriptHeader.Mistake> {
+        let word = unsafe words[1]
+        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
+            let bytes = command.namesScript ? last.name.digits : last.bytes
+            if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
+                return .success(last)
+            }
+        }
+        var found: ScriptText?
+        if command.namesScript {
+            if let name = unsafe ScriptName(word) {
+                found = unsafe state.pointee.scripts.texts.withLock { $0.find(name) }
+            }
+            guard found != nil else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
+        } else {
+            switch unsafe addScript(Array(word), isLoaded: false) {
+            case .success(let text): found = text
+            case .failure(let mistake): return .failure(mistake)
+            }
+        }
+        guard let found else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
+        let now = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        unsafe resp.pointee.lastScript = (found, now)
+        return .success(found)
+    }
+
+    mutating func addScript(
+        _ bytes: [UInt8], isLoaded: Bool
+    ) -> Result<ScriptText, ScriptHeader.Mistake> {
+        guard bytes.count <= ScriptLimits.textBytesMax else {
+            return .failure(ScriptHeader.Mistake("ERR a script must be at most 1 MiB"))
+        }
+        let name = ScriptMachine.name(of: bytes)
+        if let known = unsafe state.pointee.scripts.texts.withLock({ $0.find(name) }), !isLoaded {
+            return .success(known)
+        }
+        let header: ScriptHeader
+        switch ScriptHeader.read(bytes) {
+        case .success(let read): header = read
+        case .failure(let mistake): return .failure(ScriptHeader.Mistake("ERR " + mistake.text))
+        }
+        let text = ScriptText(name, bytes, header)
+        let dropped = unsafe state.pointee.scripts.texts.withLock {
+            $0.add(text, isLoaded: isLoaded)
+        }
+        if let dropped {
+            if dropped > 0 { unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed) }
+        } else if isLoaded {
+            let refusal = "OOM the script cache is limited to 16 MiB; SCRIPT FLUSH empties it"
+            return .failure(ScriptHeader.Mistake(refusal))
+        }
+        return .success(text)
+    }
+
+    // MARK: Locks
+
+    /// Whether a script locks the keys that it declares, and nothing else. A read-only script can
+    /// restart if it needs more keys, unless it is part of a MULTI.
+    mutating func locksDeclaredKeys(
+        _ facts: CommandFacts, _ words: RESPWords, isAlone: Bool
+    ) -> Bool {
+        guard Self.mistakeInKeyCount(facts.command, words) == nil else { return true }
+        if !isAlone, facts.command == .eval || facts.command == .evalRO {
+            // Do not cache the script yet. It may never run, and SCRIPT EXISTS must not report it
+            // before then.
+            guard unsafe words[1].count <= ScriptLimits.textBytesMax else { return true }
+            let bytes = unsafe Array(words[1])
+            guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
+            let name = ScriptMachine.name(of: bytes)
+            let known = unsafe state.pointee.scripts.texts.withLock { $0.find(name) }
+            return (known ?? ScriptText(name, bytes, header)).declaresKeys
+        }
+        // An earlier command of the same MULTI may load the script.
+        guard case .success(let found) = findScript(facts.command, words) else { return isAlone }
+        if found.text.declaresKeys { return true }
+        return isAlone && (!found.mayWrite || !facts.command.mayWriteByScript)
+    }
+
+    /// Whether the transaction has locked the keys of a script's command.
+    private mutating func hasLockedKeys(
+        _ facts: CommandFacts, _ words: RESPWords, _ table: TableNumber,
+        _ transaction: UnsafeMutablePointer<RESPTransaction>
+    ) -> Bool {
+        if facts.command.writesUnnamedRecords {
+            return unsafe transaction.pointee.lockSets.count == state.pointee.shardCount
+                && transaction.pointee.lockSets.allSatisfy { $0.lockSet.isAll }
+        }
+        switch facts.command {
+        case .keys, .scan, .dbsize, .randomkey: return true
+        default: break
+        }
+        for place in facts.keys(words) {
+            let key = unsafe words[place]
+            let shard = unsafe store.shard(of: key, in: table)
+            let hash = unsafe store.keyspace.hashing.hash(table, key)
+            let isLocked = unsafe transaction.pointee.lockSets.contains {
+                $0.shard == shard && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
+            }
+            if !isLocked { return false }
+        }
+        return true
+    }
+
+    /// Restarts the script with everything locked. It has written nothing yet.
+    private mutating func lockEverything(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>
+    ) {
+        unsafe transaction.pointee.script = nil
+        // It is admitted anew, and may then have to wait for a snapshot.
+        unsafe endWriter(transaction)
+        for (shard, _) in unsafe transaction.pointee.lockSets {
+            unsafe askRelease(transaction.pointee.id, of: shard)
+        }
+        unsafe transaction.pointee.lockSets = unsafe (0..<state.pointee.shardCount).map {
+            ($0, KeyLocks.LockSet(isAll: true))
+        }
+        unsafe transaction.pointee.lockedCount = 0
+        unsafe pause(transaction)
+    }
+
+    // MARK: Running
+
+    /// Runs a script up to its next command, or handles the reply to that. True: the script's reply
+    /// is complete.
+    mutating func sendScript(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ entry: CommandQueue.Entry, _ words: RESPWords
+    ) -> Bool {
+        guard unsafe transaction.pointee.pending == 0 else { return false }
+        let run: ScriptRun
+        var event: ScriptMachine.Event
+        if let begun = unsafe transaction.pointee.script, let unhandled = begun.unhandled.take() {
+            (run, event) = (begun, unhandled)
+        } else if let begun = unsafe transaction.pointee.script {
+            run = begun
+            if let facts = run.calls, !run.isSent {
+                run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
+                return false
+            }
+            let reply = run.calls == nil ? nil : unsafe takeReply(transaction, number)
+            if let reason = run.reasonToEnd(entry.facts.command, words, atMs: turn.nowMs) {
+                return unsafe abandon(transaction, number, reason)
+            }
+            run.calls = nil
+            run.isSent = false
+            run.machine.beginSlice()
+            event = reply.map { run.machine.run(reply: $0) } ?? run.machine.run()
+        } else {
+            guard let begun = unsafe beginScript(transaction, number, entry, words) else {
+                return true
+            }
+            run = begun
+            unsafe transaction.pointee.script = run
+            run.machine.beginSlice()
+            event = run.machine.run(run.text.bytes)
+        }
+        while true {
+            switch event {
+            case .calls:
+                switch unsafe verdict(run, transaction) {
+                case .command(let facts):
+                    if unsafe state.pointee.redisAdmin.hooks.contains(.monitors) {
+                        showToMonitors(facts, run.machine.words, run.context, from: "lua")
+                    }
+                    if store.hasTrackers {
+                        let ticket = unsafe transaction.pointee.ticket
+                        trackReads(ofScript: ticket, facts, run.machine.words)
+                    }
+                    run.calls = facts
+                    run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
+                    return false
+                case .answer(let reply): event = run.machine.run(reply: reply)
+                case nil:
+                    unsafe lockEverything(transaction)
+                    return false
+                }
+            case .rests: return false
+            case .outOfRoom: return unsafe abandon(transaction, number, RedisError.outOfRoom)
+            case .ended:
+                let reply = run.machine.reply
+                _ = unsafe transaction.pointee.heldReplies.grow(by: reply.count, isNeeded: true)
+                unsafe transaction.pointee.replies[number] = reply
+                unsafe transaction.pointee.script = nil
+                unsafe resp.pointee.machines.give(run.machine)
+                return true
+            }
+        }
+    }
+
+    /// Ends a script in the middle: its interpreter is freed, and its changes stay.
+    private mutating func abandon(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ why: StaticString
+    ) -> Bool {
+        unsafe transaction.pointee.script = nil
+        unsafe transaction.pointee.replies[number] = RESPText.error(why)
+        return true
+    }
+
+    /// Starts a script. nil: the script cannot start, and the reply is an error.
+    private mutating func beginScript(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ entry: CommandQueue.Entry, _ words: RESPWords
+    ) -> ScriptRun? {
+        var mayAdminister = false
+        if let session = unsafe line(of: transaction.pointee.ticket)?.resp {
+            mayAdminister = unsafe self.mayAdminister(session)
+        }
+        var context = entry.context
+        context.transaction = unsafe transaction.pointee.id
+        switch beginScript(entry.facts.command, words, context, mayAdminister: mayAdminister) {
+        case .success(let run): return run
+        case .failure(let mistake):
+            unsafe transaction.pointee.replies[number] = RESPText.error(mistake.text)
+            return nil
+        }
+    }
+
+    mutating func beginScript(
+        _ command: RESPCommand, _ words: RESPWords, _ context: RESPContext, mayAdminister: Bool
+    ) -> Result<ScriptRun, ScriptHeader.Mistake> {
+        // A script in a MULTI has not been checked yet.
+        if let mistake = Self.mistakeInKeyCount(command, words) {
+            return .failure(.init("\(mistake)"))
+        }
+        let found: FoundScript
+        switch findScript(command, words) {
+        case .success(let known): found = known
+        case .failure(let mistake):
+            return .failure(mistake)
+        }
+        let text = found.text
+        // A script with a `#!` header declares whether it writes.
+        if !command.mayWriteByScript, found.mayWrite, text.hasHeader {
+            return .failure(
+                .init("ERR Can not execute a script with write flag using *_ro command."))
+        }
+        if isOverMemoryMax(), text.hasHeader, found.mayWrite, !found.allowsOOM {
+            return .failure(
+                .init(
+                    "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'"
+                ))
+        }
+        let owner = context.asker.principal
+        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        let machine =
+            unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
+            ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
+        guard let machine else {
+            replyMemory.callForRoom()
+            return .failure(.init("\(RedisError.outOfRoom)"))
+        }
+        machine.begin(text.name, version: context.version)
+        if let function = found.function { machine.call(function: function.name) }
+        let keys = unsafe RESPNumber.integer(words[2]) ?? 0
+        for place in 3..<max(3, words.count) {
+            unsafe machine.add(words[place], isKey: place - 3 < keys)
+        }
+        let run = unsafe ScriptRun(
+            machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
+            mayAdminister: mayAdminister, atMs: turn.nowMs, state: state)
+        if store.isInCluster, keys > 0, store.isSpread(context.table) {
+            run.slot = unsafe tableSlot(of: words[3], in: context.table)
+        }
+        return .success(run)
+    }
+
+    // MARK: Commands called by a script
+
+    enum ScriptVerdict {
+        case command(CommandFacts)
+        /// The script gets this reply at once.
+        case answer([UInt8])
+
+        static func refused(_ why: StaticString) -> ScriptVerdict {
+            .answer(RESPText.error("ERR \(why)"))
+        }
+    }
+
+    /// Decides how to handle the script's command in a transaction. nil: the script must restart
+    /// with everything locked.
+    private mutating func verdict(
+        _ run: ScriptRun, _ transaction: UnsafeMutablePointer<RESPTransaction>
+    ) -> ScriptVerdict? {
+        let verdict = verdict(run)
+        guard case .command(let facts) = verdict else { return verdict }
+        let words = run.machine.words
+        if store.isInCluster, strongUse(facts, words, run.context) != .none {
+            return .answer(RESPText.error(Self.undeclaredStrongKey))
+        }
+        if unsafe hasLockedKeys(facts, words, run.context.table, transaction) { return verdict }
+        if unsafe transaction.pointee.kind == .single && !run.hasWritten { return nil }
+        return .refused("the script used an undeclared key after a write")
+    }
+
+    /// Decides how to handle the command that a script has called.
+    mutating func verdict(_ run: ScriptRun) -> ScriptVerdict {
+        let words = run.machine.words
+        let facts = unsafe resp.pointee.lookup.find(words[0])
+        if run.machine.asksForPermission {
+            guard let facts else {
+                return .refused("Invalid command passed to redis.acl_check_cmd()")
+            }
+            let isAllowed = !facts.flags.contains(.adminOnly) || run.mayAdminister
+            return .answer(RESPText.integer(isAllowed ? 1 : 0))
+        }
+        guard let facts else { return .refused("Unknown Redis command called from script") }
+        guard facts.takes(words.count) else {
+            return .refused("Wrong number of args calling Redis command from script")
+        }
+        var flags = facts.flags
+        // A command with one key has no subcommands.
+        if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
+            guard let row = unsafe facts.command.subcommand(words[1]) else {
+                return .refused("Unknown Redis command called from script")
+            }
+            guard row.takes(words.count) else {
+                return .refused("Wrong number of args calling Redis command from script")
+            }
+            flags = row.flags
+        }
+        // DEBUG PROTOCOL is harmless: it only returns a sample reply of each type.
+        if facts.command == .debug, unsafe words[1].isOption("protocol") { flags.remove(.noscript) }
+        if flags.contains(.noscript) {
+            return .refused("This Redis command is not allowed from script")
+        }
+        if flags.contains(.adminOnly), !run.mayAdminister {
+            return .refused("ACL failure in script: only the admin may run this command")
+        }
+        if let refusal = userRefusal(facts, words, run.context) {
+            return .answer(RESPText.error(refusal))
+        }
+        if flags.contains(.write) || facts.command == .publish || facts.command == .spublish
+            || facts.command == .pfcount, !run.mayWrite
+        {
+            return .refused("Write commands are not allowed from read-only scripts.")
+        }
+        // A script that has already written continues. One with a `#!` header was checked at its
+        // start.
+        if flags.contains(.denyoom), isOverMemoryMax(), !run.hasWritten, !run.text.hasHeader {
+            return .answer(
+                RESPText.error("OOM command not allowed when used memory > 'maxmemory'."))
+        }
+        guard hasStorableKeys(facts, words) else {
+            return .refused("a key must be 1 to 1024 bytes")
+        }
+        for place in 1..<words.count where unsafe words[place].count > store.limits.valueBytesMax {
+            return .refused("an argument must be at most --max-value bytes")
+        }
+        guard hasShortNames(facts, words) else {
+            return .refused("a channel or a pattern must be at most 1024 bytes")
+        }
+        if facts.command == .select {
+            // SELECT applies only to the rest of the script, not to the connection.
+            switch unsafe table(selectedBy: words[1], run.context, mayCreate: run.mayWrite) {
+            case .refused(let why): return .answer(RESPText.error(why))
+            case .table(let table): run.context.table = table
+            }
+            return .answer(RESPText.ok)
+        }
+        if store.isInCluster, store.mapView != nil, !staysInSlot(run, facts, words) {
+            return .answer(
+                RESPText.error(
+                    "ERR a script on a spread table may use only the slot of its declared keys"
+                ))
+        }
+        return .command(facts)
+    }
+
+    /// Sends the script's command, or the next part of it. False: sending must continue later.
+    private mutating func sendCommand(
+        _ facts: CommandFacts, of run: ScriptRun,
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
+    ) -> Bool {
+        let words = run.machine.words
+        var context = run.context
+        context.version = run.machine.version
+        if facts.flags.contains(.write) || facts.command == .publish {
+            run.noteWrite()
+            unsafe transaction.pointee.hasBegunWriting = true
+        }
+        let entry = CommandQueue.Entry(facts: facts, context: context)
+        if isDivided(facts, words) {
+            return unsafe sendDivided(transaction, number, entry, context, words)
+        }
+        return unsafe sendOne(transaction, number, entry, context, words)
+    }
+
+    /// Takes the reply to the script's command, and releases its client memory.
+    private mutating func takeReply(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
+    ) -> [UInt8] {
+        let held = unsafe transaction.pointee.heldReplies
+        var reply = unsafe transaction.pointee.replies[number]
+        unsafe transaction.pointee.replies[number] = []
+        if let long = unsafe transaction.pointee.longReplies.removeValue(forKey: number) {
+            reply = long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfRoom
+        }
+        held.shrink(by: reply.count + RESPTransaction.replyHeadBytes)
+        return reply
+    }
+}
+
+extension RESPCommand {
+    /// Whether the command can write records other than its keys in the selected table. A script
+    /// may run it only with everything locked.
+    var writesUnnamedRecords: Bool {
+        self == .flushall || self == .flushdb || self == .copy || self == .move
+    }
+}

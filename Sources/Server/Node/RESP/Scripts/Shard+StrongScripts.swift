@@ -1,0 +1,111 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Wire
+
+/// Scripts on the strong tables of a cluster. A script runs to its end in the draft: a scratch
+/// keyspace with copies of its declared keys. It runs again if another node's proposal is stored
+/// first.
+extension Shard {
+    /// The most steps in a request's scripts, which block their shard. Each command or time slice
+    /// is one step.
+    private static var strongStepsMax: Int { 256 }
+    private static var strongMessageBytesMax: Int { 1 << 20 }
+
+    /// A script's PUBLISH. It is sent once the cluster has agreed on the script's writes.
+    struct DraftedMessage {
+        var channel: [UInt8]
+        var text: [UInt8]
+        var isSharded: Bool
+    }
+
+    /// Returns the script's reply. All scripts of a request share the count in `steps`.
+    mutating func draftScript(
+        _ entry: CommandQueue.Entry, _ words: RESPWords, _ messages: inout [DraftedMessage],
+        steps: inout Int
+    ) -> [UInt8] {
+        guard steps < Self.strongStepsMax else { return dropDraft(.tooSlow) }
+        let run: ScriptRun
+        switch beginScript(entry.facts.command, words, entry.context, mayAdminister: false) {
+        case .success(let begun): run = begun
+        case .failure(let mistake): return RESPText.error(mistake.text)
+        }
+        var keys: Set<[UInt8]> = []
+        for place in entry.facts.keys(words) { keys.insert(unsafe Array(words[place])) }
+        run.machine.beginSlice()
+        var event = run.machine.run(run.text.bytes)
+        while steps < Self.strongStepsMax || event == .ended {
+            steps += 1
+            switch event {
+            case .calls:
+                let reply =
+                    switch verdict(run) {
+                    case .answer(let reply): reply
+                    case .command(let facts):
+                        draftCall(
+                            facts, of: run, on: keys, in: entry.context.table, &messages, &steps)
+                    }
+                run.machine.beginSlice()
+                event = run.machine.run(reply: reply)
+            case .rests:
+                run.machine.beginSlice()
+                event = run.machine.run()
+            case .outOfRoom: return dropDraft(.outOfMemory)
+            case .ended:
+                unsafe resp.pointee.machines.give(run.machine)
+                return run.machine.reply
+            }
+        }
+        return dropDraft(.tooSlow)
+    }
+
+    /// Undoes the request's writes. The client gets the failure instead of the returned reply.
+    private mutating func dropDraft(_ failure: StrongRequest.Failure) -> [UInt8] {
+        currentDraft?.failure = failure
+        return RESPText.error("ERR the request has failed")
+    }
+
+    private mutating func draftCall(
+        _ facts: CommandFacts, of run: ScriptRun, on keys: Set<[UInt8]>, in table: TableNumber,
+        _ messages: inout [DraftedMessage], _ steps: inout Int
+    ) -> [UInt8] {
+        let words = run.machine.words
+        var context = run.context
+        context.version = run.machine.version
+        switch facts.command {
+        case .publish where unsafe Self.isTopicChannel(words[1]):
+            return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
+        case .publish, .spublish:
+            let bytes = messages.reduce(unsafe words[2].count) {
+                $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
+            }
+            guard bytes <= Self.strongMessageBytesMax else {
+                return RESPText.error("ERR a request on a strong table may publish at most 1 MiB")
+            }
+            messages.append(
+                unsafe DraftedMessage(
+                    channel: Array(words[1]), text: Array(words[2]),
+                    isSharded: facts.command == .spublish))
+            return RESPText.integer(0)
+        case .time, .ping, .echo: break
+        default:
+            guard context.table == table, strongUse(facts, words, context) == .keys,
+                facts.keys(words).allSatisfy({ keys.contains(unsafe Array(words[$0])) })
+            else { return RESPText.error("\(Self.undeclaredStrongKey)") }
+            steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
+        }
+        if facts.flags.contains(.write) { run.noteWrite() }
+        if facts.flags.contains(.denyoom) { currentDraft?.hasScriptAdded = true }
+        var out = RESPWriter(capacity: 256, countedIn: clientMemory)
+        out.version = context.version
+        executeInDraft(facts, words, context, into: &out)
+        return LongText(unsafe Array(out.written), Self.parts(out))
+            .flattened(heldBy: HeldBytes(countedIn: clientMemory), isNeeded: false)
+            ?? dropDraft(.outOfMemory)
+    }
+
+    static var undeclaredStrongKey: StaticString {
+        "ERR scripts on strong tables may use only declared keys, in the connection's database"
+    }
+
+}

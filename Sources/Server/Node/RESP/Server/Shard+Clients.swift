@@ -1,0 +1,72 @@
+import Keyspace
+import RedisCommands
+import Wire
+
+/// CLIENT LIST and CLIENT KILL, for the connections of all shards. Each shard lists or closes its
+/// own.
+extension Shard {
+    /// Whether a CLIENT command involves the other shards, too.
+    mutating func asksForClients(_ words: RESPWords) -> Bool {
+        guard words.count > 1 else { return false }
+        return unsafe words[1].isOption("list") || words[1].isOption("kill")
+            || words[1].isOption("unblock")
+    }
+
+    /// CLIENT LIST and CLIENT KILL on a node with one shard.
+    mutating func listOrKillClients(
+        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        into out: inout RESPWriter
+    ) {
+        guard let filter = ClientFilter.read(words, into: &out) else { return }
+        unsafe filter.reply(to: [clients(filter, asker: session.pointee.id)], into: &out)
+    }
+
+    /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
+    mutating func clients(_ filter: ClientFilter, asker: UInt64) -> [UInt8] {
+        filter.kills
+            ? RESPText.integer(killClients(filter, asker: asker))
+            : Array(clientList(filter, asker: asker).utf8)
+    }
+
+    private mutating func clientList(_ filter: ClientFilter, asker: UInt64) -> String {
+        var text = ""
+        for place in unsafe 0..<resp.pointee.sessions.count {
+            let index = unsafe resp.pointee.sessions[place]
+            guard let session = unsafe transport.line(index).resp,
+                unsafe filter.matches(session, asker: asker)
+            else { continue }
+            text += unsafe clientLine(transport.line(index), session) + "\n"
+        }
+        return text
+    }
+
+    private mutating func killClients(_ filter: ClientFilter, asker: UInt64) -> Int {
+        var killed = 0
+        for place in unsafe 0..<resp.pointee.sessions.count {
+            let line = unsafe transport.line(resp.pointee.sessions[place])
+            guard line.state == .open, let session = unsafe line.resp,
+                unsafe filter.matches(session, asker: asker)
+            else { continue }
+            if let how = filter.unblocks {
+                if unblock(line, error: how == .error ? Self.unblocked : nil) { killed += 1 }
+                continue
+            }
+            killed += 1
+            if unsafe session.pointee.id == asker {
+                // The client still gets the reply before its connection closes.
+                line.flags.insert(.closeAfterReply)
+            } else {
+                close(line)
+            }
+        }
+        return killed
+    }
+}
+
+extension ClientFilter {
+    fileprivate func matches(_ session: UnsafeMutablePointer<RESPSession>, asker: UInt64) -> Bool {
+        unsafe matches(
+            id: session.pointee.id, address: session.pointee.address, local: session.pointee.local,
+            user: session.pointee.user, isSubscribed: session.pointee.isSubscribed, asker: asker)
+    }
+}

@@ -1,0 +1,43 @@
+import Keyspace
+import Machine
+import RedisCommands
+import Synchronization
+import Wire
+
+/// Times commands for SLOWLOG and LATENCY.
+extension Shard {
+    /// Whether a command is worth timing, at two clock reads. Simple commands on one key take
+    /// microseconds.
+    @inline(__always)
+    func isMeasured(_ facts: CommandFacts) -> Bool {
+        unsafe !facts.hasOneKey || facts.flags.contains(.walks)
+            || state.pointee.redisAdmin.hooks.contains(.timesAll)
+    }
+
+    mutating func noteDuration(_ facts: CommandFacts, _ words: RESPWords, since startNs: UInt64) {
+        let us = Int((Clock.monotonicNs() &- startNs) / 1000)
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        let slowUs = redisAdmin.slowUs.load(ordering: .relaxed)
+        let latencyMs = redisAdmin.latencyMs.load(ordering: .relaxed)
+        if slowUs >= 0, us >= slowUs, !facts.flags.contains(.skipSlowlog) {
+            noteSlow(facts, words, us)
+        }
+        guard latencyMs > 0, us / 1000 >= latencyMs else { return }
+        let event = facts.flags.contains(.fast) ? "fast-command" : "command"
+        let sample = Latencies.Sample(timeS: turn.wallMs / 1000, ms: Int64(us / 1000))
+        redisAdmin.latencies.withLock { $0.add(event, sample) }
+    }
+
+    @inline(never)
+    private mutating func noteSlow(_ facts: CommandFacts, _ words: RESPWords, _ us: Int) {
+        var entry = SlowLog.Entry(
+            timeS: turn.wallMs / 1000, durationUs: Int64(us),
+            words: SlowLog.shortened(SlowLog.withoutSecrets(facts, words)))
+        // The client's details are unknown if it is connected to another shard.
+        if let line = unsafe resp.pointee.served, let session = unsafe transport.line(line).resp {
+            entry.address = unsafe session.pointee.address
+            entry.name = unsafe session.pointee.name
+        }
+        unsafe state.pointee.redisAdmin.slowLog.withLock { $0.add(entry) }
+    }
+}

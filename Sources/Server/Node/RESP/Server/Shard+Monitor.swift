@@ -1,0 +1,255 @@
+import Keyspace
+import Monitoring
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+/// Optional processing of commands: MONITOR shows them, CLIENT PAUSE delays them, and
+/// `CONFIG SET maxmemory` refuses writes earlier.
+extension Shard {
+    enum HookVerdict { case proceed, isAnswered, waits }
+
+    /// Called for each command while `CommandHooks` is not empty, before the command is queued or
+    /// carried out.
+    @inline(never)
+    mutating func take(
+        _ hooks: CommandHooks, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ facts: CommandFacts, _ words: RESPWords
+    ) -> HookVerdict {
+        if hooks.contains(.trackers) { unsafe trackReads(session, facts, words) }
+        if hooks.contains(.paused), unsafe isPaused(session, facts, words) {
+            // A command that was copied out of the input cannot be retried.
+            if unsafe resp.pointee.mustSend {
+                unsafe resp.pointee.out.error("ERR the node is paused, try again")
+                return .isAnswered
+            }
+            unsafe pause(line, session)
+            return .waits
+        }
+        if hooks.contains(.narrowMemory), unsafe writesMore(session, facts), isOverMemoryMax() {
+            if facts.command == .exec {
+                unsafe session.pointee.queue = nil
+                unsafe session.pointee.unwatch()
+                unsafe resp.pointee.out.error(
+                    "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
+                )
+            } else {
+                if unsafe session.pointee.queue != nil {
+                    unsafe session.pointee.queue?.isBroken = true
+                }
+                unsafe resp.pointee.out.error(
+                    RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
+            }
+            return .isAnswered
+        }
+        let verdict =
+            hooks.contains(.cluster) ? unsafe takeInCluster(line, session, facts, words) : .proceed
+        if verdict == .waits || line.state != .open { return verdict }
+        let isQueued =
+            unsafe session.pointee.queue != nil && facts.command != .exec
+            && facts.command != .discard && facts.command != .multi
+        if hooks.contains(.monitors), !isQueued { unsafe showToMonitors(session, facts, words) }
+        return verdict
+    }
+
+    // MARK: CONFIG SET maxmemory
+
+    private func writesMore(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    ) -> Bool {
+        if facts.flags.contains(.denyoom) { return true }
+        guard facts.command == .exec, let queue = unsafe session.pointee.queue else { return false }
+        return !queue.isBroken && queue.entries.contains { $0.facts.flags.contains(.denyoom) }
+    }
+
+    mutating func isOverMemoryMax() -> Bool {
+        guard unsafe state.pointee.redisAdmin.hooks.contains(.narrowMemory) else { return false }
+        let used = unsafe (0..<state.pointee.shardCount).reduce(0) {
+            unsafe $0 + Int(state.pointee.metrics[$1].counters.keyspaceBytes)
+        }
+        return unsafe max(1, used) >= state.pointee.redisAdmin.memoryMax.load(ordering: .relaxed)
+    }
+
+    // MARK: CLIENT PAUSE
+
+    private mutating func isPaused(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> Bool {
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        guard turn.nowMs < redisAdmin.pausedUntilMs.load(ordering: .relaxed) else {
+            redisAdmin.set(.paused, false)
+            return false
+        }
+        // The client that paused the node must be able to unpause it.
+        if facts.command == .client || facts.command == .info { return false }
+        if redisAdmin.pausesReads.load(ordering: .relaxed) { return true }
+        guard let queue = unsafe session.pointee.queue else { return isPausedWrite(facts, words) }
+        guard facts.command == .exec else { return false }
+        return queue.entries.indices.contains { number in
+            queue.withWords(number) { isPausedWrite(queue.entries[number].facts, $0) }
+        }
+    }
+
+    private mutating func isPausedWrite(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        switch facts.command {
+        case .pfcount, .publish, .spublish: true
+        case .function: changesLibraries(words)
+        default: facts.flags.contains(.write) || writesByScript(facts.command, words)
+        }
+    }
+
+    private mutating func pause(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
+        guard unsafe !session.pointee.isPaused else { return }
+        unsafe session.pointee.isPaused = true
+        unsafe resp.pointee.paused.append(line.number)
+        unsafe state.pointee.blockedClients.add(1, ordering: .relaxed)
+    }
+
+    /// When the connections that CLIENT PAUSE delays will resume; nil: there are none.
+    var pauseEndsMs: UInt64? {
+        mutating get {
+            guard unsafe !resp.pointee.paused.isEmpty else { return nil }
+            return unsafe state.pointee.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
+        }
+    }
+
+    mutating func resumePaused() {
+        guard let endsMs = pauseEndsMs, turn.nowMs >= endsMs else { return }
+        let paused = unsafe resp.pointee.paused
+        unsafe resp.pointee.paused = []
+        unsafe state.pointee.blockedClients.subtract(paused.count, ordering: .relaxed)
+        for number in paused {
+            let line = transport.line(number)
+            // The connection may have closed, and another may have taken its slot.
+            guard let session = unsafe line.resp, unsafe session.pointee.isPaused else { continue }
+            unsafe session.pointee.isPaused = false
+            makeRunnable(line)
+        }
+    }
+
+    /// CLIENT PAUSE and UNPAUSE.
+    mutating func pauseClients(_ words: RESPWords, into out: inout RESPWriter) {
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        guard unsafe words[1].isOption("pause") else {
+            redisAdmin.pausedUntilMs.store(0, ordering: .relaxed)
+            redisAdmin.set(.paused, false)
+            unsafe state.pointee.wakeAll()
+            return out.ok()
+        }
+        guard let ms = unsafe RESPNumber.integer(words[2]) else {
+            return out.error("ERR timeout is not an integer or out of range")
+        }
+        guard ms >= 0 else { return out.error("ERR timeout is negative") }
+        var pausesReads = true
+        if words.count > 3 {
+            pausesReads = unsafe words[3].isOption("all")
+            guard unsafe pausesReads || words[3].isOption("write") else {
+                return out.error("ERR CLIENT PAUSE mode must be WRITE or ALL")
+            }
+        }
+        let until = turn.nowMs &+ UInt64(min(ms, 1 << 50))
+        // A second pause never shortens the first, and never unpauses reads.
+        let isOn = redisAdmin.hooks.contains(.paused)
+        let before = isOn ? redisAdmin.pausedUntilMs.load(ordering: .relaxed) : 0
+        redisAdmin.pausedUntilMs.store(max(before, until), ordering: .relaxed)
+        let readsToo = isOn && redisAdmin.pausesReads.load(ordering: .relaxed)
+        redisAdmin.pausesReads.store(pausesReads || readsToo, ordering: .relaxed)
+        redisAdmin.set(.paused, true)
+        out.ok()
+    }
+
+    // MARK: MONITOR
+
+    mutating func monitor(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, into out: inout RESPWriter
+    ) {
+        if unsafe !session.pointee.isMonitor {
+            unsafe session.pointee.isMonitor = true
+            unsafe resp.pointee.monitors.insert(line.number)
+            let redisAdmin = unsafe state.pointee.redisAdmin
+            redisAdmin.monitors.add(1, ordering: .relaxed)
+            redisAdmin.set(.monitors, true)
+        }
+        out.ok()
+    }
+
+    mutating func stopMonitoring(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
+        guard unsafe session.pointee.isMonitor else { return }
+        unsafe session.pointee.isMonitor = false
+        unsafe resp.pointee.monitors.remove(line.number)
+        let redisAdmin = unsafe state.pointee.redisAdmin
+        if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
+            redisAdmin.set(.monitors, false)
+        }
+    }
+
+    private mutating func showToMonitors(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) {
+        // The commands of a transaction are shown when they are carried out.
+        if facts.command == .exec, let queue = unsafe session.pointee.queue, !queue.isBroken {
+            for number in queue.entries.indices {
+                let entry = queue.entries[number].facts
+                queue.withWords(number) { unsafe showToMonitors(session, entry, $0) }
+            }
+        }
+        if facts.command == .monitor || facts.command == .reset || facts.command == .quit { return }
+        let (context, address) = unsafe (session.pointee.context, session.pointee.address)
+        showToMonitors(facts, words, context, from: "\(address)")
+    }
+
+    mutating func showToMonitors(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, from sender: String
+    ) {
+        let micros = "\(turn.wallMs % 1000)000"
+        let zeros = String(repeating: "0", count: 6 - micros.count)
+        var text = "+\(turn.wallMs / 1000).\(zeros)\(micros) "
+        text += "[\(store.selectArgument(of: context.table) ?? "0") \(sender)]"
+        var bytes = Array(text.utf8)
+        for word in SlowLog.withoutSecrets(facts, words) {
+            bytes += Array(" \"".utf8)
+            for byte in word { Self.append(byte, quotedTo: &bytes) }
+            bytes.append(UInt8(ascii: "\""))
+        }
+        bytes += [0x0D, 0x0A]
+        guard let publish = unsafe Self.facts(.publish, resp) else { return }
+        var context = context
+        context.transaction = 0
+        context.step = .monitor
+        PackedCommand([Array("monitor".utf8), bytes]).withWords { words in
+            for shard in unsafe 0..<state.pointee.shardCount where shard != number {
+                post(publish, words, context, to: shard, ticket: 0)
+            }
+            deliverToMonitors(words, context)
+        }
+    }
+
+    private static func append(_ byte: UInt8, quotedTo bytes: inout [UInt8]) {
+        switch byte {
+        case UInt8(ascii: "\""), UInt8(ascii: "\\"): bytes += [UInt8(ascii: "\\"), byte]
+        case 0x0A: bytes += Array("\\n".utf8)
+        case 0x0D: bytes += Array("\\r".utf8)
+        case 0x09: bytes += Array("\\t".utf8)
+        case 0x20...0x7E: bytes.append(byte)
+        default:
+            let digits = String(byte, radix: 16)
+            bytes += Array(("\\x" + (digits.count < 2 ? "0" : "") + digits).utf8)
+        }
+    }
+
+    /// An admin sees every command. Without an `ADMIN_PASSWORD` a connection that has not logged in
+    /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
+    /// commands contain their private data.
+    mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
+        let monitors = unsafe resp.pointee.monitors
+        for number in monitors {
+            guard let session = unsafe transport.line(number).resp else { continue }
+            let asker = unsafe session.pointee.context.asker
+            guard asker.mayAdminister || asker.principal == context.asker.principal else {
+                continue
+            }
+            push(to: transport.line(number)) { out in unsafe out.add(words[1]) }
+        }
+    }
+}

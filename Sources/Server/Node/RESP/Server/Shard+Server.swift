@@ -1,0 +1,244 @@
+import Cluster
+import Glibc
+import Keyspace
+import Machine
+import Monitoring
+import Options
+import RedisCommands
+import Replication
+import Storage
+import Wire
+
+/// Commands about the server: its state, its configuration, its cluster.
+extension Shard {
+    mutating func serverCommand(
+        _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
+    ) {
+        switch facts.command {
+        case .info: info(words, DatabaseMetrics.all(in: &store), into: &out)
+        case .config: config(words, into: &out)
+        case .cluster: cluster(words, into: &out)
+        case .time:
+            var now = timespec()
+            unsafe clock_gettime(CLOCK_REALTIME, &now)
+            out.array(2)
+            out.bulk(decimal: Int64(now.tv_sec))
+            out.bulk(decimal: Int64(now.tv_nsec / 1000))
+        case .role:
+            out.array(3)
+            out.bulk("master")
+            out.integer(Int64(store.keyspace.position))
+            out.array(0)
+        case .wait:
+            guard unsafe out.requireInteger(words[1]) != nil else { return }
+            guard let timeout = unsafe RESPNumber.integer(words[2]) else {
+                return out.error("ERR timeout is not an integer or out of range")
+            }
+            guard timeout >= 0 else { return out.error("ERR timeout is negative") }
+            // A single node has no replicas, and inside MULTI a cluster member cannot wait for its
+            // replicas.
+            out.integer(0)
+        case .bgsave, .lastsave, .bgrewriteaof: saveCommand(facts, words, into: &out)
+        case .replicaof, .slaveof: replicaOf(words, into: &out)
+        default: invariant(false, "not a command about the server")
+        }
+    }
+
+    // MARK: CLUSTER
+
+    private static var joinsAtStart: StaticString {
+        "ERR A node joins a cluster when it starts: needletail LISTEN MEMBER"
+    }
+
+    /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
+    private mutating func replicaOf(_ words: RESPWords, into out: inout RESPWriter) {
+        let facts = unsafe state.pointee.facts
+        let advice: String
+        if unsafe words[1].isOption("no"), unsafe words[2].isOption("one") {
+            guard clusterNodes.count > 1 else { return out.ok() }
+            advice =
+                "A running node cannot leave its cluster. Stop it, and send to another node: "
+                + "CLUSTER FORGET \(facts.nodeID)"
+        } else {
+            let host = unsafe String(decoding: words[1], as: UTF8.self)
+            guard let port = unsafe UInt16(String(decoding: words[2], as: UTF8.self)) else {
+                return out.error("ERR Invalid master port")
+            }
+            guard let member = Address("\(Address(host: host, port: port))") else {
+                return out.error(Self.joinsAtStart)
+            }
+            let listen = unsafe state.pointee.options.current.listen
+            advice =
+                "A node joins a cluster when it starts. Stop this one, set the cluster's "
+                + "CLUSTER_SECRET, and run: needletail \(listen) \(member) --dir EMPTY_DIRECTORY"
+        }
+        out.error("ERR ", advice)
+    }
+
+    private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {
+        let isForced = unsafe words.count == 4 && words[3].isOption("force")
+        guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
+        let nodes = clusterNodes
+        guard let node = unsafe member(named: words[2]) else {
+            return out.error("ERR Unknown node")
+        }
+        if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
+        if node.isAlive {
+            return out.error("ERR That node is alive: stop it first")
+        }
+        let aliveCount = nodes.count(where: \.isAlive)
+        // At most five engines keep the strong log, so three dead members may be its majority.
+        let isLogLost = nodes.count - aliveCount >= 3 && isStrongLogStalled
+        let hasMajority = 2 * aliveCount > nodes.count && !isLogLost
+        let gone = hasMajority ? [node.origin] : nodes.filter { !$0.isAlive }.map(\.origin)
+        let loss = loss(without: gone)
+        if let lost = loss.text, isForced {
+            log.warn("last copies given up", ("of", lost))
+        } else if let lost = loss.text {
+            let (who, whom) =
+                gone.count == 1 ? ("That node", "it") : ("The unreachable nodes", "them")
+            return out.error(
+                "ERR ",
+                "\(who) may have the last copy of \(lost): start \(whom), or add FORCE to accept the loss"
+            )
+        } else if !isForced, !loss.isCounted {
+            return out.error(
+                "TRYAGAIN The other nodes are still counting their files. Version 1.0.0 cannot: update it, or add FORCE"
+            )
+        }
+        if hasMajority {
+            forgetNode(node.origin)
+        } else if !isForced {
+            return out.error(
+                "CLUSTERDOWN FORGET needs a majority of the nodes: add FORCE if all unreachable nodes are gone for good"
+            )
+        } else {
+            regroup(without: gone)
+        }
+        out.simple("OK")
+    }
+
+    private mutating func cluster(_ words: RESPWords, into out: inout RESPWriter) {
+        guard let row = out.subcommand(of: .cluster, words) else { return }
+        let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
+        let nodes = clusterNodes
+        switch row.name {
+        case "reshard" where nodes.count > 1: reshard(words, into: &out)
+        case "meet", "reshard": out.error(Self.joinsAtStart)
+        case "forget": forget(words, into: &out)
+        case "audit":
+            if nodes.count < 2 {
+                return out.error("ERR This node runs alone: it has nothing to compare")
+            }
+            beginAudit()
+            out.simple("OK")
+        case "keyslot": unsafe out.integer(Int(Slot.of(words[2])))
+        case "myid": out.bulk(id)
+        case "info":
+            let size = masters.count { !$0.slots.isEmpty }
+            let epoch = redirects ? store.mapView?.map.number ?? 1 : 1
+            out.verbatim(
+                "txt",
+                "cluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n"
+                    + "cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:\(max(1, nodes.count))\r\n"
+                    + "cluster_size:\(size)\r\ncluster_current_epoch:\(epoch)\r\n"
+                    + "cluster_my_epoch:\(epoch)\r\n")
+        case "nodes": out.verbatim("txt", nodesText())
+        case "slots": Self.writeSlots(of: masters, into: &out)
+        case "shards": writeShards(of: masters, into: &out)
+        case "countkeysinslot":
+            guard let slot = unsafe out.requireInteger(words[2]) else { return }
+            guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
+            out.error("ERR Keys are not counted by slot")
+        default: out.help(.cluster)
+        }
+    }
+
+    private static func writeSlots(of masters: [Master], into out: inout RESPWriter) {
+        let ranges = masters.flatMap { master in master.slots.map { ($0, master) } }
+        out.array(ranges.count)
+        for (slots, master) in ranges.sorted(by: { $0.0.lowerBound < $1.0.lowerBound }) {
+            out.array(3)
+            out.integer(slots.lowerBound)
+            out.integer(slots.upperBound)
+            out.array(4)
+            out.bulk(master.address.host)
+            out.integer(master.address.port)
+            out.bulk(master.id)
+            out.array(0)
+        }
+    }
+
+    private func writeShards(of masters: [Master], into out: inout RESPWriter) {
+        out.array(masters.count)
+        for master in masters {
+            out.map(2)
+            out.bulk("slots")
+            out.array(2 * master.slots.count)
+            for slots in master.slots {
+                out.integer(slots.lowerBound)
+                out.integer(slots.upperBound)
+            }
+            out.bulk("nodes")
+            out.array(1)
+            out.map(7)
+            out.bulk("id")
+            out.bulk(master.id)
+            out.bulk("port")
+            out.integer(master.address.port)
+            out.bulk("ip")
+            out.bulk(master.address.host)
+            out.bulk("endpoint")
+            out.bulk(master.address.host)
+            out.bulk("role")
+            out.bulk("master")
+            out.bulk("replication-offset")
+            out.integer(Int64(store.keyspace.position))
+            out.bulk("health")
+            out.bulk(master.isAlive ? "online" : "failed" as String)
+        }
+    }
+
+    private mutating func nodesText() -> String {
+        if redirects, let epoch = store.mapView?.map.number {
+            return masters.map { $0.line(epoch: epoch) }.joined()
+        }
+        let address = ClusterAddress(unsafe state.pointee.facts.address)
+        let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
+        var text =
+            "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
+            + "connected 0-16383\n"
+        // Every node has all slots. This node reports itself as the master, for clients that
+        // expect one master per slot.
+        for node in clusterNodes where !node.isMe {
+            let other = ClusterAddress(node.address)
+            text += "\(Self.clusterID(node.nodeID)) \(other.host):\(other.port)@\(other.port) "
+            text += "slave\(node.isAlive ? "" : ",fail") \(id) 0 \(node.lastHeardMs) 1 "
+            text += node.isAlive ? "connected\n" : "disconnected\n"
+        }
+        return text
+    }
+
+    static var topologyChannel: StaticString { "__cluster__:topology" }
+
+    /// Sends the new map to this shard's subscribers, as CLUSTER NODES shows it.
+    mutating func publishTopology() {
+        unsafe Array("\(Self.topologyChannel)".utf8).withUnsafeBytes { channel in
+            unsafe Array(nodesText().utf8).withUnsafeBytes {
+                unsafe deliverPublished(channel, $0, isSharded: false)
+            }
+        }
+    }
+}
+
+/// The node's address as host and port, for the replies to CLUSTER.
+struct ClusterAddress {
+    var host: String
+    var port: Int
+
+    init(_ text: String) {
+        let parts = text.split(separator: ":", omittingEmptySubsequences: false)
+        port = Int(parts.last ?? "") ?? 0
+        host = parts.dropLast().joined(separator: ":")
+    }
+}

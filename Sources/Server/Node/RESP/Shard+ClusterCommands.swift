@@ -1,0 +1,191 @@
+import Cluster
+import RedisCommands
+import Replication
+import Storage
+import Wire
+
+/// Whether WAIT can confirm a connection's writes that read first.
+enum LeaderWrites {
+    case none, unconfirmed
+    /// The other members may have gone on without them.
+    case overtaken
+    /// WAIT has reported that. The connection's next write starts afresh.
+    case reported
+}
+
+/// Commands in a cluster. Every write waits until this node is the leader (see `WriteLease`), so it
+/// sees all writes that any node has acknowledged to a Redis client. WAIT waits for other members.
+extension Shard {
+    /// The longest timeout of WAIT. A WAIT occupies a reply slot even after its client has
+    /// disconnected.
+    private static var waitMsMax: Int64 { 60_000 }
+
+    /// Whether a command's writes depend on the data that it reads.
+    static func readsFirst(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        switch facts.command {
+        case .set:
+            return (3..<words.count).contains {
+                let word = unsafe words[$0]
+                return unsafe word.isOption("nx") || word.isOption("xx") || word.isOption("get")
+                    || word.isOption("keepttl")
+            }
+        // PFCOUNT stores the count in the value.
+        case .pfcount: return true
+        default:
+            return facts.flags.intersection([.write, .plainWrite]) == .write
+                || facts.command.mayWriteByScript
+        }
+    }
+
+    /// Called for each command of a node in a cluster, before it is queued or carried out.
+    mutating func takeInCluster(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> HookVerdict {
+        if unsafe store.mapView != nil || session.pointee.isGuest,
+            let verdict = unsafe takeSpread(line, session, facts, words)
+        {
+            return verdict
+        }
+        let isQueued = unsafe session.pointee.queue != nil
+        let readsFirst =
+            isQueued
+            ? unsafe facts.command == .exec && session.pointee.queue?.writes == true
+            : Self.readsFirst(facts, words)
+        let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
+        if writes, let block = peers.leaseWaiters.block, block.refusesAll {
+            return unsafe refuseWrite(session, block)
+        }
+        if let hooks = unsafe takeStrong(line, session, facts, words) { return hooks }
+        if facts.command == .wait, !isQueued, unsafe !session.pointee.isSubscribed {
+            return unsafe waitForReceipts(line, session, facts, words)
+        }
+        // After WATCH the client reads, and a stale value would only make its EXEC fail.
+        guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
+        let leases =
+            store.mapView == nil ? NeededLeases() : unsafe leases(of: facts, words, sentBy: session)
+        switch requestLeases(leases, isPlain: !readsFirst) {
+        case (.here, _):
+            if writes {
+                if unsafe session.pointee.hasWaited { unsafe session.pointee.writtenGroups = [] }
+                unsafe session.pointee.hasWaited = false
+                unsafe session.pointee.writtenGroups.formUnion(leases.groups)
+            }
+            if writes, unsafe session.pointee.leaderWrites != .overtaken {
+                let isOpen = unsafe readsFirst || session.pointee.leaderWrites == .unconfirmed
+                unsafe session.pointee.leaderWrites = isOpen ? .unconfirmed : .none
+            }
+            return .proceed
+        case (.refused(let block), _): return writes ? unsafe refuseWrite(session, block) : .proceed
+        case (.waits, let group):
+            awaitCluster(line, .lease(group: group))
+            return .waits
+        }
+    }
+
+    private mutating func leases(
+        of facts: CommandFacts, _ words: RESPWords,
+        sentBy session: UnsafeMutablePointer<RESPSession>
+    ) -> NeededLeases {
+        guard var queue = unsafe session.pointee.queue else {
+            return unsafe leases(of: facts, words, in: session.pointee.context.table)
+        }
+        unsafe assignContexts(&queue, session)
+        return leases(of: queue)
+    }
+
+    private mutating func refuseWrite(
+        _ session: UnsafeMutablePointer<RESPSession>, _ block: WriteBlock
+    ) -> HookVerdict {
+        if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
+        Self.reportRefusal(block)
+        let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
+        let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
+        unsafe resp.pointee.out.add(reply)
+        return .isAnswered
+    }
+
+    /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
+    mutating func withholdConfirmations(of groups: GroupSet?) {
+        for number in unsafe resp.pointee.sessions {
+            guard let session = unsafe transport.line(number).resp,
+                unsafe session.pointee.leaderWrites == .unconfirmed,
+                unsafe groups?.intersection(session.pointee.writtenGroups).isEmpty != true
+            else { continue }
+            unsafe session.pointee.leaderWrites = .overtaken
+        }
+    }
+
+    /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
+    mutating func pinLease(for transaction: UnsafeMutablePointer<RESPTransaction>) {
+        guard store.isInCluster, unsafe transaction.pointee.writes else { return }
+        unsafe transaction.pointee.leaseRound = peers.groupWaiters.beginTransaction()
+    }
+
+    @inline(never)
+    mutating func unpinLease(for transaction: UnsafeMutablePointer<RESPTransaction>) {
+        unsafe peers.groupWaiters.endTransaction(of: transaction.pointee.leaseRound)
+    }
+
+    /// Whether a long command that writes has been in progress since this time. Such a write needs
+    /// this node to stay the write leader.
+    mutating func hasLongWrite(since timeMs: UInt64) -> Bool {
+        unsafe resp.pointee.longCommands.indices.contains {
+            let long = unsafe resp.pointee.longCommands[$0]
+            return unsafe long.pointee.head.facts.flags.contains(.write)
+                && long.pointee.sinceMs <= timeMs
+        }
+    }
+
+    /// The most pending WAIT commands. They outlive their connections, so the connection limit does
+    /// not bound them.
+    private static var waitsMax: Int { 4096 }
+
+    private mutating func waitForReceipts(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> HookVerdict {
+        // The command itself reports bad arguments.
+        guard let count = unsafe RESPNumber.integer(words[1]),
+            let timeoutMs = unsafe RESPNumber.integer(words[2]), timeoutMs >= 0,
+            unsafe !resp.pointee.mutes, unsafe !resp.pointee.mustSend
+        else { return .proceed }
+        flushReplies(line)
+        guard line.state == .open else { return .isAnswered }
+        // The connection's earlier writes may still be on their way to other shards.
+        guard line.pendingCount == 0, mail.pending.hasFreeForRequest else { return .waits }
+        guard mayWaitForCluster, receiptWaitCount < Self.waitsMax else {
+            return refuseCommand(Self.busy)
+        }
+        countCommand(facts)
+        let ticket = awaitAnswer(line, [], pauses: true)
+        let (index, id) = unsafe (line.number, session.pointee.id)
+        afterReceipts(
+            count: Int(count), of: unsafe session.pointee.writtenGroups,
+            timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)
+        ) { shard, receipts in
+            let confirmed = shard.confirmedCount(receipts, of: Int(count), line: index, session: id)
+            shard.answerWaiting(ticket, ":\(confirmed)\r\n")
+        }
+        return .isAnswered
+    }
+
+    private mutating func confirmedCount(
+        _ receipts: Receipts, of wanted: Int, line: UInt32, session id: UInt64
+    )
+        -> Int
+    {
+        guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id
+        else { return 0 }
+        unsafe session.pointee.hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
+        let countMax = unsafe session.pointee.passing?.receiptsMax.take() ?? .max
+        switch unsafe session.pointee.leaderWrites {
+        case .overtaken, .reported:
+            unsafe session.pointee.leaderWrites = .reported
+            return 0
+        case .none, .unconfirmed:
+            if receipts.isMajority { unsafe session.pointee.leaderWrites = .none }
+            return min(receipts.count, countMax)
+        }
+    }
+}

@@ -1,0 +1,467 @@
+import Keyspace
+import Machine
+import Monitoring
+import RedisCommands
+import Storage
+import Wire
+
+/// Decides what happens to a command: it is refused, queued, executed here, or sent to the shard
+/// that owns its keys.
+extension Shard {
+    /// False: the target shard is too busy now, and the command must be tried again.
+    mutating func command(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+    ) -> Bool {
+        let resp = unsafe resp
+        if unsafe session.pointee.isUnusual {
+            if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
+                return unsafe commandWithoutReply(line, session, words)
+            }
+            if settings.logsRefusals, !metrics.notes.isOpen {
+                return unsafe notedCommand(line, session, words)
+            }
+        }
+        unsafe session.pointee.lastMs = turn.nowMs
+        if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
+            unsafe resp.pointee.out.error("NOAUTH the API key has expired")
+            line.flags.insert(.closeAfterReply)
+            return true
+        }
+        guard let facts = unsafe resp.pointee.lookup.find(words[0]) else {
+            if unsafe words[0].isOption("post") || words[0].isOption("host:") {
+                // Browsers let a web page send a form to this port, with Redis commands in the
+                // body. Close the connection before the body is parsed.
+                line.flags.insert(.closeAfterReply)
+                return true
+            }
+            unsafe breakQueue(session)
+            unsafe resp.pointee.out.unknownCommand(words)
+            return true
+        }
+        unsafe session.pointee.lastCommand = facts.command
+        guard facts.takes(words.count) else {
+            if facts.command == .exec {
+                unsafe refuseExec(session)
+                return true
+            }
+            unsafe breakQueue(session)
+            unsafe resp.pointee.out.wrongArity(facts.command)
+            return true
+        }
+        if unsafe !session.pointee.isServed, !facts.flags.contains(.noAuth) {
+            unsafe resp.pointee.out.error(Self.denied)
+            return true
+        }
+        if isLoading, !facts.flags.contains(.loading) {
+            unsafe resp.pointee.out.error("LOADING Redis is loading the dataset in memory")
+            return true
+        }
+        if turn.isRestricted, unsafe refuseForMemory(session, facts) { return true }
+        if words.count > 1024, unsafe session.pointee.context.asker.isOrdinaryUser,
+            let refusal = Call.wordsRefusal(facts, words)
+        {
+            unsafe breakQueue(session)
+            unsafe resp.pointee.out.error(refusal)
+            return true
+        }
+        if !facts.hasOneKey, unsafe !mayRun(session, facts, words) {
+            unsafe breakQueue(session)
+            return true
+        }
+        if !facts.hasOneKey, !hasStorableKeys(facts, words) {
+            unsafe breakQueue(session)
+            unsafe resp.pointee.out.error(
+                RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
+            return true
+        }
+        if facts.flags.contains(.blocking), unsafe !mayWait(session, facts, words) {
+            unsafe breakQueue(session)
+            return true
+        }
+        if !facts.hasOneKey, !hasShortNames(facts, words) {
+            unsafe breakQueue(session)
+            unsafe resp.pointee.out.error(RedisError.longPattern)
+            return true
+        }
+        let hooks = unsafe state.pointee.redisAdmin.hooks
+        if !hooks.isEmpty {
+            switch unsafe take(hooks, line, session, facts, words) {
+            case .proceed: break
+            case .isAnswered: return true
+            case .waits: return false
+            }
+        }
+        if unsafe session.pointee.queue != nil, unsafe queue(session, facts, words) { return true }
+        if unsafe session.pointee.isSubscribed, unsafe session.pointee.context.version == 2,
+            !isAllowedWhileSubscribed(facts, words)
+        {
+            return true
+        }
+        if unsafe resp.pointee.mutes, facts.flags.contains(.readonly) {
+            // Skip the read: its only effect is the reply, which would be discarded.
+            countCommand(facts)
+            return true
+        }
+        unsafe resp.pointee.served = line.number
+        defer { unsafe resp.pointee.served = nil }
+        return unsafe runCommand(line, session, facts, words)
+    }
+
+    @inline(__always)
+    private mutating func runCommand(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Bool {
+        if facts.hasOneKey {
+            let key = unsafe words[Int(facts.firstKey)]
+            let table = unsafe session.pointee.context.table
+            let target = unsafe store.shard(of: key, in: table)
+            let context = unsafe session.pointee.context
+            if target == number, !hasLocks, !isLong(facts, words, context) {
+                let resp = unsafe resp
+                unsafe resp.pointee.out.version = session.pointee.context.version
+                if facts.command == .get, !isMeasured(facts) {
+                    unsafe executeGet(facts, words, context, into: &resp.pointee.out)
+                } else {
+                    unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                }
+                serveWaiting()
+                return true
+            }
+            return unsafe sendCommand(line, session, facts, words, to: target)
+        }
+        let (asker, start) = (unsafe session.pointee.context.asker, Clock.ticks())
+        defer { charge(asker, since: start, for: facts.command) }
+        return unsafe runAnywhere(line, session, facts, words)
+    }
+
+    /// Runs a command under CLIENT REPLY OFF or SKIP. Its reply is discarded, even if it is an
+    /// error. SUBSCRIBE and similar commands are still confirmed, because a confirmation is not a
+    /// reply. Earlier replies are flushed first, so that only this command's output is discarded.
+    private mutating func commandWithoutReply(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+    ) -> Bool {
+        let resp = unsafe resp
+        flushReplies(line)
+        unsafe resp.pointee.mutes = true
+        unsafe resp.pointee.confirms = false
+        let isTaken = unsafe command(line, session, words)
+        unsafe resp.pointee.mutes = false
+        guard isTaken else { return false }
+        if unsafe session.pointee.replies != .on, unsafe !resp.pointee.confirms {
+            unsafe resp.pointee.out.removeAll()
+            store.revealedWrite = 0
+        }
+        if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
+        if unsafe session.pointee.replies == .skipNext { unsafe session.pointee.replies = .skip }
+        return true
+    }
+
+    /// Whether this client may run a command; if not, the error has been written. A subcommand must
+    /// exist and have the right number of arguments, and commands that the command table marks as
+    /// admin-only need the admin. Every command without a single fixed key is checked here before
+    /// it is queued or executed.
+    private mutating func mayRun(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> Bool {
+        let resp = unsafe resp
+        var flags = facts.flags
+        switch facts.command {
+        case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
+            .acl, .script, .function, .xgroup, .xinfo:
+            guard words.count > 1 else { break }
+            guard let row = unsafe resp.pointee.out.subcommand(of: facts.command, words) else {
+                return false
+            }
+            flags = row.flags
+            unsafe session.pointee.lastSubcommand = row.name
+        default: break
+        }
+        if let refusal = unsafe userRefusal(facts, words, session.pointee.context) {
+            unsafe resp.pointee.out.error(refusal)
+            return false
+        }
+        if flags.contains(.scripting), unsafe state.pointee.options.everybodyRunsScripts {
+            return true
+        }
+        guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
+        unsafe resp.pointee.out.error(
+            flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
+        return false
+    }
+
+    /// Why a limit or a private space rules out a command, sent by a client or by a script.
+    mutating func userRefusal(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> StaticString? {
+        if words.count > Self.undividedKeysMax, hasTooManyKeys(facts, words) {
+            return "ERR this command takes at most 4096 keys"
+        }
+        switch facts.command {
+        case .mset, .msetnx:
+            guard store.limits.quota != nil else { return nil }
+            // The keys may be on other shards, so each counts as new.
+            let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
+            return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
+                ? nil : RedisError.overQuota
+        case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
+            // Clients trust this channel: they send their passwords to the members that its
+            // messages name.
+            return "NOPERM only the node publishes on this channel"
+        case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe, .pubsub:
+            guard store.tables[context.table].space != .shared else { return nil }
+            return "NOPERM API keys cannot use channels, which all users share: use /v1/subscribe"
+        case .client
+        where unsafe words.count > 2 && words[1].isOption("tracking") && words[2].isOption("on"):
+            guard store.tables[context.table].space != .shared else { return nil }
+            return "ERR client tracking is not available with an API key: use /v1/subscribe"
+        default: return nil
+        }
+    }
+
+    /// The most keys in a command that cannot run in parts. Other clients wait while it runs.
+    private static var undividedKeysMax: Int { 4096 }
+
+    @inline(never)
+    private mutating func hasTooManyKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        guard !isDivided(facts, words), !facts.command.runsScript else { return false }
+        return facts.keys(words).dropFirst(Self.undividedKeysMax).contains { _ in true }
+    }
+
+    private static var scriptsNeedAdmin: StaticString {
+        "NOPERM this user has no permissions to run scripts: AUTH as admin, or start the node with --scripts everyone"
+    }
+
+    private static var adminNeeded: StaticString {
+        "NOPERM this user has no permissions to run this command: AUTH as admin"
+    }
+
+    /// Anybody can create an account, so an account gives no rights over the data of others.
+    mutating func mayAdminister(_ session: UnsafeMutablePointer<RESPSession>) -> Bool {
+        let asker = unsafe session.pointee.context.asker
+        if settings.hasAdmin { return asker.mayAdminister }
+        return unsafe session.pointee.isTrusted && !asker.isSignedIn
+    }
+
+    /// Whether all keys that a command writes have a valid length. Checked before the command
+    /// starts: a command that fails halfway leaves half of its writes.
+    func hasStorableKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        guard facts.hasKeys, facts.flags.contains(.write) else { return true }
+        // Deleting a key that cannot exist is not an error.
+        if facts.command == .del || facts.command == .unlink { return true }
+        for place in facts.keys(words) {
+            let count = unsafe words[place].count
+            if count == 0 || count > Key.bytesMax { return false }
+        }
+        return true
+    }
+
+    /// How many keys a blocking command may name: all of them are locked while it looks for an
+    /// element, and remembered while it waits.
+    private static var waitedKeysMax: Int { 1024 }
+
+    /// Whether the client may wait for these keys; if not, the error has been written. Checked
+    /// before the keys are locked: a client must not lock keys that it may not access.
+    private mutating func mayWait(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> Bool {
+        let resp = unsafe resp
+        let context = unsafe session.pointee.context
+        var count = 0
+        for place in facts.keys(words) {
+            count += 1
+            guard count <= Self.waitedKeysMax else {
+                unsafe resp.pointee.out.error("ERR a blocking command takes at most 1024 keys")
+                return false
+            }
+            if unsafe mayLock(words[place], context.table, context.asker) { continue }
+            unsafe resp.pointee.out.error(RedisError.noPermission)
+            return false
+        }
+        return true
+    }
+
+    /// Whether a command's channels and patterns are no longer than a key may be. A pattern may be
+    /// compared at every position of a text, so two long ones would keep the shard busy for hours.
+    func hasShortNames(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        let first: Int
+        var last = words.count - 1
+        switch facts.command {
+        case .subscribe, .psubscribe, .ssubscribe, .keys, .scan: first = 1
+        case .publish, .spublish: (first, last) = (1, 1)
+        case .pubsub: first = 2
+        case .config where unsafe words[1].isOption("get"): first = 2
+        case .client where unsafe words[1].isOption("tracking"): first = 2
+        case .command where unsafe words.count > 1 && words[1].isOption("list"): first = 2
+        default: return true
+        }
+        guard first <= last else { return true }
+        return (first...last).allSatisfy { unsafe words[$0].count <= Key.bytesMax }
+    }
+
+    /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
+    private mutating func refuseExec(_ session: UnsafeMutablePointer<RESPSession>) {
+        unsafe session.pointee.queue = nil
+        unsafe session.pointee.unwatch()
+        let resp = unsafe resp
+        unsafe resp.pointee.out.error(
+            "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
+        )
+    }
+
+    mutating func breakQueue(_ session: UnsafeMutablePointer<RESPSession>) {
+        if unsafe session.pointee.queue != nil { unsafe session.pointee.queue?.isBroken = true }
+    }
+
+    /// True: the error is written. Commands that log in or give something back still run, and EXEC
+    /// ends its transaction.
+    @inline(never)
+    mutating func refuseForMemory(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    ) -> Bool {
+        guard unsafe refusesForMemory(session.pointee.context.asker), !facts.flags.contains(.noAuth)
+        else { return false }
+        switch facts.command {
+        case .ping, .multi, .discard, .unwatch, .unsubscribe, .punsubscribe, .sunsubscribe:
+            return false
+        default: unsafe breakQueue(session)
+        }
+        guard facts.command != .exec else { return false }
+        unsafe resp.pointee.out.error("OOM the node uses more memory than it can account for")
+        return true
+    }
+
+    // MARK: Commands of any shape
+
+    /// Runs commands without a key, commands with several keys, and session commands.
+    mutating func runAnywhere(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Bool {
+        let resp = unsafe resp
+        unsafe resp.pointee.out.version = session.pointee.context.version
+        switch facts.command {
+        case .multi, .exec, .discard, .watch, .unwatch:
+            countCommand(facts)
+            defer { watchShare(line) }
+            return unsafe transaction(line, session, facts, words)
+        case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
+            countCommand(facts)
+            unsafe subscription(line, session, facts, words)
+        case .client where unsafe asksForClients(words) && state.pointee.shardCount > 1:
+            return unsafe coordinate(line, session, facts, words)
+        case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
+            countCommand(facts)
+            let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
+            unsafe sessionCommand(line, session, facts, words)
+            if startNs != 0 { noteDuration(facts, words, since: startNs) }
+        case .config where unsafe !session.pointee.isSubscribed && optionChange(words) != nil:
+            return changeOption(line, facts, words)
+        case .function where changesLibraries(words):
+            // The connection's next command may call a function, so it has to wait for this one.
+            return unsafe coordinate(line, session, facts, words)
+        case .ping where unsafe hasOverdueScript && mayAdminister(session):
+            // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
+            unsafe resp.pointee.out.error(Self.busyScript)
+        case .publish
+        where unsafe !session.pointee.context.hasWaited && Self.isTopicChannel(words[1]):
+            return unsafe publishInTurn(line, session, facts, words)
+        case .save:
+            // The connection's earlier writes may still be on their way to other shards.
+            if unsafe !resp.pointee.mustSend, pauseForEarlier(line) { return false }
+            countCommand(facts)
+            unsafe save(line, session)
+        case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
+            .xreadgroup where facts.flags.contains(.blocking) && !facts.blocks(words):
+            return unsafe runAnywhere(line, session, facts.unblocking, words)
+        case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
+            countCommand(facts)
+            guard unsafe hasScript(facts, words, into: &resp.pointee.out) else { return true }
+            if unsafe runDirectly(line, session, facts, words) { return true }
+            return unsafe coordinate(line, session, facts, words)
+        default:
+            let context = unsafe session.pointee.context
+            if isDivided(facts, words) { return unsafe coordinate(line, session, facts, words) }
+            let mayWait = facts.flags.contains(.blocking)
+            switch reach(of: facts, words, context) {
+            case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
+                unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                serveWaiting()
+                if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
+            case .here: return unsafe sendCommand(line, session, facts, words, to: number)
+            case .shard(let target):
+                return unsafe sendCommand(line, session, facts, words, to: target)
+            case .many:
+                guard unsafe coordinate(line, session, facts, words) else { return false }
+                if mayWait, line.flags.contains(.awaitsReply) { line.flags.insert(.waiting) }
+            }
+        }
+        return true
+    }
+
+    /// Which shards a command involves.
+    enum Reach: Equatable {
+        case here
+        case shard(Int)
+        case many
+    }
+
+    mutating func reach(of facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Reach
+    {
+        guard unsafe state.pointee.shardCount > 1 else { return .here }
+        switch facts.command {
+        case .randomkey: return .many
+        case .debug:
+            if unsafe words[1].isOption("digest") || words[1].isOption("populate") { return .many }
+            guard words.count > 2,
+                unsafe words[1].isOption("object") || words[1].isOption("digest-value")
+            else { return .here }
+            let target = unsafe store.shard(of: words[2], in: context.table)
+            return target == number ? .here : .shard(target)
+        case .memory:
+            guard words.count > 2, unsafe words[1].isOption("usage") else { return .here }
+            let target = unsafe store.shard(of: words[2], in: context.table)
+            return target == number ? .here : .shard(target)
+        case .function where changesLibraries(words):
+            let target = librariesShard()
+            return target == number ? .here : .shard(target)
+        case .client: return asksForClients(words) ? .many : .here
+        case .info: return RedisInfo.asksForDatabases(words) ? .many : .here
+        case .scan:
+            guard words.count > 1 else { return .here }
+            let cursor = unsafe ScanCursor(words[1])
+            // Each shard gets a copy, so limit the words: SCAN with all options has eight.
+            if cursor == .end, words.count <= 8 { return .many }
+            let shard = cursor?.shard ?? number
+            let target = unsafe min(shard, state.pointee.shardCount - 1)
+            return target == number ? .here : .shard(target)
+        case .object:
+            guard words.count == 3 else { return .here }
+            let target = unsafe store.shard(of: words[2], in: context.table)
+            return target == number ? .here : .shard(target)
+        case .sort, .sortRO: if sortsByOtherKeys(words) { return .many }
+        default: if facts.acrossShards == .everyShard { return .many }
+        }
+        var target = -1
+        for place in facts.keys(words) {
+            let shard = unsafe store.shard(of: words[place], in: context.table)
+            if target < 0 { target = shard }
+            if shard != target { return .many }
+        }
+        if facts.command == .copy, let table = targetTable(facts, words, context) {
+            let shard = unsafe store.shard(of: words[2], in: table)
+            if shard != target { return .many }
+        }
+        if facts.command == .move, let table = targetTable(facts, words, context) {
+            let shard = unsafe store.shard(of: words[1], in: table)
+            if shard != target { return .many }
+        }
+        return target == number || target < 0 ? .here : .shard(target)
+    }
+
+    // MARK: Errors
+
+    static var denied: StaticString {
+        "DENIED Needletail is running in protected mode: without AUTH it serves only clients on the same machine, on an address that no other machine can reach. Send AUTH <user> <secret>; create a user with POST /auth/<user>."
+    }
+}

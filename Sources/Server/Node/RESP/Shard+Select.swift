@@ -1,0 +1,57 @@
+import HTTPAPI
+import Keyspace
+import RedisCommands
+import Storage
+import Synchronization
+import Wire
+
+extension Shard {
+    enum Selection {
+        case table(TableNumber)
+        case refused(StaticString)
+    }
+
+    /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
+    /// table's rules. A missing table is created if a write over HTTP could create it.
+    mutating func table(
+        selectedBy word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
+    ) -> Selection {
+        guard unsafe RESPDatabases.isName(word) else {
+            guard let number = unsafe RESPNumber.integer(word) else {
+                return .refused(RedisError.notInteger)
+            }
+            return store.databaseTable(number, beside: context.table).map { .table($0) }
+                ?? .refused("ERR DB index is out of range")
+        }
+        guard unsafe TableName.judge(word) == .good else {
+            return .refused(
+                "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
+            )
+        }
+        if let number = DumpNames.database(of: unsafe Array(word)),
+            let table = store.databaseTable(Int64(number), beside: context.table)
+        {
+            return .table(table)
+        }
+        guard store.space(of: context.table) == .shared else {
+            return .refused("ERR the space of an API key has only the databases 0 to 15")
+        }
+        guard let table = unsafe store.table(word, for: context.asker, writes: mayCreate) else {
+            return .refused("NOPERM there is no such table, and this user may not create another")
+        }
+        unsafe state.pointee.redisAdmin.hasSelectedByName.store(
+            true, ordering: .sequentiallyConsistent)
+        return .table(table)
+    }
+
+    /// Whether a tracking client may have read from a table. Until a client selects a table by
+    /// name, writes to tables that only HTTP uses do not invalidate the caches of Redis clients.
+    mutating func mayBeCached(_ table: TableNumber) -> Bool {
+        if unsafe state.pointee.redisAdmin.hasSelectedByName.load(ordering: .sequentiallyConsistent)
+        {
+            return table >= ReservedTable.count && store.space(of: table) == .shared
+        }
+        return store.space(of: table) == .shared
+            && store.selectArgument(of: table).flatMap { Int($0) } != nil
+    }
+}

@@ -1,0 +1,287 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Commands on the strong tables of a cluster.
+extension Shard {
+    enum StrongUse {
+        case none
+        /// The command names all its keys, so it can run in a draft (see `Draft`).
+        case keys
+        /// The command runs as usual once this node has caught up with the strong log.
+        case look
+        case unsupported
+    }
+
+    static var notOnStrongTables: StaticString {
+        "ERR strong tables do not support this: blocking, flushing, SORT patterns and moves between databases need eventual tables"
+    }
+
+    mutating func strongUse(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> StrongUse {
+        let use: StrongUse
+        switch facts.command {
+        case .flushall:
+            for database in 0..<Int64(RESPDatabases.count) {
+                guard let table = store.tables.number(ofDatabase: database) else { continue }
+                if store.isStrong(table) { return .unsupported }
+            }
+            return .none
+        case .move, .copy:
+            if let target = targetTable(facts, words, context), target != context.table {
+                return store.isStrong(target) || store.isStrong(context.table)
+                    ? .unsupported : .none
+            }
+            use = .keys
+        case .flushdb: use = .unsupported
+        case .debug: use = unsafe words[1].isOption("populate") ? .unsupported : .none
+        case .sort, .sortRO: use = sortsByOtherKeys(words) ? .unsupported : .keys
+        case .keys, .scan, .dbsize, .randomkey, .object, .watch: use = .look
+        // A reader changes nothing, so it can wait for the writes that this node merges.
+        case .xread where facts.blocks(words): use = .look
+        // A script without keys runs as usual, and its commands are checked one by one.
+        case let command where command.runsScript:
+            use = facts.keys(words).first == nil ? .none : .keys
+        default: use = facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
+        }
+        return store.isStrong(context.table) ? use : .none
+    }
+
+    /// PFCOUNT stores the count in the value.
+    private static func writes(_ facts: CommandFacts) -> Bool {
+        facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
+            || facts.command.mayWriteByScript
+    }
+
+    /// Handles a command that may use a strong table. nil: the command runs as usual, without
+    /// waiting for the cluster's agreement.
+    mutating func takeStrong(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> HookVerdict? {
+        let context = unsafe session.pointee.context
+        let agreement = unsafe session.pointee.agreement.take()
+        if unsafe session.pointee.isSubscribed, context.version == 2 { return nil }
+        if unsafe session.pointee.queue != nil {
+            return facts.command == .exec ? unsafe takeStrongExec(line, session, facts) : nil
+        }
+        if unsafe session.pointee.readsLocally, !Self.writes(facts), !facts.command.runsScript {
+            return nil
+        }
+        switch strongUse(facts, words, context) {
+        case .none: return nil
+        case .unsupported: return refuseCommand(Self.notOnStrongTables)
+        case .look:
+            guard let agreement else { return unsafe awaitAgreement(line, session) }
+            return agreement ? .proceed : refuseCommand(.noMajority)
+        case .keys:
+            if facts.blocks(words) { return refuseCommand(Self.notOnStrongTables) }
+            guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+            let resp = unsafe resp
+            if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+                return .isAnswered
+            }
+            var queue = CommandQueue()
+            queue.append(facts, context, words)
+            return propose(queue, watched: nil, line, context)
+        }
+    }
+
+    private mutating func takeStrongExec(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    ) -> HookVerdict? {
+        guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return nil }
+        unsafe assignContexts(&queue, session)
+        let watched = unsafe session.pointee.watched
+        var hasStrong = watched.contains { store.isStrong($0.table) }
+        var hasOthers = watched.contains { !store.isStrong($0.table) }
+        for (number, entry) in queue.entries.enumerated() {
+            let use = queue.withWords(number) { strongUse(entry.facts, $0, entry.context) }
+            if use != .none { hasStrong = true }
+            if use != .keys, entry.facts.command != .ping { hasOthers = true }
+        }
+        guard hasStrong else { return nil }
+        guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+        unsafe session.pointee.queue = nil
+        unsafe session.pointee.unwatch()
+        countCommand(facts)
+        if hasOthers {
+            return refuseCommand(
+                "EXECABORT A transaction on a strong table takes only commands on keys of that table"
+            )
+        }
+        return unsafe propose(queue, watched: watched, line, session.pointee.context)
+    }
+
+    /// Waits until this node has caught up with the strong log. The command stays in the input, and
+    /// is parsed again when the result is known.
+    private mutating func awaitAgreement(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
+    ) -> HookVerdict {
+        let (index, wait) = unsafe (line.number, ClusterWait.agreement(session: session.pointee.id))
+        let isWaiting = afterAgreement { shard, isAgreed in
+            guard let line = shard.endWait(of: index, wait), let session = unsafe line.resp
+            else { return }
+            // If the connection's earlier writes are still in flight, leave the result unset. The
+            // command then waits for another round.
+            if !isAgreed || line.pendingCount == 0 { unsafe session.pointee.agreement = isAgreed }
+        }
+        guard isWaiting else { return refuseCommand(Self.busy) }
+        awaitCluster(line, wait)
+        return .waits
+    }
+
+    /// Proposes a command or a transaction to the cluster. `watched` is nil for a single command.
+    private mutating func propose(
+        _ queue: CommandQueue, watched: [WatchedKey]?, _ line: Line, _ context: RESPContext
+    ) -> HookVerdict {
+        guard mayWaitForCluster else { return refuseCommand(Self.busy) }
+        guard mayPropose(bytes: queue.bytes) else { return refuseCommand(RedisError.outOfRoom) }
+        var names = (watched ?? []).map { RecordName(table: $0.table, key: $0.key) }
+        for (number, entry) in queue.entries.enumerated() {
+            queue.withWords(number) { words in
+                for place in entry.facts.keys(words)
+                where unsafe words[place].count <= Key.bytesMax && names.count <= Self.strongKeysMax
+                {
+                    names.append(.init(table: context.table, key: unsafe Array(words[place])))
+                }
+            }
+        }
+        guard names.count <= Self.strongKeysMax else { return refuseCommand(.tooLarge) }
+        let slots = names.map { name in
+            let offset = store.tables[name.table].slotOffset
+            return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+        }
+        guard slots.allSatisfy({ $0 == slots[0] }) else {
+            return refuseCommand(Self.crossSlot)
+        }
+        flushReplies(line)
+        guard line.state == .open else { return .isAnswered }
+        for entry in queue.entries { countCommand(entry.facts) }
+        let (ticket, asker) = (awaitCommandReply(line), number)
+        let request = StrongRequest(
+            names, writes: queue.entries.contains { Self.writes($0.facts) },
+            growthBytes: queue.entries.contains {
+                $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
+            }
+                ? queue.bytes : 0,
+            run: { shard in
+                var messages: [DraftedMessage] = []
+                let reply = shard.draft(queue, watched, context, &messages)
+                return { [messages] in
+                    for message in messages { $0.publishEverywhere(message) }
+                    $0.post(reply, to: asker, ticket: ticket)
+                }
+            },
+            fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
+        let target = unsafe Slot.shard(
+            ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
+        propose(request, bytes: queue.bytes, on: target)
+        return .isAnswered
+    }
+
+    /// The limits for one strong request, which must run within one turn.
+    private static var strongKeysMax: Int { 4096 }
+    private static var strongEffortUsMax: Int { 20_000 }
+
+    private mutating func fitsOneTurn(_ queue: CommandQueue) -> Bool {
+        var sum = 0
+        for (number, entry) in queue.entries.enumerated() where sum <= Self.strongEffortUsMax {
+            sum += queue.withWords(number) { effort(entry.facts, $0, entry.context) }
+        }
+        return sum <= Self.strongEffortUsMax
+    }
+
+    private mutating func draft(
+        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ context: RESPContext,
+        _ messages: inout [DraftedMessage]
+    ) -> LongText {
+        var out = RESPWriter(capacity: 256, countedIn: clientMemory)
+        out.version = context.version
+        for one in watched ?? [] {
+            let stamp = unsafe one.key.withUnsafeBytes {
+                unsafe store.stamp($0, one.table, for: context.asker)
+            }
+            if stamp == one.stamp { continue }
+            out.nullArray()
+            return LongText(unsafe Array(out.written))
+        }
+        guard queue.entries.count == 1 || fitsOneTurn(queue) else {
+            out.error("EXECABORT This transaction is too much work for a strong table: split it")
+            return LongText(unsafe Array(out.written))
+        }
+        if watched != nil { out.array(queue.entries.count) }
+        // The reply waits until the engines have stored the write, not for this shard's journal.
+        let revealed = store.revealedWrite
+        var steps = 0
+        for (number, entry) in queue.entries.enumerated() {
+            let start = out.count
+            queue.withWords(number) { words in
+                guard entry.facts.command.runsScript else {
+                    return executeInDraft(entry.facts, words, context, into: &out)
+                }
+                let reply = draftScript(entry, words, &messages, steps: &steps)
+                unsafe reply.withUnsafeBytes { unsafe out.add($0) }
+            }
+            if out.count - start > ReplyMemory.inlineBytesMax {
+                settleReply(entry.facts, from: start, &out)
+            }
+        }
+        store.revealedWrite = revealed
+        return LongText(unsafe Array(out.written), Self.parts(out))
+    }
+
+    /// Keeps `executeWhole` from being inlined twice, for commands and for scripts.
+    @inline(never)
+    mutating func executeInDraft(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        let start = out.count
+        limitReply(facts, context, &out)
+        executeWhole(facts, words, context, into: &out)
+        out.countMax = 0
+        if out.isFull { settleReply(facts, from: start, &out) }
+    }
+
+    private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {
+        unsafe reply.text.withUnsafeBytes {
+            unsafe postReply($0, reply.parts, telling: 0, to: asker, ticket: ticket)
+        }
+    }
+
+    // MARK: Errors
+
+    private static func reply(to failure: StrongRequest.Failure) -> String {
+        switch failure {
+        case .noMajority: "-CLUSTERDOWN \(noMajority)\r\n"
+        // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
+        case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
+        case .notHere: notHereReply
+        case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
+        case .tooSlow:
+            "-ERR a script on a strong table is limited to 256 commands and 64 ms: nothing was changed\r\n"
+        case .tooLarge:
+            "-ERR a request on a strong table names at most 4096 keys and writes at most 14 MiB\r\n"
+        }
+    }
+
+    private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
+        unsafe resp.pointee.out.add(Self.reply(to: failure))
+        return .isAnswered
+    }
+
+    mutating func refuseCommand(_ error: StaticString) -> HookVerdict {
+        unsafe resp.pointee.out.error(error)
+        return .isAnswered
+    }
+
+    /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
+    /// so it is refused.
+    private mutating func waitForSlot() -> HookVerdict {
+        unsafe resp.pointee.mustSend ? refuseCommand(Self.busy) : .waits
+    }
+}

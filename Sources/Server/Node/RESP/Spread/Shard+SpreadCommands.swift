@@ -1,0 +1,303 @@
+import Buffers
+import Cluster
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Decides where a command on a spread table runs: here, on a guest of a replica, or on several.
+extension Shard {
+    /// The shard does nothing else while it splits a command.
+    private static var splitKeysMax: Int { 16_384 }
+    static var passedBytesMax: Int { 128 << 20 }
+
+    static var replicasDown: StaticString { "CLUSTERDOWN No replica of this key is alive" }
+
+    /// nil: the command runs on this node, as it does without a map.
+    @inline(never)
+    mutating func takeSpread(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> HookVerdict? {
+        if unsafe session.pointee.isSubscribed && session.pointee.context.version == 2 {
+            return nil
+        }
+        if unsafe session.pointee.queue != nil, facts.command != .exec {
+            return unsafe redirectQueued(session, facts, words)
+        }
+        let use = unsafe spreadUse(session, facts, words)
+        if case .refused(let why) = use { return unsafe refuse(session, RESPText.error(why)) }
+        if unsafe session.pointee.isGuest {
+            return unsafe takeAsGuest(line, session, facts, words, use)
+        }
+        if case .none = use, unsafe session.pointee.passing == nil { return nil }
+        let passing = unsafe session.pointee.passing ?? PassedCommands(line: line.number)
+        unsafe session.pointee.passing = passing
+        guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasRoom != false }),
+            mail.pending.hasFreeForRequest
+        else { return awaitPassed(line, passing) }
+        switch use {
+        case .slot(let slot): return unsafe take(slot, line, session, passing, facts, words)
+        case .slots: return unsafe split(line, session, passing, facts, words)
+        case .none, .everything, .refused: break
+        }
+        // Any other command may depend on the passed ones: PUBLISH tells of them, SELECT and AUTH
+        // change the guest that the next ones get.
+        guard passing.isIdle || facts.command == .multi else { return awaitPassed(line, passing) }
+        if case .everything = use {
+            return unsafe coverGroups(line, session, passing, facts, words)
+        }
+        return facts.command == .wait ? passWait(line, passing, words) : nil
+    }
+
+    /// Answers a command with an error, and ends the transaction if the command is EXEC.
+    mutating func refuse(_ session: UnsafeMutablePointer<RESPSession>, _ reply: [UInt8])
+        -> HookVerdict
+    {
+        if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
+        unsafe reply.withUnsafeBytes { unsafe resp.pointee.out.add($0) }
+        return .isAnswered
+    }
+
+    func mayWrite(_ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts) -> Bool {
+        guard let queue = unsafe session.pointee.queue, facts.command == .exec else {
+            return facts.flags.contains(.write) || facts.command.mayWriteByScript
+                || facts.command == .publish
+        }
+        return queue.writes || queue.entries.contains { $0.facts.flags.contains(.pubsub) }
+    }
+
+    // MARK: One slot
+
+    private mutating func take(
+        _ slot: TableSlot, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ passing: PassedCommands, _ facts: CommandFacts, _ words: RESPWords
+    ) -> HookVerdict? {
+        if let moved = unsafe redirection(slot, session, facts) {
+            return unsafe refuse(session, moved)
+        }
+        let (group, me) = (slot.group, store.outbox.origin)
+        guard let node = replica(of: group) else {
+            return unsafe refuse(session, RESPText.error(Self.replicasDown))
+        }
+        // A blocked command has a guest even here, so that it can follow its group.
+        let blocks = facts.blocks(words)
+        let isDirect = node == me && !blocks && !passing.mayMissWrites(in: group, on: me)
+        let mustWait =
+            isDirect ? passing.guests.contains { $0.node == me && !$0.sent.isEmpty } : blocks
+        if mustWait && !passing.isIdle || mayOvertake(line, passing, group, on: node) {
+            return awaitPassed(line, passing)
+        }
+        let writes = unsafe mayWrite(session, facts)
+        if isDirect {
+            passing.note(group, on: me, writes: writes)
+            return nil
+        }
+        let resp = unsafe resp
+        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+            return .isAnswered
+        }
+        let request = PassedRequest()
+        (request.group, request.writes, request.blocks) = (group, writes, blocks)
+        if blocks, facts.command == .xread { request.streamRead = PassedStreamRead(words) }
+        let bytes = unsafe session.pointee.queue?.bytes ?? words.packedBytes
+        let factor = request.streamRead == nil ? 1 : PassedStreamRead.memoryFactor
+        guard reserve(bytes * factor, for: request) else {
+            return unsafe refuse(session, RESPText.error(RedisError.outOfRoom))
+        }
+        let guest = unsafe guestLink(on: node, settings(of: session), passing, shard: group)
+        if let reply = unsafe fill(request, for: guest, line, session, facts, words) {
+            return unsafe refuse(session, reply)
+        }
+        guard let answer = awaitPassedReply(line, pauses: blocks, isNeeded: writes) else {
+            return .isAnswered
+        }
+        if blocks { line.flags.insert(.waiting) }
+        request.finish = answer
+        pass(request, to: guest, passing)
+        return .isAnswered
+    }
+
+    /// Whether a command on that node could run before an earlier one about its group.
+    private func mayOvertake(_ line: Line, _ passing: PassedCommands, _ group: Int, on node: Origin)
+        -> Bool
+    {
+        let last = passing.lastNodes[group]
+        guard last != 0, last != node else { return false }
+        return !passing.isIdle || (last == store.outbox.origin && line.pendingCount > 0)
+    }
+
+    /// A request is kept until it is answered, in case it has to go elsewhere.
+    private mutating func reserve(_ bytes: Int, for request: PassedRequest) -> Bool {
+        guard bytes > ReplyMemory.inlineBytesMax else { return true }
+        guard bytes <= Self.passedBytesMax else { return false }
+        let held = HeldBytes(countedIn: clientMemory)
+        request.held = held
+        replyMemory.dropUnusedTexts(for: bytes)
+        if held.grow(by: bytes) { return true }
+        replyMemory.callForRoom()
+        return false
+    }
+
+    /// Writes the command, or the whole transaction. Returns a reply if nothing is to be passed.
+    private mutating func fill(
+        _ request: PassedRequest, for guest: GuestLink, _ line: Line,
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> [UInt8]? {
+        let watched = unsafe session.pointee.watched
+        // The guest is not told when its client stops watching.
+        if watched.isEmpty, facts.command == .watch || facts.command == .exec {
+            request.add(encoded: GuestTalk.command("unwatch"))
+        }
+        if facts.command == .watch {
+            guard unsafe mayWatch(line, session, words) else { return RESPTransaction.outOfRoom }
+            let key = unsafe Array(words[1].prefix(Key.bytesMax + 1))
+            unsafe session.pointee.watched.append(
+                WatchedKey(table: guest.settings.table, key: key, stamp: guest.watchMark))
+        }
+        if let queue = unsafe session.pointee.queue {
+            guard watched.allSatisfy({ $0.stamp == guest.watchMark }) else {
+                return RESPText.nullArray(version: guest.settings.version)
+            }
+            request.isWatched = !watched.isEmpty
+            request.add(encoded: GuestTalk.command("multi"))
+            for (number, entry) in queue.entries.enumerated() {
+                queue.withWords(number) { add(entry.facts, $0, to: request) }
+            }
+            unsafe session.pointee.queue = nil
+            unsafe session.pointee.unwatch()
+        }
+        add(facts, words, to: request)
+        return nil
+    }
+
+    /// The replica may not know a script, so its text takes the place of its name.
+    private mutating func add(_ facts: CommandFacts, _ words: RESPWords, to request: PassedRequest)
+    {
+        guard facts.command.namesScript, case .success(let text) = script(facts.command, words)
+        else { return request.add(words) }
+        request.begin(words: words.count)
+        request.add(word: (facts.command == .evalsha ? "eval" : "eval_ro").utf8)
+        request.add(word: text.bytes)
+        request.add(words, from: 2)
+    }
+
+    // MARK: Several slots
+
+    /// Passes one command for each group, or for each slot of a strong table, and joins the replies.
+    private mutating func split(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ passing: PassedCommands,
+        _ facts: CommandFacts, _ words: RESPWords
+    ) -> HookVerdict? {
+        let (settings, step) = (unsafe settings(of: session), Int(facts.keyStep))
+        guard (words.count - 1) % step == 0 else {
+            unsafe resp.pointee.out.wrongArity(facts.command)
+            return .isAnswered
+        }
+        guard words.count / step <= Self.splitKeysMax else {
+            return refuseCommand("ERR a command on several slots takes at most 16384 keys")
+        }
+        let isStrong = store.isStrong(settings.table)
+        var bySlot: [UInt16: [Int]] = [:]
+        for place in facts.keys(words) {
+            let slot = unsafe tableSlot(of: words[place], in: settings.table).slot
+            bySlot[isStrong ? slot : slot - slot % UInt16(Slot.slotsPerGroup), default: []]
+                .append(place)
+        }
+        var parts: [(group: Int, node: Origin, places: [Int])] = []
+        for (slot, places) in bySlot {
+            let group = Slot.group(slot)
+            guard let node = replica(of: group) else { return refuseCommand(Self.replicasDown) }
+            if mayOvertake(line, passing, group, on: node) { return awaitPassed(line, passing) }
+            parts.append((group, node, places))
+        }
+        let whole = PassedRequest()
+        guard reserve(words.packedBytes, for: whole) else {
+            return refuseCommand(RedisError.outOfRoom)
+        }
+        guard let answer = awaitPassedReply(line, pauses: false) else { return .isAnswered }
+        let (command, places) = (facts.command, parts.map(\.places))
+        let collect = collector(of: parts.count) { shard, replies in
+            answer(&shard, Self.joined(replies, of: command, at: places))
+        }
+        for (number, part) in parts.enumerated() {
+            let request = PassedRequest()
+            (request.group, request.held) = (part.group, whole.held)
+            request.writes = facts.flags.contains(.write)
+            request.begin(words: 1 + step * part.places.count)
+            unsafe request.add(word: words[0])
+            for place in part.places {
+                for word in place..<place + step { unsafe request.add(word: words[word]) }
+            }
+            request.finish = { collect(&$0, number, $1) }
+            pass(
+                request, to: guestLink(on: part.node, settings, passing, shard: part.group), passing
+            )
+        }
+        return .isAnswered
+    }
+
+    private static func joined(_ replies: [[UInt8]], of command: RESPCommand, at places: [[Int]])
+        -> [UInt8]
+    {
+        if let error = firstError(in: replies) { return error }
+        guard command == .mget else { return command == .mset ? RESPText.ok : sum(of: replies) }
+        var values = [[UInt8]](repeating: [], count: places.reduce(0) { $0 + $1.count })
+        for (reply, places) in zip(replies, places) {
+            for (place, value) in zip(places, RESPText.elements(reply)) {
+                values[place - 1] = value
+            }
+        }
+        return values.reduce(into: RESPText.array(values.count)) { $0 += $1 }
+    }
+
+    static func firstError(in replies: [[UInt8]]) -> [UInt8]? {
+        replies.first { RESPText.refusal($0)?.code == "UNCONFIRMED" }
+            ?? replies.first { RESPText.kind(of: $0) == .error }
+    }
+
+    static func sum(of replies: [[UInt8]]) -> [UInt8] {
+        RESPText.integer(replies.reduce(0) { $0 + (RESPText.number($1) ?? 0) })
+    }
+
+    /// Returns a function that takes the reply to each part, and calls `then` after the last.
+    func collector(of count: Int, _ then: @escaping (inout Shard, [[UInt8]]) -> Void)
+        -> (inout Shard, Int, [UInt8]) -> Void
+    {
+        var (replies, left) = ([[UInt8]](repeating: [], count: count), count)
+        let held = HeldBytes(countedIn: clientMemory)
+        return { shard, number, reply in
+            let isShort = reply.count <= RESPTransaction.replyHeadBytes
+            let fits = isShort || held.grow(by: reply.count)
+            if !fits { shard.replyMemory.callForRoom() }
+            replies[number] = fits ? reply : RESPTransaction.outOfRoom
+            left -= 1
+            if left == 0 { then(&shard, replies) }
+        }
+    }
+
+    // MARK: WAIT
+
+    /// Asks the guests that have written. Then WAIT is parsed again and runs here, and its answer
+    /// is the lowest of all.
+    private mutating func passWait(_ line: Line, _ passing: PassedCommands, _ words: RESPWords)
+        -> HookVerdict?
+    {
+        let guests = passing.guests.filter(\.hasWritten)
+        guard !guests.isEmpty, passing.receiptsMax == nil,
+            let wanted = unsafe RESPNumber.integer(words[1]),
+            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, unsafe !resp.pointee.mutes
+        else { return nil }
+        for guest in guests {
+            let request = PassedRequest()
+            request.add(words)
+            request.finish = { _, reply in
+                let count = Int(RESPText.number(reply) ?? 0)
+                if count >= wanted, wanted > 0 { guest.hasWritten = false }
+                passing.receiptsMax = min(count, passing.receiptsMax ?? count)
+            }
+            pass(request, to: guest, passing)
+        }
+        return awaitPassed(line, passing)
+    }
+}

@@ -1,0 +1,206 @@
+import Accounts
+import Cluster
+import HTTPAPI
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Commands that cover all groups: KEYS, SCAN, DBSIZE, RANDOMKEY, the flushes and the saves. Each
+/// node answers for the groups of which it is the first living replica.
+extension Shard {
+    /// A SCAN goes on to the next node while it has fewer keys, because programs expect all keys of
+    /// a small database at once.
+    private static var scannedKeysMin: Int { 1024 }
+    private static var tableWalksMax: Int { 64 }
+
+    /// A command that is on its way to the nodes.
+    private struct Survey {
+        let command: RESPCommand
+        let words: [[UInt8]]
+        let settings: GuestSettings
+        let passing: PassedCommands
+        var retry: Retry
+        let answer: ReplyTaker
+    }
+
+    mutating func coverGroups(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ passing: PassedCommands,
+        _ facts: CommandFacts, _ words: RESPWords
+    ) -> HookVerdict? {
+        let settings = unsafe settings(of: session)
+        // A cluster client asks every node itself.
+        if facts.command != .flushall, isRedirected(settings.table) {
+            return unsafe coverLedGroups(line, session, facts, words)
+        }
+        // No valid command has more words, and each node gets a copy.
+        guard words.count <= 8, words.packedBytes <= 4 * Key.bytesMax else {
+            return refuseCommand(RedisError.syntax)
+        }
+        // The connection's earlier writes may still be on their way to other shards.
+        guard line.pendingCount == 0 else { return awaitPassed(line, passing) }
+        guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
+        ask(
+            Survey(
+                command: facts.command, words: (0..<words.count).map { unsafe Array(words[$0]) },
+                settings: settings, passing: passing,
+                retry: Retry(at: turn.nowMs, patienceMs: Self.bouncingMsMax),
+                answer: answer))
+        return .isAnswered
+    }
+
+    private mutating func ask(_ survey: Survey) {
+        guard let mapView = store.mapView, !survey.passing.isOver else {
+            return survey.answer(&self, RESPText.error(Self.noAnswer))
+        }
+        let primaries = (0..<Slot.groups).compactMap(mapView.firstReplica)
+        guard primaries.count == Slot.groups else {
+            return survey.answer(
+                &self, RESPText.error("CLUSTERDOWN Some keys have no live replica"))
+        }
+        if survey.command == .scan {
+            let cursor = unsafe survey.words[1].withUnsafeBytes {
+                unsafe SpreadCursor($0, primaries: primaries)
+            }
+            guard let cursor else {
+                return survey.answer(&self, RESPText.error("ERR invalid cursor"))
+            }
+            return scan(survey, from: cursor, primaries, found: [])
+        }
+        let nodes = Set(primaries)
+        let collect = collector(of: nodes.count) { shard, replies in
+            if !shard.endsEarly(survey, replies) {
+                survey.answer(&shard, Self.joined(replies, survey))
+            }
+        }
+        for (number, node) in nodes.enumerated() {
+            ask(node, survey.words, survey, primaries) { collect(&$0, number, $1) }
+        }
+    }
+
+    private mutating func ask(
+        _ node: Origin, _ words: [[UInt8]], _ survey: Survey, _ primaries: [Origin],
+        then finish: @escaping ReplyTaker
+    ) {
+        let (request, passing) = (PassedRequest(), survey.passing)
+        let groups = GroupSet { primaries[$0] == node }
+        request.finish = finish
+        request.writes = survey.command == .flushdb || survey.command == .flushall
+        // A flush must also delete what other clients have written on other replicas.
+        request.catchesUp = request.writes
+        for group in groups {
+            if passing.mayMissWrites(in: group, on: node) { request.catchesUp = true }
+            if request.writes { passing.note(group, on: node, writes: true) }
+        }
+        request.add(encoded: GuestTalk.expect(groups))
+        request.begin(words: words.count)
+        for word in words { request.add(word: word) }
+        if !request.writes, survey.command != .bgsave {
+            // The map may change while the node goes through its keys.
+            request.add(encoded: GuestTalk.expect(groups))
+            request.trailing = 1
+        }
+        let guest = guestLink(on: node, survey.settings, passing, shard: Int(passing.line))
+        pass(request, to: guest, passing)
+    }
+
+    /// Handles an error, and asks again if a node had another map or gave no reply.
+    private mutating func endsEarly(_ survey: Survey, _ replies: [[UInt8]]) -> Bool {
+        if let error = Self.firstError(in: replies) {
+            survey.answer(&self, error)
+            return true
+        }
+        guard replies.contains(where: { GuestTalk.Reply($0) == .notRun }) else { return false }
+        var next = survey
+        if next.retry.failed(isWrite: false, mayHaveRun: false, at: turn.nowMs) == .again {
+            after(ms: next.retry.pauseMs) { [next] in $0.ask(next) }
+        } else {
+            survey.answer(&self, RESPText.error(Self.noAnswer))
+        }
+        return true
+    }
+
+    private static func joined(_ replies: [[UInt8]], _ survey: Survey) -> [UInt8] {
+        switch survey.command {
+        case .dbsize: return sum(of: replies)
+        case .randomkey:
+            return replies.filter { RESPText.bulk($0) != nil }.randomElement() ?? replies[0]
+        case .keys:
+            let lists = replies.map(RESPText.contents)
+            let head = RESPText.array(lists.reduce(0) { $0 + $1.count })
+            return lists.reduce(into: head) { $0 += $1.bytes }
+        default: return replies[0]
+        }
+    }
+
+    private mutating func scan(
+        _ survey: Survey, from cursor: SpreadCursor, _ primaries: [Origin], found: [[UInt8]]
+    ) {
+        var words = survey.words
+        words[1] = Array("\(cursor.inner)".utf8)
+        ask(cursor.node, words, survey, primaries) { shard, reply in
+            if shard.endsEarly(survey, [reply]) { return }
+            // The elements are the cursor, the head of the key array, and the keys.
+            let elements = RESPText.elements(reply)
+            let found = found + elements.dropFirst(2)
+            var next = cursor
+            next.advance(to: RESPText.bulkNumber(elements.first ?? []) ?? 0, primaries: primaries)
+            if next.node > cursor.node, found.count < Self.scannedKeysMin, !survey.passing.isOver {
+                return shard.scan(survey, from: next, primaries, found: found)
+            }
+            let text = "\(next.number)"
+            let head = Array("*2\r\n$\(text.utf8.count)\r\n\(text)\r\n*\(found.count)\r\n".utf8)
+            survey.answer(&shard, found.reduce(into: head) { $0 += $1 })
+        }
+    }
+
+    // MARK: One node's part
+
+    /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
+    /// other nodes lead. nil: the command runs as usual.
+    mutating func coverLedGroups(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> HookVerdict? {
+        let context = unsafe session.pointee.context
+        guard facts.command == .dbsize || facts.command == .flushdb,
+            store.isSpread(context.table), let groups = store.mapView?.primaryGroups
+        else { return nil }
+        if let verdict = unsafe takeStrong(line, session, facts, words), verdict != .proceed {
+            return verdict
+        }
+        let hasOption =
+            unsafe words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
+        guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
+        let everyKey = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey) else {
+            return refuseCommand(RedisError.noPermission)
+        }
+        // A walk goes on after its client has left, so connections do not bound their number.
+        guard unsafe resp.pointee.tableWalks < Self.tableWalksMax else {
+            return refuseCommand(Self.busy)
+        }
+        guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
+        countCommand(facts)
+        unsafe resp.pointee.tableWalks += 1
+        let finish = { (shard: inout Shard, parts: [PrefixTally]) in
+            unsafe shard.resp.pointee.tableWalks -= 1
+            let tally = PrefixTally(joining: parts)
+            if let failure = tally.failure {
+                return answer(&shard, RESPText.error("ERR \(failure.sentence)"))
+            }
+            answer(&shard, facts.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
+        }
+        let (walk, node) = (PrefixWalk(context.table), Credential(asker: .admin))
+        if facts.command == .dbsize {
+            let job = PrefixCount(walk: walk, credential: node, groups: groups)
+            runOnAllShards(job, then: finish)
+        } else {
+            let ends = accounts.authenticator.endsSoFar
+            var job = PrefixDeletion(walk, node, endsSeen: ends, needsSync: false)
+            job.groups = groups
+            runOnAllShards(job, then: finish)
+        }
+        return .isAnswered
+    }
+}

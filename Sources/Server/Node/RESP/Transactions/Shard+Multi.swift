@@ -1,0 +1,271 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
+extension Shard {
+    mutating func transaction(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ words: RESPWords
+    ) -> Bool {
+        switch facts.command {
+        case .multi:
+            if unsafe session.pointee.queue != nil {
+                unsafe resp.pointee.out.error("ERR MULTI calls can not be nested")
+                return true
+            }
+            unsafe session.pointee.queue = CommandQueue(heldBy: memory(forRedis: line))
+            unsafe resp.pointee.out.ok()
+        case .discard:
+            guard unsafe session.pointee.queue != nil else {
+                unsafe resp.pointee.out.error("ERR DISCARD without MULTI")
+                return true
+            }
+            unsafe session.pointee.queue = nil
+            unsafe session.pointee.unwatch()
+            unsafe resp.pointee.out.ok()
+        case .unwatch:
+            unsafe session.pointee.unwatch()
+            unsafe resp.pointee.out.ok()
+        case .watch: return unsafe watch(line, session, words)
+        default: return unsafe exec(line, session)
+        }
+        return true
+    }
+
+    /// Queues a command after MULTI. False: the command must run now.
+    mutating func queue(
+        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+    ) -> Bool {
+        switch facts.command {
+        case .multi, .exec, .discard, .watch, .quit, .reset: return false
+        case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
+            .sunsubscribe, .save, .monitor:
+            unsafe session.pointee.queue?.isBroken = true
+            unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
+            return true
+        case .hello:
+            for place in 2..<max(2, words.count) where unsafe words[place].isOption("auth") {
+                unsafe session.pointee.queue?.isBroken = true
+                unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
+                return true
+            }
+        case .select where unsafe RESPDatabases.isName(words[1]):
+            unsafe session.pointee.queue?.selectsByName += 1
+            if unsafe session.pointee.queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
+                unsafe session.pointee.queue?.isBroken = true
+                unsafe resp.pointee.out.error(
+                    "ERR a transaction selects at most 1024 tables by name")
+                return true
+            }
+        default: break
+        }
+        let context = unsafe session.pointee.context
+        if context.asker.isOrdinaryUser,
+            unsafe session.pointee.queue?.entries.count == Weighing.commandsMax
+        {
+            unsafe session.pointee.queue?.isBroken = true
+            unsafe resp.pointee.out.error("ERR a transaction takes at most 250000 commands")
+            return true
+        }
+        replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
+        let isQueued: Bool?
+        if let arrived = unsafe session.pointee.arriving,
+            words.packedBytes >= CommandQueue.adoptedBytesMin
+        {
+            isQueued = unsafe session.pointee.queue?.adopt(facts, context, arrived)
+        } else {
+            isQueued = unsafe session.pointee.queue?.append(facts, context, words)
+        }
+        guard isQueued ?? false else {
+            unsafe session.pointee.queue?.isBroken = true
+            refuseToHold(unsafe session.pointee.queue?.held)
+            return true
+        }
+        unsafe resp.pointee.out.simple("QUEUED")
+        return true
+    }
+
+    private mutating func refuseToHold(_ held: HeldBytes?) {
+        if held?.isOverShare == true {
+            return unsafe resp.pointee.out.error(
+                "OOM The open transactions of this user hold their share of --client-memory")
+        }
+        replyMemory.callForRoom()
+        unsafe resp.pointee.out.error(RedisError.outOfRoom)
+    }
+
+    // MARK: WATCH
+
+    private mutating func watch(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+    ) -> Bool {
+        if unsafe session.pointee.queue != nil {
+            unsafe resp.pointee.out.error("ERR WATCH inside MULTI is not allowed")
+            return true
+        }
+        let context = unsafe session.pointee.context
+        guard unsafe mayWatch(line, session, words) else {
+            refuseToHold(unsafe session.pointee.watchedBytes)
+            return true
+        }
+        var isLocal = !hasLocks
+        for place in 1..<words.count where unsafe words[place].count <= Key.bytesMax {
+            if unsafe store.shard(of: words[place], in: context.table) != number { isLocal = false }
+        }
+        guard isLocal else {
+            let facts = unsafe resp.pointee.lookup.find(words[0])
+            guard let facts else { return true }
+            var queue = CommandQueue()
+            queue.append(facts, context, words)
+            return begin(line, .watch, queue, watched: [])
+        }
+        var watched: [WatchedKey] = []
+        for place in 1..<words.count {
+            let key = unsafe words[place]
+            guard key.count <= Key.bytesMax else { continue }
+            guard let stamp = unsafe store.stamp(key, context.table, for: context.asker) else {
+                unsafe resp.pointee.out.error(RedisError.noPermission)
+                return true
+            }
+            unsafe watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
+        }
+        unsafe session.pointee.watched += watched
+        unsafe resp.pointee.out.ok()
+        return true
+    }
+
+    /// Reserves client memory for more watched keys. False: client memory is full. A name that is
+    /// too long for a key can never exist or change, so nothing is stored for it.
+    mutating func mayWatch(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+    ) -> Bool {
+        var bytes = 0
+        for place in 1..<words.count {
+            let count = unsafe words[place].count
+            if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
+        }
+        let held = unsafe session.pointee.watchedBytes ?? memory(forRedis: line)
+        unsafe session.pointee.watchedBytes = held
+        replyMemory.dropUnusedTexts(for: bytes)
+        return held.grow(by: bytes)
+    }
+
+    // MARK: EXEC
+
+    private mutating func exec(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
+    ) -> Bool {
+        let resp = unsafe resp
+        guard var queue = unsafe session.pointee.queue else {
+            unsafe resp.pointee.out.error("ERR EXEC without MULTI")
+            return true
+        }
+        let watched = unsafe session.pointee.watched
+        let watchedBytes = unsafe session.pointee.watchedBytes
+        unsafe session.pointee.queue = nil
+        unsafe session.pointee.unwatch()
+        if queue.isBroken {
+            unsafe resp.pointee.out.error(
+                "EXECABORT Transaction discarded because of previous errors.")
+            return true
+        }
+        unsafe assignContexts(&queue, session)
+        // A script needs a coordinated transaction, because it waits for the replies to its
+        // commands.
+        var isLocal =
+            !queue.runsScripts && !isLong(queue) && (!hasLocks || isFree(queue, watched))
+        if isLocal, unsafe state.pointee.shardCount > 1 {
+            for number in queue.entries.indices {
+                let entry = queue.entries[number]
+                let isHere = queue.withWords(number) { words in
+                    self.reach(of: entry.facts, words, entry.context) == .here
+                }
+                if !isHere { isLocal = false }
+            }
+            for one in watched where shard(of: one) != number { isLocal = false }
+        }
+        guard isLocal else {
+            if begin(line, .exec, queue, watched: watched) { return true }
+            // The node is too busy. EXEC is tried again next turn.
+            unsafe session.pointee.queue = queue
+            unsafe session.pointee.watched = watched
+            unsafe session.pointee.watchedBytes = watchedBytes
+            return false
+        }
+        for one in watched {
+            let stamp = unsafe one.key.withUnsafeBytes {
+                unsafe store.stamp($0, one.table, for: session.pointee.context.asker)
+            }
+            if stamp != one.stamp {
+                unsafe resp.pointee.out.version = session.pointee.context.version
+                unsafe resp.pointee.out.nullArray()
+                return true
+            }
+        }
+        unsafe resp.pointee.out.version = session.pointee.context.version
+        unsafe resp.pointee.out.array(queue.entries.count)
+        scratch.isInTransaction = true
+        defer { scratch.isInTransaction = false }
+        let writes = queue.writes
+        if writes { store.beginAtomicWrites() }
+        for number in queue.entries.indices {
+            let facts = queue.entries[number].facts
+            queue.withWords(number) { words in
+                switch facts.command {
+                case .select, .client, .hello, .acl:
+                    unsafe sessionCommand(line, session, facts, words)
+                case .unwatch: unsafe resp.pointee.out.ok()
+                default:
+                    unsafe resp.pointee.out.version = session.pointee.context.version
+                    unsafe execute(
+                        facts, words, session.pointee.context, into: &resp.pointee.out)
+                }
+            }
+        }
+        if writes { store.endAtomicWrites() }
+        scratch.isInTransaction = false
+        serveWaiting()
+        return true
+    }
+
+    /// Whether none of a transaction's keys is locked or waited for.
+    private mutating func isFree(_ queue: CommandQueue, _ watched: [WatchedKey]) -> Bool {
+        var lockSet = KeyLocks.LockSet()
+        for number in queue.entries.indices {
+            let entry = queue.entries[number]
+            switch entry.facts.command {
+            case .flushdb, .flushall: return false
+            default: break
+            }
+            let one = queue.withWords(number) { self.lockSet(entry.facts, $0, entry.context) }
+            for hash in one.keys.all { lockSet.keys.insert(hash) }
+        }
+        for one in watched {
+            unsafe one.key.withUnsafeBytes {
+                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(one.table, $0))
+            }
+        }
+        return lockSet.isEmpty || !transactions.locks.blocks(lockSet)
+    }
+
+    mutating func shard(of watched: WatchedKey) -> Int {
+        unsafe watched.key.withUnsafeBytes { unsafe self.store.shard(of: $0, in: watched.table) }
+    }
+
+    /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
+    /// it.
+    mutating func assignContexts(
+        _ queue: inout CommandQueue, _ session: UnsafeMutablePointer<RESPSession>
+    ) {
+        var context = unsafe session.pointee.context
+        for number in queue.entries.indices {
+            queue.entries[number].context = context
+            guard queue.entries[number].facts.command == .select else { continue }
+            let selected = queue.withWords(number) { unsafe table(selectedBy: $0[1], context) }
+            if case .table(let table) = selected { context.table = table }
+        }
+    }
+}

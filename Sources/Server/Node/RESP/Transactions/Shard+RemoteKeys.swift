@@ -1,0 +1,188 @@
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Commands on collections that are on different shards. One shard lends another a copy of a
+/// record. The transaction locks all keys, so the copy stays current until the transaction ends.
+extension Shard {
+    /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
+    /// key, which runs the whole command.
+    mutating func sendLending(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
+    ) -> Bool {
+        let keys = facts.keys(words)
+        guard let first = keys.first else { return true }
+        let home = unsafe store.shard(of: words[first], in: context.table)
+        switch unsafe transaction.pointee.step {
+        case 0:
+            var parts: [RESPTransaction.Part] = []
+            var seen = Set<[UInt8]>()
+            for place in keys {
+                let shard = unsafe store.shard(of: words[place], in: context.table)
+                // A key that is named again is lent once.
+                if unsafe shard == home || !seen.insert(Array(words[place])).inserted { continue }
+                if let part = parts.firstIndex(where: { $0.shard == shard }) {
+                    parts[part].words.append(place)
+                } else {
+                    parts.append(RESPTransaction.Part(shard: shard, words: [place]))
+                }
+            }
+            unsafe transaction.pointee.parts = parts
+            unsafe transaction.pointee.step = 1
+            var asked = context
+            asked.step = .lend
+            for part in parts.indices {
+                let names = parts[part].words.map { unsafe Array(words[$0]) }
+                unsafe sendPart(transaction, part, facts, asked, [Array("lend".utf8)] + names)
+            }
+            return false
+        case 1:
+            if let refusal = unsafe firstError(transaction) {
+                return unsafe answered(transaction, number, refusal)
+            }
+            // `LentRecords` reads this layout.
+            var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
+            for place in 0..<words.count { unsafe all.append(Array(words[place])) }
+            for part in unsafe transaction.pointee.parts {
+                let blocks = RESPText.elements(part.reply)
+                for (place, block) in zip(part.words, blocks) {
+                    unsafe all.append(Array(words[place]))
+                    all.append(RESPText.bulk(block) ?? [])
+                }
+            }
+            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
+            unsafe transaction.pointee.step = 2
+            var asked = context
+            asked.step = .borrow
+            unsafe sendPart(transaction, 0, facts, asked, all)
+            return false
+        default:
+            let reply = unsafe transaction.pointee.parts[0].reply
+            return unsafe answered(transaction, number, reply)
+        }
+    }
+
+    /// Runs a command that arrives together with its lent source records.
+    mutating func executeWithLent(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        into out: inout RESPWriter
+    ) {
+        let lent = LentRecords(words)
+        scratch.lent = lent
+        var whole = context
+        whole.step = .whole
+        if !refusesWork(facts, lent.command, whole, into: &out) {
+            executeWhole(facts, lent.command, whole, into: &out)
+        }
+        scratch.lent = nil
+    }
+
+    /// Whether a command with lent records must run in slices.
+    mutating func isLongWithLent(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
+    ) -> Bool {
+        guard facts.slices == .members else { return false }
+        let lent = LentRecords(words)
+        scratch.lent = lent
+        defer { scratch.lent = nil }
+        return isLong(facts, lent.command, context)
+    }
+
+    // MARK: One key after another
+
+    /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
+    /// forms do the same as long as a key has elements.
+    mutating func sendInTurn(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
+    ) -> Bool {
+        let keys = facts.keys(words)
+        guard let first = keys.first else { return true }
+        let step = unsafe transaction.pointee.step
+        let next = keys.dropped(before: first + step).first
+        if step > 0 {
+            let reply = unsafe transaction.pointee.parts[0].reply
+            let isNothing = RESPText.kind(of: reply) == .null
+            if !isNothing { return unsafe answered(transaction, number, reply) }
+            if next == nil {
+                return unsafe wait(transaction, number, facts, context, words, Array(keys), reply)
+            }
+        }
+        let place = next ?? first
+        var one = [unsafe Array(words[0])]
+        if facts.countAt > 0 {
+            // Build the command for one key, with the same arguments before and after the keys.
+            for word in 1..<Int(facts.countAt) { unsafe one.append(Array(words[word])) }
+            one.append(Array("1".utf8))
+            unsafe one.append(Array(words[place]))
+            let end = keys.last + 1
+            for word in end..<max(end, words.count) { unsafe one.append(Array(words[word])) }
+        } else {
+            unsafe one += [Array(words[place]), Array(words[words.count - 1])]
+        }
+        let shard = unsafe store.shard(of: words[place], in: context.table)
+        unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
+        unsafe transaction.pointee.step = step + 1
+        unsafe sendPart(transaction, 0, facts, context, one)
+        return false
+    }
+
+    // MARK: SMOVE
+
+    mutating func sendMember(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ context: RESPContext, _ words: RESPWords
+    ) -> Bool {
+        let (source, target, member) = unsafe (Array(words[1]), Array(words[2]), Array(words[3]))
+        let shards = unsafe [
+            store.shard(of: words[1], in: context.table),
+            store.shard(of: words[2], in: context.table),
+        ]
+        guard let count = unsafe Self.facts(.scard, resp),
+            let look = unsafe Self.facts(.sismember, resp),
+            let add = unsafe Self.facts(.sadd, resp), let remove = unsafe Self.facts(.srem, resp)
+        else { return true }
+        let none = RESPText.integer(0)
+        switch unsafe transaction.pointee.step {
+        case 0:
+            unsafe transaction.pointee.parts = [0, 0, 1, 0, 1].map {
+                RESPTransaction.Part(shard: shards[$0], words: [])
+            }
+            unsafe transaction.pointee.step = 1
+            var checked = context
+            checked.step = .check
+            let name = Array("smove".utf8)
+            unsafe sendPart(transaction, 0, count, context, [name, source])
+            unsafe sendPart(transaction, 1, look, context, [name, source, member])
+            unsafe sendPart(transaction, 2, count, context, [name, target])
+            unsafe sendPart(transaction, 3, remove, checked, [name, source])
+            unsafe sendPart(transaction, 4, add, checked, [name, target])
+            return false
+        case 1:
+            let counts = unsafe transaction.pointee.parts.map { RESPText.number($0.reply) }
+            // If the source does not exist, Redis does not check the target.
+            if counts[0] == 0 { return unsafe answered(transaction, number, none) }
+            if let refusal = unsafe firstError(transaction) {
+                return unsafe answered(transaction, number, refusal)
+            }
+            if counts[1] == 0 { return unsafe answered(transaction, number, none) }
+            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
+            unsafe transaction.pointee.step = 2
+            unsafe sendPart(transaction, 0, add, context, [Array("sadd".utf8), target, member])
+            return false
+        case 2:
+            if let refusal = unsafe firstError(transaction) {
+                return unsafe answered(transaction, number, refusal)
+            }
+            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
+            unsafe transaction.pointee.step = 3
+            unsafe sendPart(transaction, 0, remove, context, [Array("srem".utf8), source, member])
+            return false
+        default:
+            let reply = unsafe transaction.pointee.parts[0].reply
+            return unsafe answered(transaction, number, reply)
+        }
+    }
+}

@@ -1,0 +1,112 @@
+import Journal
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// Begins and commits the transactions of Redis clients. `Store` journals them.
+extension Shard {
+    static var busy: StaticString { "ERR the server is too busy" }
+
+    // MARK: On this shard alone
+
+    /// Whether a command that `writesSeveralKeys` names more than one, and is not part of a
+    /// transaction already.
+    @inline(never)
+    mutating func mayWriteSeveral(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        guard store.journalRange.transaction == 0 else { return false }
+        return !facts.hasKeys || words.count > Int(facts.firstKey + facts.keyStep)
+    }
+
+    /// Begins a transaction whose only command writes on this shard alone, in several turns. False: a
+    /// snapshot has to end first.
+    mutating func beginWriting(_ transaction: UInt64) -> Bool {
+        if transactions.blocksLongWriters { return false }
+        transactions.longWriters += 1
+        // If the journal has no room for the end record, the command's first write fails too.
+        _ = store.keepJournalRoom(TransactionEnd.fixedBytes, for: transaction)
+        return true
+    }
+
+    /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
+    mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
+        transactions.longWriters -= 1
+        store.releaseJournalRoom(for: transaction)
+        guard hasWritten else { return }
+        store.revealedWrite = store.journalEnd(TransactionEnd(id: transaction))
+        if store.hasStrongTables { store.syncBeforeRevealing() }
+    }
+
+    // MARK: Over shards
+
+    /// Refuses a transaction because the journal has no room for its end record.
+    mutating func refuseUnjournaled(_ kind: RESPTransaction.Kind, into out: inout RESPWriter) {
+        guard kind == .exec else {
+            return out.error(RedisError.refusal(.unwritable, isInCluster: store.isInCluster))
+        }
+        out.error(
+            "EXECABORT Transaction discarded because of: MISCONF The node cannot write to its disk, so it refuses writes; see /ready"
+        )
+    }
+
+    /// Commits a transaction after all its commands have run: its end record goes into the journal. The
+    /// client gets the reply when that record is safe.
+    mutating func decide(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
+    ) {
+        let others = unsafe transaction.pointee.lasts.filter { $0.shard != number }
+        unsafe transaction.pointee.reply = reply
+        unsafe transaction.pointee.decided = store.journalEnd(
+            TransactionEnd(id: transaction.pointee.id, others: others))
+        if unsafe mayEndAtOnce(transaction) {
+            if let line = unsafe line(of: transaction.pointee.ticket) {
+                line.revealedTurn = turn.number
+            }
+            return unsafe end(transaction, reply)
+        }
+        unsafe resp.pointee.decided.append(transaction)
+        guard store.hasStrongTables else { return }
+        // The parts on other shards are synced, but recovery applies them only if the end record is
+        // on disk, too.
+        for entry in unsafe transaction.pointee.queue.entries {
+            store.syncIfStrong(entry.context.table)
+        }
+    }
+
+    /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
+    /// its locks until then would limit a busy key to one script per turn.
+    private func mayEndAtOnce(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
+        guard !store.commitPoint.waitsForDisk, !store.hasStrongTables else { return false }
+        let shard = number
+        return unsafe transaction.pointee.kind == .single && transaction.pointee.queue.runsScripts
+            && transaction.pointee.lockSets.allSatisfy { $0.shard == shard }
+    }
+
+    /// Whether the reply to a committed transaction can be sent.
+    mutating func hasDecided() -> Bool {
+        guard let first = unsafe resp.pointee.decided.first else { return false }
+        return unsafe first.pointee.decided <= store.commitPoint.safe || hasJournalFailed
+    }
+
+    private var hasJournalFailed: Bool {
+        mutating get {
+            guard let journal = unsafe store.journal else { return false }
+            return unsafe journal.pointee.journalFailure != nil
+        }
+    }
+
+    /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
+    /// continue, so this must happen before the turn's commit point.
+    mutating func endDecided() {
+        while hasDecided(), let first = unsafe resp.pointee.decided.first {
+            _ = unsafe resp.pointee.decided.removeFirst()
+            if unsafe first.pointee.decided <= store.commitPoint.safe {
+                unsafe end(first, first.pointee.reply)
+            } else {
+                let refusal =
+                    "-MISCONF The disk failed: this write may or may not have been applied\r\n"
+                unsafe end(first, Array(refusal.utf8))
+            }
+        }
+    }
+}

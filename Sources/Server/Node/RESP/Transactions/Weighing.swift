@@ -1,0 +1,285 @@
+import Keyspace
+import Machine
+import RedisCommands
+import Storage
+import Wire
+
+/// One shard's estimate for a command of a transaction.
+struct Weight: BitwiseCopyable {
+    var effortUs: Int
+    /// The size of the command's sources, if it stores a result.
+    var sources = ValueSize()
+}
+
+/// The estimate of a transaction's work, made after it has its locks and before its first command.
+///
+/// The shards estimate each costly command by the values that they store. The coordinator adds what
+/// earlier commands of the transaction may have put into the same keys.
+struct Weighing {
+    /// The same if it locks a record of another owner, who may have to wait that long.
+    static var foreignEffortUsMax: Int { 100_000 }
+    static var commandsMax: Int { 250_000 }
+    /// From here on a transaction counts as long.
+    static var longUs: Int { 10_000 }
+
+    /// The next command to weigh.
+    var next = 0
+    var effortUs = 0
+    /// More work that is possible but unlikely. It does not count towards `effortUsMax`.
+    var doubtUs = 0
+    /// The most that the transaction adds to each key, by its hash.
+    var grown: [UInt64: ValueSize] = [:]
+    /// The key that the last command fills. The next command waits until the size is known.
+    var target: UInt64? = nil
+
+    mutating func add(_ reply: [UInt8]) {
+        let weight = unsafe reply.withUnsafeBytes { unsafe $0.loadUnaligned(as: Weight.self) }
+        effortUs += weight.effortUs
+        if let target { grown[target, default: ValueSize()].add(weight.sources) }
+    }
+}
+
+/// Decides whether a transaction that has its locks runs, waits, or is refused.
+extension Shard {
+    /// Continues the weighing. True: it is complete.
+    mutating func weigh(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
+        guard unsafe transaction.pointee.writes || transaction.pointee.asker.isOrdinaryUser else {
+            return true
+        }
+        let queue = unsafe transaction.pointee.queue
+        unsafe transaction.pointee.isSending = true
+        defer { unsafe transaction.pointee.isSending = false }
+        while let number = unsafe transaction.pointee.weighing?.next, number < queue.entries.count,
+            unsafe transaction.pointee.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
+        {
+            let window = unsafe transaction.pointee.weighing?.target == nil ? Self.windowMax : 1
+            guard unsafe transaction.pointee.pending < window,
+                unsafe mail.pending.hasFree(state.pointee.shardCount)
+            else {
+                unsafe stall(transaction)
+                return false
+            }
+            let entry = queue.entries[number]
+            let isAsked = queue.withWords(number) { words in
+                let isAsked =
+                    unsafe countWork(entry, words, &transaction.pointee.weighing!, of: queue)
+                if isAsked { unsafe askWeight(transaction, entry, words) }
+                return isAsked
+            }
+            // An estimate may take milliseconds. If no reply is pending, this shard has made it.
+            let hasEstimated = unsafe isAsked && transaction.pointee.pending == 0
+            if hasEstimated || number & 15 == 15, isShareOver() {
+                unsafe pause(transaction)
+                return false
+            }
+        }
+        return unsafe transaction.pointee.pending == 0
+    }
+
+    /// Counts the work that follows from a command's words and from the commands before it. True:
+    /// the shards of its keys must add the work that follows from their values.
+    private mutating func countWork(
+        _ entry: CommandQueue.Entry, _ words: RESPWords, _ weighing: inout Weighing,
+        of queue: CommandQueue
+    ) -> Bool {
+        let (facts, hashing) = (entry.facts, store.keyspace.hashing)
+        // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
+        func hash(_ place: Int) -> UInt64 { unsafe hashing.hash(0, words[place]) }
+        let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
+        weighing.next += 1
+        weighing.target = nil
+        weighing.effortUs += words.count / 2 + 1
+        weighing.doubtUs += sent.bytes / 256
+        if !facts.hasKeys, !facts.flags.contains(.fast) { weighing.doubtUs += 1000 }
+        if facts.command == .publish {
+            weighing.doubtUs += unsafe min(1000, 10 * resp.pointee.channels.patternCount)
+        }
+        if facts.command == .keys { weighing.doubtUs += effort(facts, words, entry.context) }
+        guard queue.isCostly, !isDivided(facts, words) || facts.flags.contains(.denyoom),
+            let first = facts.keys(words).first
+        else { return false }
+        if facts.command == .del || facts.command == .unlink {
+            if words.count == 2 { weighing.grown[hash(1)] = nil }
+            return false
+        }
+        if facts.flags.contains(.write),
+            let bytes = inspect(facts, words, entry.context).touchedBytes()
+        {
+            // A string is padded only once. Doubling spares most questions for rising offsets.
+            if bytes.upperBound <= weighing.grown[hash(1)]?.bytes ?? 0 {
+                weighing.effortUs += bytes.count / 256
+                return false
+            }
+            weighing.grown[hash(1)] = ValueSize(bytes: 2 * bytes.upperBound)
+            return true
+        }
+        let target = facts.targetPlace(words)
+        guard facts.flags.contains(.costly) else {
+            guard facts.flags.contains(.denyoom) else { return false }
+            for place in facts.keys(words) {
+                let own = facts.keyStep == 2 && place + 1 < words.count
+                let size = own ? unsafe ValueSize(bytes: words[place + 1].count) : sent
+                weighing.grown[hash(place), default: ValueSize()].add(size)
+            }
+            return false
+        }
+        var added = ValueSize()
+        for place in facts.keys(words) where place != target {
+            added.add(weighing.grown[hash(place)] ?? ValueSize())
+        }
+        let addedUs = added.bytes > 0 ? facts.effort(words, on: added) : 0
+        let isSearch = facts.command == .lrem || facts.command == .linsert || facts.command == .lpos
+        if !facts.isSliced, addedUs > Call.commandEffortUsMax {
+            weighing.effortUs += addedUs + StoreLimits.effortUsMax
+        } else if target != nil || isSearch || !facts.isSliced && !facts.flags.contains(.write) {
+            weighing.effortUs += addedUs
+        } else {
+            // Ranges and most writes touch a small part of a value.
+            weighing.doubtUs += addedUs
+        }
+        if let target {
+            weighing.target = hash(target)
+            weighing.grown[hash(target)] = added
+        } else if facts.command == .move {
+            weighing.target = hash(first)
+        } else if facts.flags.contains(.denyoom) {
+            weighing.grown[hash(first), default: ValueSize()].add(sent)
+        }
+        return true
+    }
+
+    private mutating func askWeight(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ entry: CommandQueue.Entry,
+        _ words: RESPWords
+    ) {
+        var context = entry.context
+        context.transaction = unsafe transaction.pointee.id
+        context.step = .weigh
+        var shards = Set<Int>()
+        for place in entry.facts.keys(words) {
+            unsafe shards.insert(store.shard(of: words[place], in: context.table))
+        }
+        for shard in shards {
+            guard let ticket = unsafe takePlace(transaction, RESPTransaction.partSlot) else {
+                return invariant(false, "a reply slot that was free is gone")
+            }
+            unsafe transaction.pointee.pending += 1
+            post(entry.facts, words, context, to: shard, ticket: ticket)
+        }
+    }
+
+    mutating func replyWeight(_ head: Message.Command, _ words: RESPWords, to shard: Int) {
+        let facts = head.facts
+        var weight = Weight(effortUs: effort(facts, words, head.context) - 1)
+        if facts.isSliced {
+            // These estimates only decide when to slice, and assume that all data is in the cache.
+            weight.effortUs *= facts.flags.contains(.write) ? 16 : 8
+        } else if weight.effortUs > Call.commandEffortUsMax {
+            weight.effortUs += StoreLimits.effortUsMax
+        }
+        if facts.targetPlace(words) != nil || facts.command == .move {
+            weight.sources = inspect(facts, words, head.context).size()
+        }
+        unsafe withUnsafeBytes(of: weight) {
+            unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
+        }
+    }
+
+    /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
+    mutating func admit(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
+        guard let weighing = unsafe transaction.pointee.weighing else { return true }
+        if let refusal = unsafe refusal(transaction, weighing) {
+            let isExec = unsafe transaction.pointee.kind == .exec
+            let lead = isExec ? "EXECABORT Transaction discarded because of: " : ""
+            unsafe end(transaction, RESPText.error("\(lead)\(refusal)"))
+            return false
+        }
+        // A script's commands are not known yet.
+        if unsafe weighing.effortUs + weighing.doubtUs > Weighing.longUs
+            || transaction.pointee.queue.runsScripts
+        {
+            unsafe transaction.pointee.isLong = true
+        }
+        let user = unsafe transaction.pointee.asker.principal
+        let waitsIfLong =
+            unsafe transactions.blocksLongWriters || resp.pointee.longUsers.contains(user)
+        guard unsafe transaction.pointee.writes,
+            unsafe transactions.blocksAllWriters || transaction.pointee.isLong && waitsIfLong
+        else {
+            unsafe transaction.pointee.weighing = nil
+            unsafe beginWriter(transaction)
+            return true
+        }
+        unsafe transaction.pointee.lockedCount = 0
+        unsafe resp.pointee.waitingWriters.append(transaction)
+        for (shard, _) in unsafe transaction.pointee.lockSets {
+            unsafe askRelease(transaction.pointee.id, of: shard)
+        }
+        return false
+    }
+
+    private mutating func refusal(
+        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ weighing: Weighing
+    ) -> StaticString? {
+        if unsafe store.isHeldBack(transaction.pointee.asker),
+            unsafe transaction.pointee.queue.entries.contains(where: { $0.facts.mayJournalMuch })
+        {
+            return Store.heldBack
+        }
+        guard unsafe transaction.pointee.asker.isOrdinaryUser else { return nil }
+        guard unsafe transaction.pointee.kind == .exec else {
+            let isSliced = unsafe transaction.pointee.queue.entries[0].facts.isSliced
+            return !isSliced && weighing.effortUs > StoreLimits.effortUsMax
+                ? RedisError.tooMuchWork : nil
+        }
+        if weighing.effortUs > StoreLimits.effortUsMax {
+            return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
+        }
+        let mostUs = weighing.effortUs + weighing.doubtUs
+        return unsafe transaction.pointee.locksForeignKeys && mostUs > Weighing.foreignEffortUsMax
+            ? "ERR a transaction on records of other owners may do at most 100 ms of work" : nil
+    }
+
+    // MARK: Writers
+
+    mutating func beginWriter(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+        guard unsafe transaction.pointee.writes else { return }
+        invariant(unsafe !transaction.pointee.isWriter, "a writer was counted twice")
+        unsafe transaction.pointee.isWriter = true
+        transactions.activeWriters += 1
+        guard unsafe transaction.pointee.isLong else { return }
+        transactions.longWriters += 1
+        let asker = unsafe transaction.pointee.asker
+        if asker.isOrdinaryUser, unsafe !transaction.pointee.queue.runsScripts {
+            unsafe resp.pointee.longUsers.insert(asker.principal)
+        }
+    }
+
+    /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
+    mutating func endWriter(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+        let (isWriter, user) = unsafe (
+            transaction.pointee.isWriter, transaction.pointee.asker.principal
+        )
+        unsafe transaction.pointee.isWriter = false
+        if isWriter { transactions.activeWriters -= 1 }
+        guard unsafe transaction.pointee.isLong else { return }
+        if isWriter {
+            transactions.longWriters -= 1
+            unsafe resp.pointee.longUsers.remove(user)
+        }
+        for place in unsafe resp.pointee.waitingWriters.indices
+        where unsafe resp.pointee.waitingWriters[place].pointee.asker.principal == user {
+            let next = unsafe resp.pointee.waitingWriters.remove(at: place)
+            return unsafe pause(next)
+        }
+    }
+
+    /// Lets the transactions continue that waited for the end of a snapshot.
+    mutating func unblockWriters() {
+        transactions.blocksLongWriters = false
+        transactions.blocksAllWriters = false
+        let waiting = unsafe resp.pointee.waitingWriters
+        unsafe resp.pointee.waitingWriters.removeAll()
+        for place in unsafe waiting.indices { unsafe pause(waiting[place]) }
+    }
+}

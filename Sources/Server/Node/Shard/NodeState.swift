@@ -1,0 +1,172 @@
+import Buffers
+import Files
+import HookDelivery
+import Machine
+import Monitoring
+import Outbox
+import Pusher
+import RedisCommands
+import Storage
+import Synchronization
+
+/// State that all shards of a node share: a few counters, and the figures that each shard publishes
+/// at the end of a turn. The counters change when a connection opens or closes and when a body does
+/// not fit one buffer, never for an ordinary request.
+@safe struct NodeState: ~Copyable {
+    enum Stage: UInt8, AtomicRepresentable {
+        case serving
+        /// The first part of a long drain: requests are served, and streams end one after another.
+        case shedding
+        /// No new connections are accepted; requests in progress are finished.
+        case draining
+    }
+
+    let stage = Atomic<Stage>(.serving)
+    /// When the last stream of a long drain ends.
+    let shedUntilMs = Atomic<UInt64>(0)
+    /// Shards that have no stream left in a long drain.
+    let shardsShed = Atomic<Int>(0)
+    /// Whether a shard still accepts connections, which it may assign to the others.
+    let listens = Atomic<Bool>(true)
+    /// Sockets within `--max-connections`, and HTTP/2 streams within `--client-memory`. Refused
+    /// ones are counted by their shards.
+    let sockets: ConnectionLimit
+    let http2Streams: ConnectionLimit
+    let sessionMemory: SessionMemory
+    /// The client memory that is used by request bodies which are still arriving.
+    let bodyBytes = Atomic<Int>(0)
+    let clientMemory: ClientMemory
+    /// Each `MemoryPayer`'s part of those bodies.
+    let bodyShares: Guarded<FairShares>
+    /// Whether the operator was warned of an untrusted proxy.
+    let hasWarnedOfProxy = Atomic<Bool>(false)
+    /// Whether the operator was warned that the kernel does not name the user of a client.
+    let hasWarnedOfPeerUser = Atomic<Bool>(false)
+    /// Redis clients that are blocked in a command such as BLPOP.
+    let blockedClients = Atomic<Int>(0)
+    let refusalLines = Guarded(LineAllowance())
+    let checks: NodeChecks
+    let scripts = Scripts()
+    let presentKeys = PresentKeys()
+    let fullTopics = FullTopics()
+    let options = LiveOptions()
+    /// Set before the shards start.
+    var hooks: HookExchange! = nil
+    var pusherApp: PusherApp? = nil
+    var problemCheck: ProblemCheck! = nil
+    /// Set with `OUTBOX_URL`.
+    var outboxReader: OutboxReader? = nil
+    /// Shared state of the Redis server commands: SLOWLOG, MONITOR, CLIENT PAUSE, CONFIG SET.
+    let redisAdmin = RedisAdminState()
+    /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
+    let countedBefore = Guarded(RedisInfo.Counts([]))
+    /// Connections of each shard. The next one goes to the shard that has the fewest.
+    let shardConnections: UnsafeMutablePointer<Atomic<Int>>
+    let shardCount: Int
+    /// A mailbox for each pair of shards: `[from * shardCount + to]`.
+    let mailboxes: UnsafeMutablePointer<Mailbox>
+    let wakeFlags: UnsafeMutablePointer<WakeFlag>
+    let wakers: UnsafeMutablePointer<Waker>
+    /// The figures of each shard. Any shard may read them.
+    let metrics: [ShardMetrics]
+    let facts: NodeFacts
+    let files: FileService
+    let stores = unsafe SharedStoreState.make()
+    /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
+    let loaded: UnsafeMutablePointer<LoadedShard.Place>
+
+    static func make(
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts,
+        files: FileStore, limitBytes: Int
+    ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
+        let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
+        let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
+        let wakers = UnsafeMutablePointer<Waker>.allocate(capacity: shardCount)
+        let boxes = UnsafeMutablePointer<Mailbox>.allocate(capacity: shardCount * shardCount)
+        for shard in 0..<shardCount {
+            unsafe (counts + shard).initialize(to: Atomic(0))
+            unsafe (flags + shard).initialize(to: WakeFlag())
+            unsafe (wakers + shard).initialize(to: try Waker.make())
+        }
+        for pair in 0..<shardCount * shardCount {
+            unsafe (boxes + pair).initialize(to: try Mailbox())
+        }
+        let place = UnsafeMutablePointer<NodeState>.allocate(capacity: 1)
+        unsafe place.initialize(
+            to: NodeState(
+                shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
+                wakeFlags: flags, wakers: wakers, facts: facts,
+                files: FileService(files, wakers: (0..<shardCount).map { unsafe wakers[$0] }),
+                socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
+                limitBytes: limitBytes))
+        return unsafe place
+    }
+
+    private init(
+        shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
+        mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
+        wakers: UnsafeMutablePointer<Waker>,
+        facts: NodeFacts, files: FileService, socketsMax: Int, clientBytesMax: Int,
+        bodyBytesMax: Int, limitBytes: Int
+    ) {
+        unsafe self.shardConnections = unsafe shardConnections
+        self.shardCount = shardCount
+        unsafe self.mailboxes = unsafe mailboxes
+        unsafe self.wakeFlags = unsafe wakeFlags
+        unsafe self.wakers = unsafe wakers
+        metrics = (0..<shardCount).map { _ in .make() }
+        self.facts = facts
+        self.files = files
+        checks = NodeChecks(limitBytes: limitBytes)
+        unsafe loaded = .allocate(capacity: shardCount)
+        clientMemory = ClientMemory(bytesMax: clientBytesMax)
+        bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))
+        let sessionMemory = SessionMemory(machineBytes: Memory.available())
+        self.sessionMemory = sessionMemory
+        sockets = ConnectionLimit(countMax: socketsMax, reserveBasis: sessionMemory.reserveBasis)
+        http2Streams = ConnectionLimit(
+            countMax: min(clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax))
+    }
+
+    /// Moves every shard to the next stage of the shutdown.
+    func enter(_ stage: Stage) {
+        self.stage.store(stage, ordering: .sequentiallyConsistent)
+        wakeAll()
+    }
+
+    /// Whether no shard has a connection, and none is being assigned to one.
+    var isDeserted: Bool {
+        for shard in 0..<shardCount {
+            if unsafe shardConnections[shard].load(ordering: .sequentiallyConsistent) != 0 {
+                return false
+            }
+        }
+        return true
+    }
+
+    func wakeAll() {
+        for shard in 0..<shardCount { unsafe wakers[shard].wake() }
+    }
+
+    /// The shard with the fewest connections. If several have equally few, the lowest number.
+    var leastBurdened: Int {
+        var best = 0
+        var fewest = Int.max
+        for shard in 0..<shardCount {
+            let count = unsafe shardConnections[shard].load(ordering: .relaxed)
+            if count < fewest {
+                best = shard
+                fewest = count
+            }
+        }
+        return best
+    }
+}
+
+extension NodeState {
+    func releaseBody(_ bytes: Int, of payer: MemoryPayer?) {
+        if bytes > 0, let payer { bodyShares.withLock { $0.give(bytes, from: payer.number) } }
+        bodyBytes.subtract(bytes, ordering: .relaxed)
+        clientMemory.release(bytes)
+    }
+}

@@ -1,0 +1,400 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import HookDelivery
+import Keyspace
+import Machine
+import Monitoring
+import RedisCommands
+import Replication
+import Storage
+import Synchronization
+import Wire
+
+/// One thread of the node, with its own driver, connections and records.
+///
+/// A shard is created inside its thread and never leaves it. Shards share `NodeState` and a few
+/// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
+/// gives another slice to connections that have more input than their share, checks the timers, and
+/// sends the output that was gathered.
+@safe struct Shard: ~Copyable {
+    let number: Int
+    let settings: ShardSettings
+    /// The state that all shards share.
+    let state: UnsafeMutablePointer<NodeState>
+    /// The clock of this turn.
+    var turn: Turn
+    /// Sockets, their input and their output.
+    var transport: Transport
+    /// The records, the journal, and the commit point.
+    let storePlace: UnsafeMutablePointer<Store>
+    /// Locked keys, and the transactions that hold them.
+    var transactions = OpenTransactions()
+    /// This shard's side of the cluster.
+    var peers: Peers
+    /// Snapshots and backups in progress.
+    var snapshots = Snapshots()
+    /// Messages between this shard and the others, and the replies that are pending.
+    var mail: Mail
+    /// The subscribers, and the changes that are still to be sent to them.
+    var live: Live
+    /// Identifies who sends a request, and limits how many requests they may send.
+    var accounts: ShardAccounts
+    /// State that all HTTP connections share.
+    var http: HTTPState
+    /// State that all RESP connections share.
+    let resp: UnsafeMutablePointer<RESPState>
+    var metrics: Metrics
+
+    /// The store is behind a pointer, so that a command can use it without the shard.
+    var store: Store {
+        unsafeAddress { unsafe UnsafePointer(storePlace) }
+        nonmutating unsafeMutableAddress { unsafe storePlace }
+    }
+    var log: Logger { store.log }
+
+    static let respListener: UInt32 = 1
+    static let operationsListener: UInt32 = 2
+    static let ftpListener: UInt32 = 3
+    /// How soon a shard tries again when a mailbox was too full for its answers.
+    private static let backlogRetryMs: UInt64 = 1
+    /// Changes are sent before replies if they go to at most this many subscribers.
+    private static let subscribersFirstMax = 8
+
+    /// The pause before accepting again when the kernel had no descriptors or memory left.
+    static let acceptRetryAfterMs: UInt64 = 100
+    private static let giveBackAfterMs: UInt64 = 1000
+    /// Buffers and blocks released to the kernel in one turn: a system call and a few pages each.
+    private static let releasedPerTurnMax = 64
+    /// Lines that a drain visits in one turn. Each goodbye holds memory until it is sent.
+    private static let drainedPerTurnMax = 1024
+    /// How soon a shard tries again when its block pool is exhausted.
+    static let exhaustedRetryMs: UInt64 = 10
+
+    static func make(_ start: ShardStart, driver: Driver) throws(SystemError) -> Shard {
+        let turn = Turn(nowMs: Clock.monotonicMs())
+        let transport = try Transport.make(
+            driver: driver, slotCount: start.slotCount,
+            blockPoolBytes: start.settings.blockPoolBytes,
+            certificates: start.certificates, nowMs: turn.nowMs)
+        let mail = try Mail.make(start)
+        let keyspace: Keyspace
+        do throws(ReservationRefused) {
+            keyspace = try Keyspace.make(start.keyspace)
+        } catch {
+            throw SystemError("reserve memory", error.errno, hint: error.description)
+        }
+        let state = unsafe start.state
+        let store = UnsafeMutablePointer<Store>.allocate(capacity: 1)
+        unsafe store.initialize(
+            to: Store(
+                keyspace, seed: start.keyspace.seed, shard: start.number,
+                wakers: (0..<state.pointee.shardCount).map { unsafe state.pointee.wakers[$0] },
+                shared: state.pointee.stores, limits: start.limits, registry: start.registry,
+                owners: start.owners, contentTypes: start.contentTypes,
+                grants: start.accounts.shared.grants, durability: start.durability,
+                outbox: ClusterOutbox(
+                    origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
+                clientMemory: state.pointee.clientMemory, log: start.log))
+        return unsafe Shard(start, turn: turn, transport: transport, mail: mail, store: store)
+    }
+
+    private init(
+        _ start: ShardStart, turn: Turn, transport: consuming Transport, mail: consuming Mail,
+        store: UnsafeMutablePointer<Store>
+    ) {
+        number = start.number
+        settings = start.settings
+        unsafe state = unsafe start.state
+        self.turn = turn
+        self.transport = transport
+        self.mail = mail
+        unsafe storePlace = store
+        peers = unsafe Peers(start.exchange, countedIn: start.state.pointee.clientMemory)
+        live = unsafe Live(start, store.pointee.events)
+        accounts = ShardAccounts(start)
+        http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
+        unsafe resp = .allocate(capacity: 1)
+        unsafe resp.initialize(
+            to: RESPState(
+                shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
+                tunables: start.state.pointee.redisAdmin.tunables,
+                countedIn: start.state.pointee.clientMemory))
+        metrics = unsafe Metrics(shown: start.state.pointee.metrics[start.number])
+    }
+
+    // MARK: The loop
+
+    mutating func startAccepting(_ fd: Int32, listener: UInt32) {
+        unsafe transport.listenerFDs[Int(listener)] = fd
+        transport.driver.accept(listener: listener, fd: fd)
+    }
+
+    /// Serves until the node has drained.
+    mutating func run() {
+        measureKeyspace()
+        while !hasEnded() {
+            let batch = unsafe transport.driver.wait(timeoutMs: prepareToWait())
+            unsafe state.pointee.wakeFlags[number].wakeUp()
+            beginTurn()
+            if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
+            if transport.handshakes.count > 0 { resumeHandshakes() }
+            unsafe fetchAhead(batch)
+            if store.isSyncing {
+                for place in 0..<batch.count {
+                    store.continueSync()
+                    unsafe act(on: batch[place])
+                }
+            } else {
+                for place in 0..<batch.count { unsafe act(on: batch[place]) }
+            }
+            readMailboxes()
+            takeCheckedSignatures()
+            resumeRunnable()
+            resumePostponed()
+            if mail.timersDueMs <= turn.nowMs { runTimers() }
+            if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
+            continueCommands()
+            expireTimers()
+            unsafe accounts.service?.pointee.summarize(nowMs: turn.nowMs)
+            saveUsage()
+            if store.tend() { measureKeyspace() }
+            tendCluster()
+            store.continueClearing()
+            snapshots.isActive = store.hasWalk
+            if snapshots.isActive { continueSnapshots() }
+            announceChanges()
+            // The commit point: no reply that reveals a write leaves before this line.
+            commit()
+            if store.outbox.isReplicating { sendChanges() }
+            sendInvalidations()
+            deliverChanges()
+            let answers = transport.dirty.count
+            if hasToFanOut() { fanOut() }
+            sendToSubscribersFirst(transport.dirty.count - answers)
+            publishMailboxes()
+            flushDirty()
+            if transport.carriers.count > 0 { flushCarriers() }
+            endSubscriptions()
+            if peers.hasQueued {
+                transport.driver.submit()
+                wakeClusterThread()
+            }
+            if !store.heldTables.isEmpty { releaseHeldTables() }
+            giveMemoryBack()
+            publishMetrics()
+        }
+        store.finishJournal()
+    }
+
+    /// How long the driver may wait. Checks the mailboxes once more after it has announced that the
+    /// shard sleeps, so that no message is missed.
+    private mutating func prepareToWait() -> UInt64? {
+        if transport.dirty.count > 0 || hasUnpublished() || hasUndelivered() || hasToFanOut() {
+            return 0
+        }
+        if transport.carriers.count > 0 || transport.handshakes.count > 0 { return 0 }
+        // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
+        let hasInput = transport.runnable.count > 0
+        if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }
+        if hasCommandWork || store.hasChangedKeys { return 0 }
+        if store.hasUpkeep || (snapshots.isActive && snapshotsContinue) { return 0 }
+        var wakeMs = earlier(transportDueMs, store.nextDueMs)
+        if hasBacklog() || mail.awaitsMailRoom {
+            wakeMs = earlier(wakeMs, turn.nowMs + Self.backlogRetryMs)
+        }
+        if mail.timersDueMs != .max { wakeMs = earlier(wakeMs, mail.timersDueMs) }
+        wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
+        wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
+        let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
+        guard unsafe state.pointee.shardCount > 1 else { return timeout }
+        unsafe state.pointee.wakeFlags[number].fallAsleep()
+        for from in unsafe 0..<state.pointee.shardCount where from != number {
+            if unsafe !state.pointee.mailboxes[from * state.pointee.shardCount + number].reader
+                .isEmpty
+            {
+                return 0
+            }
+        }
+        return timeout
+    }
+
+    private mutating func beginTurn() {
+        turn.startNs = Clock.monotonicNs()
+        turn.shareStartNs = turn.startNs
+        turn.nowMs = turn.startNs / 1_000_000
+        turn.number &+= 1
+        mail.awaitsMailRoom = false
+        turn.wallMs = Int64(Clock.wallMs())
+        if store.isInCluster { useClusterClock() }
+        store.beginTurn(startNs: turn.startNs, nowMs: turn.nowMs, wallMs: turn.wallMs)
+        if isLoading { takeLoaded() }
+        beginChecks()
+        takeNewRules()
+        if accounts.authenticator.hasEnds {
+            endSessions()
+            removeNeedlessLogins()
+            if number == 0, hooks.isInUse { hooks.call() }
+        }
+        let second = turn.wallMs / 1000
+        if second != turn.dateSecond {
+            rateCommands(overS: second - turn.dateSecond, atS: second)
+            turn.dateSecond = second
+            store.isMeasured = false
+            if number == 0, !isLoading, accounts.keyRing.hasUnsaved.load(ordering: .relaxed) {
+                saveKeyUses()
+            }
+            turn.date = HTTPDate(epochSeconds: second)
+            http.okHead = ReplyTemplate(.ok, date: turn.date)
+            http.createdHead = ReplyTemplate(.created, date: turn.date)
+        }
+        if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
+            transport.acceptRetryMs = nil
+            for listener in 0..<Transport.listenersMax where !transport.isDraining {
+                let fd = unsafe transport.listenerFDs[listener]
+                if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
+            }
+        }
+        if transport.pool.isExhausted || replyMemory.isWanted { closeMostStalled() }
+    }
+
+    /// Applies table settings that an admin has changed. Also called before messages of another
+    /// shard are read, so that a request that was sent after the change is answered by the new
+    /// rule.
+    @inline(__always)
+    mutating func takeNewRules() {
+        guard store.registry.generation != store.registryGeneration else { return }
+        store.registryGeneration = store.registry.generation
+        store.registry.update(&store.tables)
+        recheckStreams()
+        forgetTracked()
+        unsafe store.noteStrongTables(evicts: state.pointee.options.evicts)
+    }
+
+    private mutating func act(on completion: Completion) {
+        switch completion.kind {
+        case .received:
+            metrics.counters.receivedBytes &+= UInt64(truncatingIfNeeded: completion.result)
+            received(
+                transport.line(completion.index), buffer: completion.buffer,
+                count: Int(completion.result))
+        case .sent:
+            let line = transport.line(completion.index)
+            if let layer = unsafe line.layer {
+                unsafe completeSecureSend(line, layer, result: completion.result)
+            } else {
+                sent(line, result: completion.result)
+            }
+        case .accepted: assignToShard(completion.result, listener: completion.index)
+        case .acceptStopped: acceptStopped(completion.index, completion.result)
+        case .ended: socketEnded(transport.line(completion.index), result: completion.result)
+        case .closed: closed(transport.line(completion.index))
+        case .woken:
+            readLogins()
+            readDatabaseAnswers()
+            store.readDiskWork()
+            answerSnapshotWaiters()
+            resumeBackups()
+            resumeFiles()
+            answerSaves()
+        }
+    }
+
+    /// If a change has few subscribers, sends their events before the writer's reply, because the
+    /// send is the slowest part of a delivery. With many subscribers this would delay all replies.
+    private mutating func sendToSubscribersFirst(_ count: Int) {
+        if count > 0, count <= Self.subscribersFirstMax { transport.dirty.bringForward(count) }
+    }
+
+    /// Releases memory to the kernel that was not used for a second, as after a burst of
+    /// connections.
+    private mutating func giveMemoryBack() {
+        let frameBytes = live.subscribers.frames.bytesInUse
+        if frameBytes != live.subscribers.countedFrameBytes {
+            clientMemory.hold(frameBytes - live.subscribers.countedFrameBytes)
+            live.subscribers.countedFrameBytes = frameBytes
+        }
+        let storeBytes = store.events.interest.lingeringBytes &+ store.hooked.bytes
+        if storeBytes != live.countedStoreBytes {
+            clientMemory.hold(storeBytes - live.countedStoreBytes)
+            live.countedStoreBytes = storeBytes
+        }
+        if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {
+            replyMemory.texts.dropUnused(nowMs: turn.nowMs)
+        }
+        guard let due = transport.giveBackDueMs else {
+            if mayGiveBack { transport.giveBackDueMs = turn.nowMs + Self.giveBackAfterMs }
+            return
+        }
+        guard turn.nowMs >= due else { return }
+        let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
+        let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
+        let framesLeft = live.subscribers.frames.giveBack(
+            most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
+        if buffersLeft || blocksLeft || framesLeft {
+            transport.giveBackDueMs = turn.nowMs + 1
+            return
+        }
+        // The next turn may be far away, so the next check is scheduled now.
+        transport.giveBackDueMs = mayGiveBack ? turn.nowMs + Self.giveBackAfterMs : nil
+        guard transport.freedFrames > 0 else { return }
+        transport.freedFrames = 0
+        Memory.giveBackFreed()
+    }
+
+    private var mayGiveBack: Bool {
+        transport.driver.mayGiveBack || transport.pool.mayGiveBack
+            || live.subscribers.frames.mayGiveBack
+    }
+
+    // MARK: Ending
+
+    private mutating func hasEnded() -> Bool {
+        switch unsafe state.pointee.stage.load(ordering: .relaxed) {
+        case .serving: return false
+        case .shedding:
+            shedStreams()
+            return false
+        case .draining:
+            if !transport.isDraining { beginDraining() }
+            if !transport.undrained.isEmpty { drainLines() }
+            // Another shard may still assign a connection to this one, and its clients may need
+            // keys of this one. So all shards end together, when none accepts connections and none
+            // has any.
+            return unsafe !state.pointee.listens.load(ordering: .sequentiallyConsistent)
+                && state.pointee.isDeserted && hasRested()
+                && !store.durability.signals.pointee.isRunning
+                && !store.durability.signals.pointee.isDumping && accounts.usage.isClosed
+        }
+    }
+
+    /// Stops accepting connections, and ends those on which nothing is in progress.
+    private mutating func beginDraining() {
+        transport.isDraining = true
+        sayFarewell()
+        closeUsage()
+        snapshotBeforeEnd()
+        if transport.acceptRetryMs != nil {
+            // Accepting is paused, so the driver has nothing to stop and would not report an end.
+            transport.acceptRetryMs = nil
+            for listener in 0..<Transport.listenersMax { closeListener(UInt32(listener)) }
+        } else {
+            for listener in 0..<Transport.listenersMax
+            where unsafe transport.listenerFDs[listener] >= 0 {
+                transport.driver.stopAccepting(listener: UInt32(listener))
+            }
+        }
+        transport.undrained = transport.lineNumbers
+    }
+
+    private mutating func drainLines() {
+        for number in transport.undrained.prefix(Self.drainedPerTurnMax) {
+            transport.undrained.removeFirst()
+            let line = transport.line(number)
+            if line.state == .open { drainSession(line) }
+        }
+        if !transport.undrained.isEmpty { unsafe state.pointee.wakers[number].wake() }
+    }
+
+    var acceptsNoMoreRequests: Bool { transport.isDraining }
+}

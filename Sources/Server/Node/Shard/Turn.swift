@@ -1,0 +1,29 @@
+import Machine
+import Wire
+
+/// The clock of one turn of a shard's loop: read once, so that everything in the turn agrees on the
+/// time.
+struct Turn {
+    /// Counts turns, to tell whether something happened in this one.
+    var number: UInt32 = 0
+    var startNs: UInt64 = 0
+    /// When the connection that is being served began its share of the turn.
+    var shareStartNs: UInt64 = 0
+    /// The last request may have taken long, so the loop that serves it reads the clock now.
+    var isClockDue = false
+    /// Some client waits after a slow turn, or new work is refused for memory: see `Checks`.
+    var isRestricted = false
+    var nowMs: UInt64
+    /// Milliseconds since 1970.
+    var wallMs: Int64
+    /// The current second as an HTTP date, renewed when the second changes.
+    var date: HTTPDate
+    var dateSecond: Int64
+
+    init(nowMs: UInt64) {
+        self.nowMs = nowMs
+        wallMs = Int64(Clock.wallMs())
+        dateSecond = wallMs / 1000
+        date = HTTPDate(epochSeconds: dateSecond)
+    }
+}

@@ -1,0 +1,73 @@
+import Cluster
+import Keyspace
+import Storage
+import Wire
+
+/// A job about many groups. One replica of each group runs it, and the answers are joined.
+protocol GatherJob: ShardJob where Answer: GatheredAnswer {
+    static var kind: FlowKind { get }
+    /// Such a job never runs twice, and its answer waits until the other replicas have its writes.
+    static var writes: Bool { get }
+
+    /// The job looks only at these groups. nil: at all that the shard has.
+    var groups: GroupSet? { get set }
+    /// What stays done if the groups leave the node before the job ends.
+    var doneSoFar: Answer? { get }
+
+    func pack(into packer: inout Packer, on shard: inout Shard)
+    /// nil: the node has no room for another table, user or topic list.
+    static func take(_ read: inout Unpacker, _ flow: Flow, on shard: inout Shard) -> Self?
+}
+
+extension GatherJob {
+    static var writes: Bool { false }
+    var doneSoFar: Answer? { nil }
+}
+
+protocol GatheredAnswer: Sendable {
+    init(joining parts: [Self])
+    init(from read: inout Unpacker)
+
+    func pack(into packer: inout Packer)
+}
+
+/// The writes that a replica must have before it runs a job.
+struct Freshness: OptionSet, Sendable {
+    let rawValue: UInt8
+
+    /// All that strong tables have acknowledged.
+    static let agreed = Freshness(rawValue: 1)
+    /// All that a living member has acknowledged in other tables.
+    static let heard = Freshness(rawValue: 2)
+}
+
+/// Why an answer would be incomplete. Each is a 503.
+enum GatherFailure: UInt8, Error {
+    case noReplica, unanswered, unconfirmed, stale, busy, moved
+
+    var sentence: StaticString {
+        switch self {
+        case .noReplica: "Some of the records have no live replica: start the missing nodes"
+        case .unanswered: "The replicas of some of the records do not answer: try again"
+        case .unconfirmed: "A replica of the records stopped responding during the request"
+        case .stale: "A replica of the records cannot confirm that it has the latest writes"
+        case .busy: "A replica of the records is too busy: try again"
+        case .moved: "The table began to be spread during the request: try again"
+        }
+    }
+}
+
+extension Store {
+    /// Whether this node lacks some of a table's records, or may.
+    mutating func lacksGroups(of table: TableNumber) -> Bool {
+        isSpread(table) && mapView?.served != .all
+    }
+
+    /// Whether a record is in one of the groups. nil stands for all.
+    mutating func filter(_ groups: GroupSet?, in table: TableNumber) -> (Record) -> Bool {
+        guard let groups else { return { _ in true } }
+        learn(table)
+        let offset = tables[table].slotOffset
+        return { unsafe groups.has(slot: Slot.of($0.key, offset: offset)) }
+    }
+}

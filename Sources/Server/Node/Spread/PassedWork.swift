@@ -1,0 +1,209 @@
+import Cluster
+import Compression
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// A key as all nodes name it.
+struct KeyName: Hashable {
+    var space = Space.shared
+    let table: [UInt8]
+    let key: [UInt8]
+
+    var group: Int {
+        unsafe table.withUnsafeBytes { table in
+            unsafe key.withUnsafeBytes {
+                unsafe Slot.group(Slot.of($0, offset: Slot.offset(space, table: table)))
+            }
+        }
+    }
+}
+
+/// A `TableWork` without its key and table, as it travels to a replica.
+struct PassedWork {
+    var kind: TableWork.Kind
+    var form: TableWork.Form
+    var consistency: TableConsistency
+    var needsSync: Bool
+    var isHead: Bool
+    var contentType: UInt16
+    var asker: Asker
+    /// The first node has the table, so the replica makes it if it is missing.
+    var addsTable: Bool
+    /// The client's `X-Needletail-Token`.
+    var token: Stamp?
+    var value: [UInt8]
+    var ifMatch: [UInt8]?
+    var ttlMs: Int64 = 0
+    var ifNoneMatch: [UInt8]?
+    var from: [UInt8]?
+    var appendOptions: AppendOptions?
+    var subscribersCounted: Int?
+
+    /// Calls `body` with work that refers to these bytes.
+    func withWork<Value>(
+        on key: [UInt8], in table: TableNumber, _ body: (TableWork) -> Value
+    ) -> Value {
+        let fields = key + (ifMatch ?? []) + (ifNoneMatch ?? from ?? [])
+        return unsafe fields.withUnsafeBytes { fields in
+            unsafe value.withUnsafeBytes { value in
+                var work = unsafe TableWork(
+                    kind: kind, form: form, contentType: contentType, needsSync: needsSync,
+                    consistency: consistency, isHead: isHead, asker: asker, table: table, hash: 0,
+                    ttlMs: ttlMs, key: .init(rebasing: fields[..<key.count]), value: value)
+                if let ifMatch {
+                    unsafe work.ifMatch = .init(
+                        rebasing: fields[key.count...].prefix(ifMatch.count))
+                }
+                if let ifNoneMatch {
+                    unsafe work.ifNoneMatch = .init(rebasing: fields.suffix(ifNoneMatch.count))
+                }
+                if let from { unsafe work.from = .init(rebasing: fields.suffix(from.count)) }
+                if let appendOptions { return work.with(appendOptions, body) }
+                guard let subscribersCounted else { return body(work) }
+                return work.with(subscribersCounted: subscribersCounted, body)
+            }
+        }
+    }
+}
+
+/// A replica's answer to a `PassedWork`.
+struct PassedAnswer {
+    var status: HTTPStatus
+    var tag: (version: UInt64, stamp: Stamp)?
+    var extras: AnswerExtras
+    var body: [UInt8]
+    /// Known only where the work has run: it does not travel.
+    var reason = Outcome.Reason.none
+    /// Set on arrival, in place of `extras.quotaOwner`.
+    var usage: Quota.Amount? = nil
+
+    /// Nothing has changed. The body may still be long: that of a 412 is the record.
+    var isRefusal: Bool { (400..<500).contains(status.rawValue) }
+}
+
+extension Packer {
+    mutating func put(optional bytes: [UInt8]?) {
+        put(bytes != nil)
+        if let bytes { put(bytes) }
+    }
+
+    mutating func put(stamps: [Stamp]) {
+        put(UInt32(stamps.count))
+        for stamp in stamps { put(stamp) }
+    }
+
+    mutating func put(_ name: KeyName) {
+        put(name.space.rawValue)
+        put(name.table)
+        put(name.key)
+    }
+}
+
+extension Unpacker {
+    mutating func takeOptional() -> [UInt8]? { takeFlag() ? takeBytes() : nil }
+
+    mutating func takeStamps() -> [Stamp] { (0..<takeCount(bytesMin: 8)).map { _ in takeStamp() } }
+
+    mutating func takeKeyName() -> KeyName {
+        KeyName(space: Space(rawValue: take(UInt64.self)), table: takeBytes(), key: takeBytes())
+    }
+}
+
+/// The formats of passed work and of its answer. The work has one number and one last argument, and
+/// its kind and form say what they are.
+extension Shard {
+    mutating func packed(_ work: TableWork, addsTable: Bool, token: Stamp?) -> [UInt8] {
+        var packer = Packer()
+        packer.put(work.kind.rawValue)
+        packer.put(work.form.rawValue)
+        packer.put(work.consistency.rawValue)
+        pack(work.asker, into: &packer)
+        packer.put(unsafe Array(store.contentTypes.text(work.contentType)))
+        packer.put(work.needsSync)
+        packer.put(work.isHead)
+        packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
+        packer.put(addsTable)
+        packer.put(stamps: token.map { [$0] } ?? [])
+        packer.put(unsafe Array(work.value))
+        packer.put(optional: unsafe work.ifMatch.map { unsafe Array($0) })
+        guard work.kind == .append else {
+            packer.put(optional: unsafe (work.ifNoneMatch ?? work.from).map { unsafe Array($0) })
+            return packer.bytes
+        }
+        let options = work.appendOptions
+        packer.put(Int64(options.count ?? -1))
+        packer.put(Int64(options.bytes ?? -1))
+        packer.put(options.ageMs ?? -1)
+        packer.put(options.isOnlyIfAbsent)
+        return packer.bytes
+    }
+
+    mutating func work(packed bytes: [UInt8], on flow: Flow) -> PassedWork? {
+        var from = Unpacker(bytes)
+        // A step of a log would be an address in another process.
+        guard let kind = TableWork.Kind(rawValue: from.take(UInt8.self)), kind != .logStep,
+            let form = TableWork.Form(rawValue: from.take(UInt8.self)), form != .log,
+            let consistency = TableConsistency(rawValue: from.take(UInt8.self)),
+            let asker = takeAsker(&from, for: flow)
+        else { return nil }
+        let type = contentType(from.takeBytes())
+        let (needsSync, isHead, count) = (from.takeFlag(), from.takeFlag(), from.take(Int64.self))
+        var work = PassedWork(
+            kind: kind, form: form, consistency: consistency, needsSync: needsSync, isHead: isHead,
+            contentType: type, asker: asker, addsTable: from.takeFlag(),
+            token: from.takeStamps().first, value: from.takeBytes(), ifMatch: from.takeOptional())
+        if kind == .listeners { work.subscribersCounted = Int(count) } else { work.ttlMs = count }
+        if kind == .append {
+            let limits = (0..<3).map { _ in from.take(Int64.self) }.map { $0 < 0 ? nil : $0 }
+            var options = AppendOptions()
+            (options.count, options.bytes) = (limits[0].map { Int($0) }, limits[1].map { Int($0) })
+            (options.ageMs, options.isOnlyIfAbsent) = (limits[2], from.takeFlag())
+            work.appendOptions = options
+        } else if form == .place {
+            work.from = from.takeOptional()
+        } else {
+            work.ifNoneMatch = from.takeOptional()
+        }
+        return from.isWhole ? work : nil
+    }
+
+    mutating func pack(_ answer: PassedAnswer, into packer: inout Packer) {
+        let (extras, types) = (answer.extras, store.contentTypes)
+        packer.put(answer.status.rawValue)
+        packer.put(answer.tag != nil)
+        packer.put(answer.tag?.version ?? 0)
+        packer.put(answer.tag?.stamp.rawValue ?? 0)
+        packer.put(extras.retryAfterS)
+        packer.put(extras.isCompressible)
+        packer.put(extras.heldCoding.rawValue)
+        packer.put(extras.headLength)
+        packer.put(optional: extras.valueType.map { unsafe Array(types.text($0)) })
+        packer.put(answer.body)
+        let usage = store.limits.quota?.used(by: RecordOwner(rawValue: extras.quotaOwner))
+        packer.put(Int64(usage?.keys ?? -1))
+        packer.put(Int64(usage?.bytes ?? -1))
+    }
+
+    mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
+        let status = HTTPStatus(rawValue: from.take(UInt16.self)) ?? .serviceUnavailable
+        let (hasTag, version, stamp) = (from.takeFlag(), from.take(UInt64.self), from.takeStamp())
+        var extras = AnswerExtras(retryAfterS: from.take(UInt32.self))
+        extras.isCompressible = from.takeFlag()
+        extras.heldCoding = ContentCoding(rawValue: from.take(UInt8.self)) ?? .identity
+        extras.headLength = from.take(UInt32.self)
+        if let type = from.takeOptional() { extras.valueType = contentType(type) }
+        let body = from.takeBytes()
+        let usage = Quota.Amount(
+            keys: Int(from.take(Int64.self)), bytes: Int(from.take(Int64.self)))
+        return PassedAnswer(
+            status: status, tag: hasTag ? (version, stamp) : nil, extras: extras, body: body,
+            usage: usage.keys < 0 ? nil : usage)
+    }
+
+    private mutating func contentType(_ text: [UInt8]) -> UInt16 {
+        let types = store.contentTypes
+        return unsafe text.withUnsafeBytes { unsafe types.number(of: $0) } ?? ContentTypes.unknown
+    }
+}

@@ -1,0 +1,122 @@
+import Cluster
+import Journal
+import Keyspace
+import Machine
+import RedisCommands
+import Replication
+import Storage
+import Wire
+
+/// A shard's part in moving groups: it sweeps what has moved away, and takes the admin's commands.
+extension Shard {
+    /// Takes the next slice of a sweep. False: it has to be tried again.
+    mutating func continueSweep(_ request: ClusterWalk, of groups: GroupSet, upTo stamp: Stamp)
+        -> Bool
+    {
+        guard store.hasJournalRoom(changes: 1) else {
+            peers.retryMs = turn.nowMs + 100
+            return false
+        }
+        var walk = peers.walks[request.number] ?? Peers.Walk(request: request)
+        let endNs = Clock.monotonicNs() + Peers.sliceNsMax
+        var isClean = true
+        repeat {
+            if let name = walk.long.popLast() {
+                guard store.isSpread(name) else { continue }
+                let isLocked = hasLocks && mustWait(store.hash(of: name))
+                if isLocked || !store.sweep(name, upTo: stamp) { isClean = false }
+            } else if walk.isAtEnd {
+                break
+            } else {
+                let (names, isMore) = store.findLeftovers(in: groups, &walk.cursor)
+                (walk.long, walk.isAtEnd) = (names, !isMore)
+            }
+        } while Clock.monotonicNs() < endNs && store.hasJournalRoom(changes: 1)
+        let isEnd = walk.isAtEnd && walk.long.isEmpty
+        peers.walks[request.number] = isEnd ? nil : walk
+        peers.exchange.send(.swept(number: request.number, isClean: isClean, isEnd: isEnd))
+        return true
+    }
+
+    /// The memory limit refuses no merge, so a copy of new groups has to be stopped.
+    mutating func checkRoomForGains() {
+        guard let mapView = store.mapView, mapView.kept != mapView.served, !store.limits.evicts,
+            store.keyspace.freeBytes == 0
+        else { return }
+        peers.exchange.send(.noRoom)
+    }
+
+    mutating func reportIfEmpty(_ name: [UInt8]) {
+        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0) }) else {
+            return
+        }
+        checkConsistencyChange(of: table) { shard, refusal in
+            if refusal == nil { shard.peers.exchange.send(.foundEmpty(table: name)) }
+        }
+    }
+
+    // MARK: Commands
+
+    private static var weightMax: Double { 100 }
+
+    /// `CLUSTER RESHARD [id weight]`.
+    mutating func reshard(_ words: RESPWords, into out: inout RESPWriter) {
+        guard words.count == 2 || words.count == 4 else { return out.error(RedisError.syntax) }
+        var weights: [Origin: Int] = [:]
+        let nodes = clusterNodes
+        if words.count == 4 {
+            guard let node = unsafe member(named: words[2]) else {
+                return out.error("ERR Unknown node")
+            }
+            guard let weight = unsafe Double(String(decoding: words[3], as: UTF8.self)),
+                weight == 0 || (0.01...Self.weightMax).contains(weight)
+            else {
+                return out.error("ERR The weight must be 0, or from 0.01 to 100. The default is 1")
+            }
+            guard let map = store.mapView?.map else {
+                return out.error("ERR Every node holds every record: add nodes, or lower replicas")
+            }
+            let left = nodes.count {
+                $0.isAlive && $0.origin != node.origin && map.weight(of: $0.origin) > 0
+            }
+            if weight == 0, left < map.replicas {
+                return out.error(
+                    "ERR ",
+                    "\(map.replicas) replicas need as many live nodes with a weight above 0, and "
+                        + "only \(left) would be left: add a node, or lower replicas")
+            }
+            weights[node.origin] = Int((weight * Double(Placement.defaultWeight)).rounded())
+        }
+        guard 2 * nodes.count(where: \.isAlive) > nodes.count else {
+            return out.error(
+                "CLUSTERDOWN Moving groups needs a majority of the nodes")
+        }
+        if store.mapView != nil { peers.exchange.send(.reshard(weights)) }
+        out.ok()
+    }
+
+    mutating func loss(without gone: [Origin]) -> CopyCount.Loss {
+        let copies = peers.exchange.view.withLock { $0?.copies } ?? CopyCount()
+        return copies.loss(without: Set(gone))
+    }
+}
+
+extension ClusterWalk.Scope {
+    /// Not for the parts of logs.
+    func has(_ record: Record, _ tables: borrowing Tables) -> Bool {
+        guard case .copy(let groups, let withUnspread, let map) = self else { return true }
+        let info = tables[record.table]
+        guard record.table >= ReservedTable.count, let name = unsafe tables.name(record.table),
+            unsafe map.isSpread(info.space, table: name)
+        else { return withUnspread }
+        return unsafe groups.has(slot: Slot.of(record.key, offset: info.slotOffset))
+    }
+
+    /// A part of a log whose anchor is gone may be of either kind of table.
+    func has(_ entry: Entry) -> Bool {
+        guard case .copy(let groups, let withUnspread, let map) = self else { return true }
+        if let group = map.group(of: entry) { return groups.has(group) }
+        let slot = unsafe entry.value.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
+        return withUnspread || entry.key.isEmpty && slot.map(groups.has(slot:)) == true
+    }
+}

@@ -1,0 +1,232 @@
+import Buffers
+import Cluster
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// What a shard keeps about the requests that it passes to other nodes.
+final class Passing {
+    struct Request {
+        let bytes: [UInt8]
+        let ticket: UInt64
+        /// The owner whose quota the reply may show.
+        let quotaOwner: UInt32
+        let isWrite: Bool
+    }
+
+    final class Key {
+        var queue = PassQueue<Request>()
+        /// nil during the pause before another attempt.
+        var flow: Flow?
+    }
+
+    var keys: [KeyName: Key] = [:]
+    /// The requests of the Durable Streams protocol, by their lines.
+    var logRequests: [UInt32: PassedLogRequest] = [:]
+    /// For each group, the newest write that each of its replicas has made for this shard's
+    /// clients.
+    var lastWrites: [Int: [Origin: Stamp]] = [:]
+    /// This node is known to have each origin's writes up to this stamp.
+    var confirmed: [Origin: Stamp] = [:]
+    /// The `X-Needletail-Token` of the present request of each line that sent one.
+    var tokens: [UInt32: Stamp] = [:]
+    /// The token for the reply that is being written, if it is not this node's.
+    var replyToken: Stamp?
+    /// For the same reply: what its client uses of the quota on the replica.
+    var replyUsage: Quota.Amount?
+    /// The nodes that have said that they stop, and until when they are avoided.
+    var stopping: [Origin: UInt64] = [:]
+}
+
+/// Passes work to a replica if this node lacks the key. See `Shard+PassedKeys` for the
+/// replica's side.
+extension Shard {
+    /// How long a stopping node goes on after its farewell, for the requests on their way to it.
+    private static var farewellMs: UInt64 { 500 }
+    private static var avoidedMs: UInt64 { 15_000 }
+
+    /// Whether the work must go through `pass`.
+    @inline(never)
+    mutating func isPassed(_ work: TableWork) -> Bool {
+        guard store.isSpread(work.table), work.form != .log, let mapView = store.mapView else {
+            return false
+        }
+        let group = unsafe store.group(of: work.key, in: work.table)
+        guard mapView.served.has(group), lastWrites(in: group).allSatisfy({ isConfirmed($0) })
+        else {
+            return true
+        }
+        // The group has just come to this node, and earlier requests are still under way.
+        return !peers.passing.keys.isEmpty && peers.passing.keys[name(of: work)] != nil
+    }
+
+    /// Whether a table may have records on other nodes alone. This node need not know it.
+    func isSpread(named table: [UInt8]) -> Bool {
+        store.mapView?.map.isSpread(.shared, table: table) == true
+    }
+
+    @inline(never)
+    mutating func pass(
+        _ work: TableWork, inUnknown table: [UInt8]? = nil, from line: Line?,
+        ticket: (inout Shard) -> UInt64
+    ) -> Submitted {
+        if work.kind != .get, line != nil, let refusal = writeRefusal { return .done(refusal) }
+        guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return .busy }
+        let token = line.flatMap { clientToken(of: $0) }
+        pass(work, inUnknown: table, token: token, ticket: ticket(&self))
+        return .pending
+    }
+
+    /// Runs the work at a replica, which may be this node. The answer comes to the ticket, and
+    /// never before this call has returned. `table` names a table that this node does not know.
+    mutating func pass(
+        _ work: TableWork, inUnknown table: [UInt8]? = nil, token: Stamp? = nil, ticket: UInt64
+    ) {
+        let name = table.map { unsafe KeyName(table: $0, key: Array(work.key)) } ?? name(of: work)
+        let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
+        let request = Passing.Request(
+            bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
+            quotaOwner: work.asker.principal.rawValue, isWrite: isWrite)
+        clientMemory.hold(request.bytes.count)
+        let known = peers.passing.keys[name]
+        let key = known ?? Passing.Key()
+        key.queue.add(request, isWrite: isWrite, at: turn.nowMs)
+        if known == nil {
+            peers.passing.keys[name] = key
+            open(key, name)
+        } else if let flow = key.flow {
+            for request in key.queue.send() { send(request.bytes, on: flow) }
+        }
+    }
+
+    func clientToken(of line: Line) -> Stamp? { peers.passing.tokens[line.number] }
+
+    private mutating func name(of work: TableWork) -> KeyName {
+        unsafe KeyName(
+            space: store.space(of: work.table), table: Array(store.tableName(work.table)),
+            key: Array(work.key))
+    }
+
+    /// nil: no replica of the group is alive.
+    mutating func replica(of name: KeyName, group: Int, attempts: Int) -> Origin? {
+        guard let mapView = store.mapView, mapView.map.isSpread(name.space, table: name.table)
+        else {
+            return store.outbox.origin
+        }
+        return replica(of: group, attempts: attempts)
+    }
+
+    /// The same for a group of any spread table. The `failed` nodes are asked last.
+    mutating func replica(of group: Int, attempts: Int = 0, failed: Set<Origin> = []) -> Origin? {
+        guard let mapView = store.mapView else { return store.outbox.origin }
+        let (stopping, nowMs) = (peers.passing.stopping, turn.nowMs)
+        return mapView.replica(of: group, attempts: attempts) {
+            stopping[$0] ?? 0 > nowMs || failed.contains($0)
+        }
+    }
+
+    private mutating func open(_ key: Passing.Key, _ name: KeyName) {
+        let group = name.group
+        guard let replica = replica(of: name, group: group, attempts: key.queue.attempts) else {
+            return after(ms: 0) { shard in
+                shard.peers.passing.keys[name] = nil
+                for request in key.queue.send() { shard.fail(request, .noReplica) }
+            }
+        }
+        let writes = lastWrites(in: group)
+        var packer = Packer()
+        packer.put(name)
+        packer.put(stamps: writes)
+        let flow = openFlow(to: replica, shard: group, kind: .work, first: packer.bytes) {
+            shard, flow, event in
+            switch event {
+            case .message(let bytes, _):
+                if flow.peer == shard.store.outbox.origin { shard.confirm(writes) }
+                shard.answered(key, name, in: group, bytes)
+            case .ended(let end): shard.retry(key, name, isRefused: end == .refused)
+            case .room: break
+            }
+        }
+        key.flow = flow
+        for request in key.queue.send() { send(request.bytes, on: flow) }
+    }
+
+    private mutating func retry(_ key: Passing.Key, _ name: KeyName, isRefused: Bool) {
+        key.flow = nil
+        let failed = key.queue.ended(isRefused: isRefused, at: turn.nowMs)
+        if key.queue.isEmpty {
+            peers.passing.keys[name] = nil
+        } else {
+            after(ms: key.queue.pauseMs) { $0.open(key, name) }
+        }
+        for (request, failure) in failed { fail(request, failure) }
+    }
+
+    private mutating func answered(
+        _ key: Passing.Key, _ name: KeyName, in group: Int, _ bytes: [UInt8]
+    ) {
+        var from = Unpacker(bytes)
+        guard let request = key.queue.answered(from.take(UInt32.self)) else { return }
+        if key.queue.isEmpty, let flow = key.flow {
+            close(flow)
+            peers.passing.keys[name] = nil
+        }
+        clientMemory.release(request.bytes.count)
+        let (token, answer) = (from.takeStamp(), takeAnswer(&from))
+        // A client that does not read must not pile up long answers.
+        guard request.isWrite && !answer.isRefusal || mayPropose(bytes: answer.body.count) else {
+            return refuse(request.ticket, Outcome.tooMuchHeld)
+        }
+        if request.isWrite { noteWrite(token, in: group) }
+        (peers.passing.replyToken, peers.passing.replyUsage) = (token, answer.usage)
+        defer { (peers.passing.replyToken, peers.passing.replyUsage) = (nil, nil) }
+        func forward(_ body: Outcome.Body) {
+            var outcome = Outcome(status: answer.status, body: body, tag: answer.tag)
+            outcome.extras = answer.extras
+            if answer.usage != nil { outcome.extras.quotaOwner = request.quotaOwner }
+            sendAnswer(outcome, to: number, ticket: request.ticket)
+        }
+        let isError = answer.status.rawValue >= 400 && answer.tag == nil
+        if isError, let error = ErrorText(foreignBody: answer.body) {
+            return unsafe error.withBytes { unsafe forward(.sentence($0)) }
+        }
+        unsafe answer.body.withUnsafeBytes { unsafe forward(.made($0)) }
+    }
+
+    private mutating func fail(_ request: Passing.Request, _ failure: Retry.Verdict) {
+        clientMemory.release(request.bytes.count)
+        refuse(request.ticket, failure == .noReplica ? Self.noReplica : Self.replicaIsSilent)
+    }
+
+    private mutating func refuse(_ ticket: UInt64, _ sentence: StaticString) {
+        var outcome = Outcome.error(.serviceUnavailable, sentence)
+        outcome.extras.retryAfterS = 1
+        sendAnswer(outcome, to: number, ticket: ticket)
+    }
+
+    static var noReplica: StaticString {
+        "No replica of this key can be reached: nothing was changed"
+    }
+    static var replicaIsSilent: StaticString {
+        "The node that holds this key did not confirm the change: it may still take effect"
+    }
+
+    // MARK: Farewell
+
+    /// Tells the other nodes to pass their requests elsewhere. One that is on its way when this node
+    /// ends would have an unknown outcome.
+    mutating func sayFarewell() {
+        guard number == 0, let mapView = store.mapView else { return }
+        for peer in mapView.living {
+            close(openFlow(to: peer, shard: 0, kind: .farewell, first: []) { _, _, _ in })
+        }
+        keepRunning(forMs: Self.farewellMs)
+    }
+
+    mutating func noteFarewell(of peer: Origin) {
+        for target in 0..<store.shardCount {
+            run(on: target) { $0.peers.passing.stopping[peer] = $0.turn.nowMs + Self.avoidedMs }
+        }
+    }
+}

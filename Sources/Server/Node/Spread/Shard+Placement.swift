@@ -1,0 +1,17 @@
+import Cluster
+import Storage
+
+extension Shard {
+    /// Takes a new map, or the same map after a member has died or returned.
+    mutating func adopt(_ mapView: MapView?) {
+        noteOwnWrites(before: mapView)
+        let former = store.mapView
+        store.mapView = mapView
+        adoptSources(after: former)
+        reviewGroupWaiters()
+        placeHooks()
+        placeFiles()
+        placeBackups()
+        adoptForRedis(replacing: former)
+    }
+}

@@ -1,0 +1,258 @@
+import Accounts
+import Files
+import Glibc
+import HTTPAPI
+import HookDelivery
+import Keyspace
+public import Machine
+import Monitoring
+public import Options
+import Outbox
+import Pusher
+import RedisCommands
+import Replication
+import Storage
+import Synchronization
+
+/// A whole node: finds out what the machine supports, starts a shard for each core, and shuts them
+/// down in order.
+@safe public struct Node {
+    private let setup: Setup
+    /// What the shards are given.
+    private let parts: ShardStart
+    private let database: DatabaseThread?
+    private let report: ShardReport
+
+    private var log: Logger { setup.log }
+    private var state: UnsafeMutablePointer<NodeState> { unsafe parts.state }
+
+    /// Serves until a signal ends it. The result is the process's exit status.
+    public static func run(_ configuration: Configuration, _ log: Logger) throws -> Int32 {
+        CrashReport.install(program: "needletail", version: OptionsText.number)
+        problems.start(log)
+        Memory.returnLongBlocks()
+        let signals = Signals.block()
+        let shardCount = configuration.shards ?? CPU.available()
+        let descriptors = Descriptors.raise(shards: shardCount)
+        let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
+        let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        let setup = try Setup(configuration, directory, shardCount: shardCount, descriptors, log)
+        let node = try Node(setup, postgres)
+        try node.startShards()
+        try node.load(signals)
+        try node.open()
+        try node.startOutboxReader()
+        let signal = node.wait(signals)
+        return node.stop(after: signal, signals)
+    }
+
+    /// Makes what the shards share.
+    private init(_ setup: Setup, _ postgres: Postgres?) throws {
+        let (configuration, keyspace, log) = (setup.configuration, setup.keyspace, setup.log)
+        let (shardCount, limits, settings) = (setup.shardCount, setup.limits, try setup.settings())
+        let files = FileStore(
+            directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
+            quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
+        let state = unsafe try NodeState.make(
+            shardCount: shardCount, socketsMax: setup.connectionsMax,
+            clientBytesMax: setup.clientBytes - settings.blockPoolBytes * shardCount,
+            bodyBytesMax: settings.bodyBudgetBytes, facts: setup.facts, files: files,
+            limitBytes: limits.memoryBytesMax + setup.clientBytes)
+        setup.logDecisions()
+
+        let registry = TableRegistry(
+            seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
+        unsafe state.pointee.options.begin(with: configuration, registry)
+        unsafe state.pointee.pusherApp = PusherApp(configuration)
+        // Also without an app: the table may hold private events from an earlier start, and nobody
+        // may put false members into it for a later one.
+        registry.addChannels(named: ChannelKey.table)
+        let owners = OwnerNumbers.make()
+        let usage = UsageCounters(shards: shardCount)
+        let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
+        let wakers = (0..<shardCount).map { unsafe state.pointee.wakers[$0] }
+        let database = try postgres.map {
+            let mirror = AccountMirror(
+                postgres: $0, credentials: accounts.shared, owners: owners, shardWakers: wakers,
+                log: log)
+            return try DatabaseThread(mirror, usage: usage)
+        }
+        let durability = try Durability.make(
+            setup.disk, in: setup.path, configuration, wakers: wakers)
+        let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
+        unsafe state.pointee.redisAdmin.set(.cluster, setup.cluster != nil)
+        unsafe state.pointee.hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        unsafe state.pointee.problemCheck = ProblemCheck(state, durability, exchange)
+        unsafe state.pointee.outboxReader = try configuration.outboxURL.map {
+            try OutboxReader($0, valueBytesMax: limits.valueBytesMax, log)
+        }
+        durability.lastBackup.expectNext()
+
+        self.setup = setup
+        self.database = database
+        report = ShardReport(expecting: shardCount)
+        parts = unsafe ShardStart(
+            settings: settings, limits: limits, state: state, choice: setup.choice,
+            slotCount: setup.connectionsMax + state.pointee.http2Streams.countMax
+                + settings.refusalsMax, healthBody: setup.healthBody(), log: log,
+            keyspace: keyspace, registry: registry, owners: owners,
+            contentTypes: ContentTypes(seed: keyspace.seed), usage: usage, accounts: accounts,
+            rates: ServedRates(configuration.rate), certificates: setup.certificates,
+            database: database?.exchange, durability: durability, exchange: exchange,
+            eventOrigin: UInt64.random(in: .min ... .max))
+    }
+
+    /// From here on the node answers, at first only that it is loading.
+    private func startShards() throws(SystemError) {
+        for number in 0..<setup.shardCount {
+            var start = parts
+            start.number = number
+            if number == 0 { start.listenerFDs = setup.listeners.fds }
+            // The thread is not joined: `report` says when it has ended.
+            _ = try Thread.start(name: "shard-\(number)") { [start, report] in start.run(report) }
+        }
+        if let failure = report.waitUntilReady() { throw failure }
+    }
+
+    /// Reads what earlier runs have left, and hands it to the shards.
+    private func load(_ signals: Signals) throws {
+        var configuration = setup.configuration
+        let dump = DumpFile(
+            path: parts.durability.dumpPath, valueBytesMax: configuration.valueBytesMax)
+        try DumpImport(disk: setup.disk, directory: setup.path, file: dump, log: log)
+            .runAtFirstStart()
+        var loading = Loading(
+            setup.disk, in: setup.path, shardCount: setup.shardCount, keyspace: setup.keyspace,
+            registry: parts.registry, owners: parts.owners, contentTypes: parts.contentTypes,
+            parseSettings: TableSettingsBody.readStored, log: log)
+        loading.signals = signals
+        let loaded = try loading.load(
+            policy: configuration.fsync,
+            stampMin: (setup.cluster ?? setup.bootstrap.alone)?.reserved ?? Stamp(rawValue: 0))
+        parts.accounts.shared.adopt(loaded)
+        if let conflict = configuration.takeOver(setup.bootstrap.savedRules + loaded.found.rules) {
+            throw LoadFailure(conflict)
+        }
+        unsafe state.pointee.options.begin(with: configuration, parts.registry)
+        unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
+        let keyEvents =
+            configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
+        unsafe state.pointee.stores.pointee.keyEvents.store(
+            keyEvents?.rawValue ?? 0, ordering: .relaxed)
+        unsafe FunctionLibraries.adopt(
+            loaded.found.libraries, into: state.pointee.scripts,
+            countedIn: state.pointee.clientMemory, log)
+        for shard in 0..<setup.shardCount {
+            unsafe state.pointee.loaded[shard] = loaded.shards[shard]
+        }
+        try parts.durability.handOver(
+            loaded, startedS: setup.facts.startedMs / 1000,
+            wakers: (0..<setup.shardCount).map { unsafe state.pointee.wakers[$0] }, log)
+        try database?.start()
+        unsafe state.pointee.wakeAll()
+    }
+
+    /// Opens the node to the other members, and logs that it is ready.
+    private func open() throws {
+        let (options, registry) = (unsafe state.pointee.options, parts.registry)
+        try setup.bootstrap.open(
+            parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
+            options: { options.current }, spreadExceptions: { registry.spreadExceptions })
+        setup.logWhoGetsIn(parts.settings, options)
+        setup.logWhatStrangersRead(registry)
+        setup.logListeners()
+    }
+
+    private func startOutboxReader() throws(SystemError) {
+        guard let reader = unsafe state.pointee.outboxReader else { return }
+        let check: ProblemCheck = unsafe state.pointee.problemCheck
+        let (inbox, exchange) = (unsafe state.pointee.files.inboxes[0], parts.exchange)
+        let wasMember = setup.cluster != nil
+        let host = OutboxReader.Host(
+            isReady: { check.whyNotReady == nil },
+            isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
+            apply: inbox.later { (shard, round: OutboxRound) in shard.apply(round) })
+        try reader.start(nodeID: setup.facts.nodeID, host)
+    }
+
+    /// Drains the shards and ends the other threads. The result is the process's exit status.
+    private func stop(after signal: Int32, _ signals: Signals) -> Int32 {
+        let (bound, exchange) = (setup.listeners.main.address.text, parts.exchange)
+        log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
+        var drainMs = UInt64(setup.configuration.drainTimeoutMs)
+        // A long drain still accepts writes. A removed member cannot replicate them, so it drains
+        // briefly.
+        if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
+            drainMs = min(drainMs, Self.finishingMsMax)
+        }
+        unsafe state.pointee.outboxReader?.stop()
+        drain(signals, timeoutMs: drainMs)
+        exchange.stop(withinMs: ClusterBootstrap.stopMs)
+        unsafe state.pointee.hooks.stop()
+        database?.stop()
+        parts.durability.snapshotter?.close()
+        log.info("stopped", ("addr", bound))
+        return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
+    }
+
+    /// Waits for a signal that ends the node, and meanwhile renews the certificate and looks for problems.
+    ///
+    /// The first seconds run start-up code that is rarely needed again, such as OpenSSL's initialisation at the
+    /// first login, or the first snapshot. Its memory pages are released a few times, at growing intervals, and
+    /// then no more.
+    private func wait(_ signals: Signals) -> Int32 {
+        let certificates = setup.certificates
+        var releaseMs: UInt64? = 200
+        while true {
+            if releaseMs != nil { StartupPages.forget() }
+            let pauseMs =
+                certificates == nil ? releaseMs : min(releaseMs ?? .max, Certificates.checkMs)
+            let endMs = pauseMs.map { Clock.monotonicMs() + $0 } ?? .max
+            var signal: Int32?
+            repeat {
+                let (dueMs, nowMs) = (problems.advance(latestMs: endMs), Clock.monotonicMs())
+                signal = signals.waitOrReload(
+                    timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
+                if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
+                unsafe state.pointee.problemCheck.run()
+            } while signal != SIGHUP && Clock.monotonicMs() < endMs
+            certificates?.tend(isAsked: signal == SIGHUP)
+            releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }
+        }
+    }
+
+    /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
+    private func drain(_ signals: Signals, timeoutMs: UInt64) {
+        if timeoutMs > Self.finishingMsMax { shed(signals, forMs: timeoutMs - Self.finishingMsMax) }
+        unsafe state.pointee.enter(.draining)
+        let end = Clock.monotonicMs() + min(timeoutMs, Self.finishingMsMax)
+        while !report.allEnded {
+            let now = Clock.monotonicMs()
+            let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
+            if now < end, signal == nil { continue }
+            let left = unsafe state.pointee.sockets.count
+            log.warn("drain cut short", ("connections", left))
+            break
+        }
+    }
+
+    /// The longest final phase of a drain, in which requests are finished. Streams are ended before
+    /// it.
+    private static let finishingMsMax: UInt64 = 10_000
+
+    /// Waits while the shards end their streams. Another signal ends the wait.
+    private func shed(_ signals: Signals, forMs: UInt64) {
+        let end = Clock.monotonicMs() + forMs
+        unsafe state.pointee.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
+        unsafe state.pointee.enter(.shedding)
+        while Clock.monotonicMs() < end,
+            unsafe state.pointee.shardsShed.load(ordering: .relaxed) < state.pointee.shardCount,
+            signals.wait(timeoutMs: Shedding.stepMs) == nil
+        {
+            unsafe state.pointee.wakeAll()
+        }
+    }
+
+    /// How soon the main thread notices that the last shard has drained.
+    private static let pollMs: UInt64 = 10
+}

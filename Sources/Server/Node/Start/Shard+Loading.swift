@@ -1,0 +1,34 @@
+import Accounts
+import HookDelivery
+import Storage
+import Keyspace
+
+/// A shard while the files of earlier runs are read, and the moment when it takes over their
+/// records. Until then it replies that the node is loading.
+extension Shard {
+    /// Also while a node that has joined a cluster waits for the first copy of its records.
+    var isLoading: Bool { unsafe store.journal == nil || peers.isNew }
+
+    /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
+    ///
+    /// Called each turn, and again when another shard sends work: that shard may have seen the end
+    /// of loading a moment earlier.
+    mutating func takeLoaded() {
+        guard unsafe store.journal == nil, store.durability.isLoaded else { return }
+        let place = unsafe state.pointee.loaded[number]
+        let loaded = unsafe place.move()
+        unsafe place.deallocate()
+        if let service = unsafe accounts.service {
+            for account in loaded.accounts { unsafe service.pointee.adopt(account) }
+        }
+        unsafe store.open(
+            loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],
+            evicts: state.pointee.options.evicts)
+        store.readMarkers()
+        measureKeyspace()
+        store.durability.countTakenOver()
+        if store.keyspace.count(of: ReservedTable.hooks) > 0 || hooks.isInUse { hooks.call() }
+        if !isLoading { resumeAwaitingStreams() }
+        noticeFiles()
+    }
+}

@@ -1,0 +1,372 @@
+import Buffers
+import Keyspace
+import RedisCommands
+import Storage
+import Wire
+
+/// The locked keys of this shard, and the requests that wait for them. Locks are taken by
+/// transactions, and by commands that run over several turns. See docs/reference/transactions.md.
+@safe struct KeyLocks: ~Copyable {
+    /// The scope of a lock or of a request: some keys, or the whole shard.
+    struct LockSet {
+        var keys: KeyHashes
+        var isAll: Bool
+        /// A user locks a record of another owner.
+        var isForeign = false
+
+        init(keys: [UInt64] = [], isAll: Bool = false) {
+            self.keys = KeyHashes(keys)
+            self.isAll = isAll
+        }
+
+        var isEmpty: Bool { !isAll && keys.isEmpty }
+
+        func meets(_ other: LockSet) -> Bool {
+            if isAll || other.isAll { return !isEmpty && !other.isEmpty }
+            return keys.meets(other.keys)
+        }
+    }
+
+    struct Lock {
+        let transaction: UInt64
+        let lockSet: LockSet
+        /// Counts the shard's locks, from 1.
+        let number: UInt64
+    }
+
+    /// A request for a lock that waits, or a message that waits to be carried out.
+    @safe struct Waiting {
+        let lockSet: LockSet
+        let transaction: UInt64
+        /// The shard that asked for the lock, or sent the message.
+        let asker: Int
+        let ticket: UInt64
+        /// nil for a request for a lock.
+        let message: UnsafeMutableRawBufferPointer?
+    }
+
+    /// While a request waits for the whole shard, this many others may still lock keys, because its
+    /// wait may be long. All later ones wait behind it.
+    private static let overtakingMax = 64
+
+    private(set) var granted: [Lock] = []
+    private var grantedCount: UInt64 = 0
+    private var overtaking = 0
+    private var isUrgent: Bool { overtaking > Self.overtakingMax }
+    private var queue = Queue()
+    /// The queue of each key.
+    private var keys: [UInt64: KeyQueue] = [:]
+    /// The queue of requests for the whole shard.
+    private var shardQueue: [Int] = []
+    /// Waiting requests that may be able to continue, because a lock was released or the request
+    /// before them has continued. Only these are checked, so that thousands may wait for one key.
+    private var candidates: [Int] = []
+    private var checked = 0
+
+    var isEmpty: Bool { granted.isEmpty && queue.isEmpty }
+    /// The numbers from the oldest waiting request up to the next unused number.
+    var waitingNumbers: Range<Int> { queue.numbers }
+
+    /// Whether a request has to wait for a lock, or for a request that came earlier.
+    func blocks(_ lockSet: LockSet) -> Bool {
+        if granted.contains(where: { $0.lockSet.meets(lockSet) }) { return true }
+        if queue.isEmpty || lockSet.isEmpty { return false }
+        if lockSet.isAll || (isUrgent && !shardQueue.isEmpty) { return true }
+        return !keys.isEmpty && lockSet.keys.all.contains { keys[$0 | 1] != nil }
+    }
+
+    mutating func lock(_ lockSet: LockSet, for transaction: UInt64) {
+        overtaking = lockSet.isAll || shardQueue.isEmpty ? 0 : overtaking + 1
+        grantedCount &+= 1
+        granted.append(Lock(transaction: transaction, lockSet: lockSet, number: grantedCount))
+    }
+
+    mutating func wait(_ waiting: Waiting) {
+        let number = queue.append(waiting)
+        if waiting.lockSet.isAll { shardQueue.append(number) }
+        for key in waiting.lockSet.keys.all {
+            keys[key | 1, default: KeyQueue(number)].append(number)
+        }
+    }
+
+    mutating func release(_ transaction: UInt64) {
+        for one in granted where one.transaction == transaction { addCandidates(one.lockSet) }
+        granted.removeAll { $0.transaction == transaction }
+    }
+
+    /// Removes and returns a request that need not wait any longer. Call this again after that
+    /// request has continued, until it returns nil.
+    mutating func next() -> Waiting? {
+        while checked < candidates.count {
+            let number = candidates[checked]
+            checked += 1
+            guard let one = queue[number], mayContinue(number, one.lockSet) else { continue }
+            queue.remove(number)
+            if one.lockSet.isAll { shardQueue.removeAll { $0 == number } }
+            for key in one.lockSet.keys.all where keys[key | 1]?.first == number {
+                if keys[key | 1]?.removeFirst() == false { keys[key | 1] = nil }
+            }
+            addCandidates(one.lockSet)
+            return one
+        }
+        candidates.removeAll(keepingCapacity: candidates.count < 1024)
+        checked = 0
+        return nil
+    }
+
+    /// Whether nothing that the request needs is locked, and no earlier request waits for the same.
+    private func mayContinue(_ number: Int, _ lockSet: LockSet) -> Bool {
+        if granted.contains(where: { $0.lockSet.meets(lockSet) }) { return false }
+        if lockSet.isAll { return queue.first == number }
+        if isUrgent, let whole = shardQueue.first, whole < number { return false }
+        return lockSet.keys.all.allSatisfy { keys[$0 | 1]?.first == number }
+    }
+
+    /// Adds the requests that are next in line for these keys, or for the shard, to `candidates`.
+    private mutating func addCandidates(_ lockSet: LockSet) {
+        guard !queue.isEmpty else { return }
+        if lockSet.isAll {
+            candidates += queue.numbers
+        } else {
+            for key in lockSet.keys.all {
+                if let first = keys[key | 1]?.first, candidates.last != first {
+                    candidates.append(first)
+                }
+            }
+            if let whole = shardQueue.first { candidates.append(whole) }
+        }
+    }
+
+    /// All waiting requests, with increasing numbers.
+    private struct Queue {
+        private var all: [Waiting?] = []
+        /// The number of the first element of `all`.
+        private var base = 0
+        /// Empty elements at the beginning of `all`.
+        private var removedCount = 0
+
+        var isEmpty: Bool { removedCount == all.count }
+        var first: Int { base + removedCount }
+        var numbers: Range<Int> { first..<(base + all.count) }
+
+        subscript(number: Int) -> Waiting? { numbers.contains(number) ? all[number - base] : nil }
+
+        mutating func append(_ waiting: Waiting) -> Int {
+            all.append(waiting)
+            return base + all.count - 1
+        }
+
+        mutating func remove(_ number: Int) {
+            all[number - base] = nil
+            while removedCount < all.count, all[removedCount] == nil { removedCount += 1 }
+            guard removedCount == all.count || removedCount > 1024 && removedCount * 2 > all.count
+            else { return }
+            all.removeFirst(removedCount)
+            base += removedCount
+            removedCount = 0
+        }
+    }
+
+    /// The numbers of the requests that wait for one key.
+    private struct KeyQueue {
+        private(set) var first: Int
+        private var others: [Int] = []
+        private var removedCount = 0
+
+        init(_ first: Int) { self.first = first }
+
+        /// A request may name the same key more than once.
+        mutating func append(_ number: Int) {
+            if number != others.last ?? first { others.append(number) }
+        }
+
+        /// False: no other request waits.
+        mutating func removeFirst() -> Bool {
+            guard removedCount < others.count else { return false }
+            first = others[removedCount]
+            removedCount += 1
+            if removedCount > 1024, removedCount * 2 > others.count {
+                others.removeFirst(removedCount)
+                removedCount = 0
+            }
+            return true
+        }
+    }
+}
+
+extension Message {
+    /// Requests a lock on keys, given by their hashes. The receiver frees the memory of `keys`.
+    @safe struct Lock {
+        var kind = Kind.lock
+        var transaction: UInt64
+        var ticket: UInt64
+        var user: Asker
+        var isAll: Bool
+        var keyCount: UInt32
+        var keys: UnsafeMutablePointer<UInt64>?
+    }
+
+    struct Release {
+        var kind = Kind.release
+        var transaction: UInt64
+    }
+}
+
+extension Shard {
+    var hasLocks: Bool { !transactions.locks.isEmpty }
+    /// The number of the lock that has been held the longest, or 0.
+    var oldestLock: UInt64 {
+        mutating get {
+            transactions.locks.granted.isEmpty ? 0 : transactions.locks.granted[0].number
+        }
+    }
+
+    // MARK: Asking
+
+    /// Requests a lock from a shard. The transaction that waits with `ticket` gets a reply when it
+    /// has the lock.
+    mutating func requestLocks(
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, of target: Int, ticket: UInt64,
+        user: Asker = .nobody
+    ) {
+        if target == number {
+            return takeLocks(lockSet, for: transaction, asker: number, ticket: ticket, user)
+        }
+        var keys: UnsafeMutablePointer<UInt64>? = nil
+        if !lockSet.keys.isEmpty {
+            let copy = UnsafeMutablePointer<UInt64>.allocate(capacity: lockSet.keys.count)
+            for (place, hash) in lockSet.keys.all.enumerated() { unsafe copy[place] = hash }
+            unsafe keys = unsafe copy
+        }
+        var lock = unsafe Message.Lock(
+            transaction: transaction, ticket: ticket, user: user, isAll: lockSet.isAll,
+            keyCount: UInt32(lockSet.keys.count), keys: keys)
+        unsafe withUnsafeBytes(of: &lock) { unsafe postCopy($0, to: target) }
+    }
+
+    mutating func askRelease(_ transaction: UInt64, of target: Int) {
+        if target == number { return releaseLocks(transaction) }
+        var release = Message.Release(transaction: transaction)
+        unsafe withUnsafeBytes(of: &release) { unsafe postCopy($0, to: target) }
+    }
+
+    // MARK: Granting
+
+    mutating func receiveLockRequest(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        let head = unsafe message.load(as: Message.Lock.self)
+        let keys = unsafe Array(
+            UnsafeBufferPointer(start: head.keys, count: Int(head.keyCount)))
+        unsafe head.keys?.deallocate()
+        takeLocks(
+            KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, asker: shard,
+            ticket: head.ticket, head.user)
+    }
+
+    private mutating func takeLocks(
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, asker: Int, ticket: UInt64,
+        _ user: Asker
+    ) {
+        let lockSet = user.isOrdinaryUser ? permitted(lockSet, for: transaction, user) : lockSet
+        if transactions.locks.blocks(lockSet) {
+            return unsafe transactions.locks.wait(
+                KeyLocks.Waiting(
+                    lockSet: lockSet, transaction: transaction, asker: asker, ticket: ticket,
+                    message: nil))
+        }
+        transactions.locks.lock(lockSet, for: transaction)
+        grant(lockSet, asker, ticket)
+    }
+
+    /// The reply is empty, or one byte if the lock set is foreign.
+    private mutating func grant(_ lockSet: KeyLocks.LockSet, _ asker: Int, _ ticket: UInt64) {
+        let reply: [UInt8] = lockSet.isForeign ? [1] : []
+        unsafe reply.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
+    }
+
+    mutating func releaseLocks(_ transaction: UInt64) {
+        transactions.locks.release(transaction)
+        store.releaseJournalRoom(for: transaction)
+        store.uncommitted.removeAll { $0.id == transaction }
+        transactions.unlockedKeys[transaction] = nil
+        continueUnlocked()
+    }
+
+    /// Runs the requests that need not wait for a lock any longer, as far as this turn has time.
+    mutating func continueUnlocked() {
+        // A request that continues may be a transaction that ends at once and releases its locks
+        // here, too. The loop below then continues the next one, so that the calls do not nest.
+        guard !transactions.isReleasing else { return }
+        transactions.isReleasing = true
+        defer { transactions.isReleasing = false }
+        var (count, endNs) = (Int32(0), UInt64(0))
+        while let next = transactions.locks.next() {
+            guard let message = unsafe next.message else {
+                transactions.locks.lock(next.lockSet, for: next.transaction)
+                grant(next.lockSet, next.asker, next.ticket)
+                continue
+            }
+            clientMemory.release(message.count)
+            transactions.passesLocks = true
+            unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
+            transactions.passesLocks = false
+            unsafe message.deallocate()
+            if isLoopOver(&count, &endNs) {
+                let resp = unsafe resp
+                unsafe resp.pointee.continues = true
+                break
+            }
+        }
+        serveWaiting()
+    }
+
+    // MARK: Rights
+
+    /// Whether the table's rules and the credential let a user read or write this key.
+    mutating func mayLock(_ key: UnsafeRawBufferPointer, _ table: TableNumber, _ user: Asker)
+        -> Bool
+    {
+        unsafe store.reading(table, user).admits(key) || store.writing(table, user).admits(key)
+    }
+
+    mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {
+        store.shows(record, to: user) || store.writing(record.table, user).covers(record)
+    }
+
+    /// A transaction's lock set without the records that its user may neither read nor write.
+    private mutating func permitted(
+        _ lockSet: KeyLocks.LockSet, for transaction: UInt64, _ user: Asker
+    ) -> KeyLocks.LockSet {
+        var (lockSet, unlocked) = (lockSet, KeyHashes())
+        for hash in lockSet.keys.all {
+            guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs),
+                record.owner != user.principal
+            else { continue }
+            if mayLock(record, user) { lockSet.isForeign = true } else { unlocked.insert(hash) }
+        }
+        guard !unlocked.isEmpty else { return lockSet }
+        transactions.unlockedKeys[transaction] = unlocked
+        lockSet.keys = KeyHashes(lockSet.keys.all.filter { !unlocked.contains($0) })
+        return lockSet
+    }
+
+    // MARK: Waiting
+
+    /// Whether work on one key has to wait for a lock.
+    mutating func mustWait(_ hash: UInt64) -> Bool {
+        if transactions.passesLocks { return false }
+        return transactions.locks.blocks(KeyLocks.LockSet(keys: [hash]))
+    }
+
+    /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
+    mutating func queueBehindLock(
+        _ message: UnsafeRawBufferPointer, _ lockSet: KeyLocks.LockSet, from shard: Int
+    ) {
+        let copy = UnsafeMutableRawBufferPointer.allocate(
+            byteCount: message.count, alignment: 8)
+        unsafe copy.copyMemory(from: message)
+        clientMemory.hold(message.count)
+        unsafe transactions.locks.wait(
+            KeyLocks.Waiting(
+                lockSet: lockSet, transaction: 0, asker: shard, ticket: 0, message: copy))
+    }
+}

@@ -1,0 +1,169 @@
+import Buffers
+import Compression
+import HTTP2
+import Keyspace
+import Machine
+import Synchronization
+
+/// Sockets and the bytes that flow through them: the driver, a slot for each connection, deadlines,
+/// input that no protocol has consumed yet, and output that has not been sent yet.
+///
+/// It knows nothing of what the bytes mean. The shard serves the protocols.
+@safe struct Transport: ~Copyable {
+    /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
+    private let pinned = Atomic(false)
+    let driver: Driver
+    let connections: UnsafeMutablePointer<Connection>
+    let slotCount: Int
+    let connectionPages: Pages
+    /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
+    let freeSlots: UnsafeMutablePointer<UInt32>
+    let freePages: Pages
+    var freeCount = 0
+    var untouchedSlots = 0
+    /// Unused slots below `untouchedSlots`, which are set aside for HTTP/2 streams.
+    var streamRun: Range<Int> = 0..<0
+    /// Open sockets.
+    var openCount = 0
+    /// Connections over `--max-connections`, which stay open until they get their error reply.
+    var refusedCount = 0
+    /// The lines that are in a reserve of their `ConnectionLimit`.
+    var reserved: [UInt32: ConnectionLimit.Reserved] = [:]
+
+    /// The last check closed listeners for their memory, which the next one returns to the kernel.
+    var hasClosedSessions = false
+
+    var pool: BlockPool
+    /// Memory for long replies.
+    var room = RoomWaiters()
+    /// Parts of output that refer to a shared text instead of holding bytes of their own.
+    var longLinks = Slab<LongLink>(countMax: Shard.longLinksMax)
+    /// Compresses replies in pieces. `compressedBytes` counts its input during `compressionTurn`.
+    var compressor = PieceCompressor()
+    var compressionTurn: UInt32 = 0
+    var compressedBytes = 0
+    /// Blocks of the pool that hold unread input.
+    var inputBlocks = 0
+    /// When unused memory is next released; nil while there is none.
+    var giveBackDueMs: UInt64?
+    var freedFrames = 0
+
+    var timers: TimerWheel
+    /// Connections with unread input that have used up their share of the turn.
+    var runnable: IndexQueue
+    /// Connections with output to send.
+    var dirty: IndexQueue
+    /// Connections whose short replies wait for the next ones, and until when.
+    var corked: IndexQueue
+    var corkDueMs: UInt64?
+
+    /// HTTP/2 connections with frames to send.
+    var carriers: IndexQueue
+    /// The HTTP/2 stream of each line that has `streamLayer`.
+    var streams: [HTTP2Stream?] = []
+    /// The `extraBytes` of the HTTP/2 connections that have any.
+    var carrierMemory: [UInt32: HeldBytes] = [:]
+    let streamLayer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
+    let frameBuffer = HTTP2FrameBuffer()
+    /// The certificate, if there is one.
+    let certificates: Certificates?
+    /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
+    /// one call only.
+    let plainRoom: UnsafeMutableRawBufferPointer
+    let frameRoom: UnsafeMutableRawBufferPointer
+    /// Secure connections whose handshake continues in the next turn, and the time used in this one.
+    var handshakes: IndexQueue
+    var handshakeTurn: UInt32 = 0
+    var handshakeNs: UInt64 = 0
+
+    /// The listening sockets of the shard that accepts: the main one, and the further ones.
+    let listenerFDs: UnsafeMutablePointer<Int32>
+    var acceptRetryMs: UInt64? = nil
+    /// The shard accepts no more connections and requests.
+    var isDraining = false
+    /// The lines that the drain has not reached yet.
+    var undrained: Range<UInt32> = 0..<0
+    /// When the next check for stalled connections is due.
+    var stalledCheckMs: UInt64 = 0
+
+    static let listenersMax = 4
+    /// HTTP/2 streams get their slots in runs of this length. So the sockets lie close together,
+    /// and the driver's table of them touches few pages.
+    private static let streamRunSlots = 4096
+
+    static func make(
+        driver: Driver, slotCount: Int, blockPoolBytes: Int, certificates: Certificates?,
+        nowMs: UInt64
+    ) throws(SystemError) -> Transport {
+        let pool = try BlockPool.make(
+            byteCountMax: blockPoolBytes, furtherLinks: Shard.longLinksMax)
+        let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
+        let connectionPages = try Pages(byteCount: slotCount * MemoryLayout<Connection>.stride)
+        let freePages = try Pages(byteCount: slotCount * 4)
+        let runnable = try IndexQueue(capacity: slotCount)
+        let dirty = try IndexQueue(capacity: slotCount)
+        let corked = try IndexQueue(capacity: slotCount)
+        let carriers = try IndexQueue(capacity: slotCount)
+        let handshakes = try IndexQueue(capacity: slotCount)
+        return Transport(
+            driver: driver, slotCount: slotCount, pool: pool, timers: timers,
+            connectionPages: connectionPages, freePages: freePages, runnable: runnable,
+            dirty: dirty, corked: corked, carriers: carriers, handshakes: handshakes,
+            certificates: certificates)
+    }
+
+    private init(
+        driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
+        connectionPages: consuming Pages, freePages: consuming Pages,
+        runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
+        carriers: consuming IndexQueue, handshakes: consuming IndexQueue,
+        certificates: Certificates?
+    ) {
+        self.driver = driver
+        self.slotCount = slotCount
+        self.pool = pool
+        self.timers = timers
+        unsafe connections = unsafe connectionPages.bound(to: Connection.self)
+        self.connectionPages = connectionPages
+        unsafe freeSlots = unsafe freePages.bound(to: UInt32.self)
+        self.freePages = freePages
+        self.runnable = runnable
+        self.dirty = dirty
+        self.corked = corked
+        self.carriers = carriers
+        self.handshakes = handshakes
+        self.certificates = certificates
+        unsafe plainRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
+        unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
+        unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
+        unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
+        unsafe streamLayer.initialize(to: Layer(.stream))
+    }
+
+    // MARK: Slots
+
+    /// A slot for one more connection, or nil when all are taken.
+    mutating func takeSlot(isStream: Bool) -> Line? {
+        if freeCount > 0 {
+            freeCount -= 1
+            return unsafe line(freeSlots[freeCount])
+        }
+        if isStream, streamRun.isEmpty {
+            streamRun = untouchedSlots..<min(slotCount, untouchedSlots + Self.streamRunSlots)
+            untouchedSlots = streamRun.upperBound
+        }
+        if isStream || untouchedSlots == slotCount {
+            return streamRun.popFirst().map { line(UInt32($0)) }
+        }
+        untouchedSlots += 1
+        return line(UInt32(untouchedSlots - 1))
+    }
+
+    mutating func giveSlot(_ line: Line) {
+        unsafe freeSlots[freeCount] = line.number
+        freeCount += 1
+    }
+
+    /// Every slot that was ever taken: lines that are open, and free ones between them.
+    var lineNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
+}

@@ -1,0 +1,57 @@
+import Accounts
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// `hold` and `release` on `/ws`. A presence belongs to the connection's stream, so it ends with
+/// that.
+extension Shard {
+    mutating func beginPresence(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
+    ) {
+        var listener = Listener()
+        listener.network = unsafe session.pointee.address.network
+        listener.credential = unsafe session.pointee.credential
+        let asker = listener.credential.asker(atMs: turn.wallMs)
+        guard asker.isSignedIn else {
+            return unsafe sendError(
+                line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
+        }
+        let wanted: StreamPresence
+        do throws(RequestRefusal) {
+            wanted = try unsafe admitPresence(
+                table: request.table, key: request.key, asker, lingerMs: request.lingerMs)
+        } catch {
+            return unsafe sendError(line, id: request.id, error.status, error.sentence)
+        }
+        if case .none = line.stream {
+            _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)
+        }
+        guard case .events(let stream) = line.stream else {
+            return unsafe sendError(
+                line, id: request.id, .serviceUnavailable, "There are too many streams")
+        }
+        guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
+        else {
+            return unsafe sendError(line, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
+        }
+        let ticket = unsafe ask(line, session, request.id)
+        beginPresence(stream, wanted) { shard, refusal, _ in
+            shard.sendAnswer(
+                refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
+        }
+    }
+
+    mutating func releasePresence(_ line: Line, _ request: SocketRequest) {
+        guard case .events(let stream) = line.stream,
+            let table = unsafe store.table(request.table, adding: false),
+            case let name = unsafe RecordName(table: table, key: Array(request.key)),
+            releasePresences(of: stream, where: { $0.name == name })
+        else {
+            return unsafe sendError(
+                line, id: request.id, .notFound, "This connection does not hold the key")
+        }
+        unsafe sendSocketAnswer(line, request.id, .ok)
+    }
+}

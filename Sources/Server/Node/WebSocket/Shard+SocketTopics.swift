@@ -1,0 +1,195 @@
+import Accounts
+import HTTPAPI
+import Storage
+import Keyspace
+import Machine
+import Wire
+
+/// Live updates over WebSocket. A connection has one stream for all of its topics. So all of its
+/// events have one order, and an event's id covers all topics.
+extension Shard {
+    // MARK: Subscribe URLs
+
+    /// Opens a stream for a request that asks for WebSocket.
+    mutating func openEvents(
+        _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, key: ByteRange,
+        _ wanted: [Wanted]?, _ listener: Listener
+    ) {
+        guard
+            upgrade(line, request, shape, key: key, .events, listener.credential),
+            case .webSocket(let session) = line.session,
+            unsafe session.pointee.ending.stage == .open
+        else { return }
+        // The keys' shards know the owners of the records. If the client may not read one, the
+        // connection is ended later.
+        var listener = listener
+        listener.mustAsk = false
+        guard let wanted, openStream(line, format: .webSocket, wanted, listener) else {
+            return unsafe end(line, session, .tryAgainLater, "There are too many streams")
+        }
+        startStream(line, listener)
+    }
+
+    // MARK: Operations
+
+    mutating func subscribe(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ request: SocketRequest
+    ) {
+        let network = unsafe session.pointee.address.network
+        guard let table = unsafe awaitedTable(request.table, from: network) else {
+            return unsafe sendError(
+                line, id: request.id, .insufficientStorage, .tooManyTables)
+        }
+        var listener = Listener()
+        listener.network = network
+        listener.credential = unsafe session.pointee.credential
+        let asker = listener.credential.asker(atMs: turn.wallMs)
+        listener.needsToken = store.rules(of: table).read != .open
+        let wanted = topics(of: request, in: table)
+        let access = store.reading(table, asker)
+        let isAdmitted = wanted.allSatisfy { topic in
+            unsafe topic.bytes.withUnsafeBytes {
+                unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
+            }
+        }
+        if listener.needsToken, !isAdmitted {
+            return unsafe sendRefusal(line, session, request.id, table, asker)
+        }
+        listener.skipsInitial = !request.initial
+        if let text = unsafe request.lastEventID, request.from == nil {
+            listener.lastID = unsafe EventID.parse(text.bytes)
+            listener.hasForeignID = listener.lastID == nil
+        }
+        var number: UInt32? = nil
+        if case .events(let known) = line.stream {
+            number = known
+        }
+        if let number {
+            for topic in wanted { _ = removeTopic(number, topic) }
+        }
+        let before = number.map {
+            unsafe Int(live.subscribers.slots.place($0).pointee.subscriptionCount)
+        }
+        guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
+            return unsafe sendError(
+                line, id: request.id, .contentTooLarge, "A connection may have at most 256 topics")
+        }
+        let isOpen =
+            number.map { listen($0, wanted, listener) }
+            ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
+        guard isOpen else {
+            return unsafe sendError(
+                line, id: request.id, .serviceUnavailable, "There are too many subscriptions")
+        }
+        unsafe sendSocketAnswer(line, request.id, .ok)
+        startStream(line, listener)
+    }
+
+    private mutating func listen(
+        _ number: UInt32, _ wanted: [Wanted], _ listener: Listener
+    ) -> Bool {
+        let stream = unsafe live.subscribers.slots.place(number)
+        if listener.needsToken { unsafe stream.pointee.flags.insert(.needsToken) }
+        let resume = resumption(number, listener)
+        let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
+        var made = 0
+        for topic in wanted {
+            guard listen(number, topic, resume, skipsInitial: skipsInitial) else {
+                for topic in wanted[..<made] { _ = removeTopic(number, topic) }
+                return false
+            }
+            made += 1
+        }
+        return true
+    }
+
+    mutating func unsubscribe(_ line: Line, _ request: SocketRequest) {
+        var count = 0
+        if case .events(let number) = line.stream,
+            let table = unsafe store.registry.number(
+                listenedTo: request.table, updating: &store.tables)
+        {
+            for topic in topics(of: request, in: table) where removeTopic(number, topic) {
+                count += 1
+            }
+        }
+        guard count > 0 else {
+            return unsafe sendError(
+                line, id: request.id, .notFound, "There is no such subscription")
+        }
+        unsafe sendSocketAnswer(line, request.id, .ok)
+    }
+
+    private mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
+        switch request.topics {
+        case .key(let key):
+            return unsafe [Wanted(table: table, isKey: true, bytes: Array(key), from: request.from)]
+        case .prefix(let prefix):
+            return unsafe [Wanted(table: table, isKey: false, bytes: Array(prefix))]
+        case .keys(let raw):
+            var topics: [Wanted] = []
+            var seen = Set<[UInt8]>()
+            var names = unsafe KeyNames(raw)
+            unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: Key.bytesMax) { room in
+                guard let base = room.baseAddress else { return }
+                while true {
+                    var writer = unsafe ByteWriter(base, capacity: room.count)
+                    guard let key = unsafe names.next(into: &writer) else { return }
+                    let bytes = unsafe Array(key)
+                    guard seen.insert(bytes).inserted else { continue }
+                    topics.append(
+                        Wanted(table: table, isKey: true, bytes: bytes, from: request.from))
+                }
+            }
+            return topics
+        }
+    }
+
+    /// Ends a stream's subscription to a topic. False: it has none.
+    mutating func removeTopic(_ number: UInt32, _ topic: Wanted) -> Bool {
+        let stream = unsafe live.subscribers.slots.place(number)
+        var previous = TopicIndex.none
+        var listener = unsafe stream.pointee.firstSubscription
+        while listener != TopicIndex.none {
+            let next = unsafe live.subscribers.topics.subscription(listener).pointee.nextOfStream
+            guard isAbout(listener, topic) else {
+                previous = listener
+                listener = next
+                continue
+            }
+            if previous == TopicIndex.none {
+                unsafe stream.pointee.firstSubscription = next
+            } else {
+                unsafe live.subscribers.topics.subscription(previous).pointee.nextOfStream = next
+            }
+            unsafe forget(listener, stream)
+            return true
+        }
+        return false
+    }
+
+    private mutating func isAbout(_ listener: UInt32, _ topic: Wanted) -> Bool {
+        let known = live.subscribers.topics.topic(of: listener)
+        return unsafe known.table == topic.table && known.isKey == topic.isKey
+            && known.bytes.elementsEqual(topic.bytes)
+    }
+
+    /// Drops a subscription. Answers to its pending requests will be ignored.
+    private mutating func forget(_ listener: UInt32, _ stream: UnsafeMutablePointer<Subscriber>) {
+        let subscription = unsafe live.subscribers.topics.subscription(listener)
+        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+        if !state.isLive {
+            var asked: UInt16 = state.isAsked ? 1 : 0
+            if let catchUp = unsafe CatchUp.of(subscription) { asked = catchUp.askedCount }
+            unsafe stream.pointee.asked -= min(asked, stream.pointee.asked)
+            unsafe stream.pointee.pending -= 1
+            if unsafe stream.pointee.pending == 0 {
+                unsafe stream.pointee.flags.insert(.isCurrent)
+            }
+            unsafe subscription.pointee.state = SubscriptionState.live.rawValue
+        }
+        unsafe stream.pointee.logs?.remove(live.subscribers.topics.topic(of: listener))
+        endListening(listener)
+    }
+}

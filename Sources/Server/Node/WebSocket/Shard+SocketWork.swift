@@ -1,0 +1,418 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// The operations on `/ws`, and their answers, which may come in any order.
+extension Shard {
+    /// Handles a complete message.
+    mutating func messageReceived(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, isText: Bool,
+        _ message: UnsafeRawBufferPointer
+    ) {
+        switch unsafe session.pointee.purpose {
+        case .events: break
+        case .pusher: unsafe receivePusherMessage(line, message, from: session.pointee.address)
+        case .echo:
+            guard unsafe sendMessage(line, isText ? .text : .bytes, message) else {
+                return close(line)
+            }
+        case .operations:
+            guard isText else {
+                return unsafe fail(
+                    line, session, .unsupportedData, "Operations must be text frames, not binary")
+            }
+            let asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
+            let (address, start) = (unsafe session.pointee.address, Clock.ticks())
+            var operation: StaticString = "-"
+            defer {
+                if tookLong(since: start) {
+                    charge(asker, since: start, for: "ws:\(operation)", at: address)
+                    watchShare(line)
+                }
+            }
+            switch unsafe SocketRequest.parse(
+                message, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+            {
+            case .request(let request):
+                if line.flags.contains(.logsRefusals) {
+                    unsafe note(line, session, request.id, request)
+                }
+                if accounts.rates.countsAll, unsafe !mayAsk(session) {
+                    return unsafe sendError(
+                        line, id: request.id, .tooManyRequests, ErrorText.overRate)
+                }
+                operation = request.operation.name
+                unsafe runSocketRequest(line, session, request, asker)
+            case .refused(let id, let sentence):
+                if line.flags.contains(.logsRefusals) { unsafe note(line, session, id, nil) }
+                unsafe sendError(line, id: id, .badRequest, sentence)
+            }
+        }
+    }
+
+    /// Sends one message in one frame. False: there is no memory for it.
+    mutating func sendMessage(
+        _ line: Line, _ kind: WebSocketFrame.Kind, _ message: UnsafeRawBufferPointer
+    ) -> Bool {
+        guard hasReplyRoom(line) else { return false }
+        var writer = writer(line)
+        WebSocketFrame.head(kind, message.count, into: &writer)
+        guard !writer.hasRoom(message.count) else {
+            unsafe writer.write(message)
+            commit(line, writer)
+            return true
+        }
+        commit(line, writer)
+        return unsafe append(line, message)
+    }
+
+    // MARK: Operations
+
+    private mutating func runSocketRequest(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ request: SocketRequest, _ asker: Asker
+    ) {
+        if turn.isRestricted, refusesForMemory(asker),
+            ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
+        {
+            return unsafe sendError(
+                line, id: request.id, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
+        }
+        var work = unsafe TableWork(
+            kind: .get, asker: asker, table: 0, hash: 0, key: request.key)
+        switch request.operation {
+        case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
+        case .auth: return unsafe renew(line, session, request)
+        case .keys: return unsafe list(line, session, request, work)
+        case .subscribe: return unsafe subscribe(line, session, request)
+        case .unsubscribe: return unsubscribe(line, request)
+        case .hold: return unsafe beginPresence(line, session, request)
+        case .release: return releasePresence(line, request)
+        case .get: break
+        case .put, .delete, .publish, .append:
+            if !asker.isSignedIn {
+                return unsafe sendError(
+                    line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
+            }
+            work.kind = request.operation == .delete ? .delete : .put
+            if request.operation == .append { work.kind = .append }
+        }
+        if unsafe request.value.count > store.limits.valueBytesMax {
+            return unsafe sendError(
+                line, id: request.id, .contentTooLarge,
+                .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
+        }
+        unsafe work.value = unsafe request.value
+        work.ttlMs = request.ttlMs
+        unsafe work.ifMatch = unsafe request.ifMatch
+        unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
+        guard let table = unsafe store.table(request.table, for: asker, writes: work.grows)
+        else {
+            if !work.grows, case let name = unsafe Array(request.table), isSpread(named: name) {
+                let id = unsafe request.id
+                let submitted = pass(work, inUnknown: name, from: line) {
+                    unsafe $0.ask(line, session, id)
+                }
+                return unsafe answer(line, id, submitted)
+            }
+            if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
+            return unsafe sendSocketAnswer(
+                line, request.id,
+                work.grows ? store.tableRefusal(request.table, asker) : .keyNotFound)
+        }
+        work.table = table
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+
+        let id = unsafe request.id
+        // A message is checked like a put, but the cluster has nothing to agree on.
+        let isMessage = request.operation == .publish
+        if isMessage { work.kind = .publish }
+        let submitted =
+            work.kind == .append
+            ? work.with(request.appending) { work in
+                submit(work, from: line) { unsafe $0.ask(line, session, id) }
+            }
+            : submit(work, from: isMessage ? nil : line) { unsafe $0.ask(line, session, id) }
+        unsafe answer(line, id, submitted)
+    }
+
+    @inline(__always)
+    private mutating func answer(_ line: Line, _ id: UnsafeRawBufferPointer, _ submitted: Submitted)
+    {
+        switch submitted {
+        case .done(let outcome):
+            if outcome.position > 0 { line.revealedTurn = turn.number }
+            unsafe sendSocketAnswer(line, id, outcome)
+        case .pending: break
+        case .busy: unsafe sendError(line, id: id, .serviceUnavailable, .tooBusy)
+        }
+    }
+
+    /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
+    /// node may just have created it. True: this function answers the operation, now or later.
+    private mutating func confirmsAbsence(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
+    ) -> Bool {
+        guard needsAgreement(nil, .inherited, isRead: true) else { return false }
+        guard mayWaitForCluster else {
+            unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
+            return true
+        }
+        let (name, ticket) = unsafe (Array(request.table), ask(line, session, request.id))
+        let absent: Outcome =
+            request.operation == .keys
+            ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
+        let answer = { (shard: inout Shard, isAgreed: Bool) in
+            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
+            let why: StaticString =
+                isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
+            shard.sendAnswer(
+                isAgreed && table == nil ? absent : .error(.serviceUnavailable, why),
+                to: shard.number, ticket: ticket)
+        }
+        if !afterAgreement(answer) { answer(&self, false) }
+        return true
+    }
+
+    private mutating func list(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ request: SocketRequest, _ work: TableWork
+    ) {
+        let table = unsafe store.table(request.table, adding: false)
+        let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
+        guard table != nil || name != nil else {
+            if unsafe confirmsAbsence(line, session, request) { return }
+            return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
+        }
+        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
+            return unsafe sendRefusal(line, session, request.id, table, work.asker)
+        }
+        var query = ListQuery()
+        unsafe query.prefix = unsafe request.prefix
+        query.limit = request.limit
+        unsafe query.after = unsafe request.after
+        let question = unsafe SocketQuestion(
+            connection: line.number, session: session.pointee.serial, id: request.id)
+        var credential = unsafe session.pointee.credential
+        credential.asker = work.asker
+        unsafe beginListing(
+            line, [], table, path: UnsafeRawBufferPointer(start: nil, count: 0),
+            withRecords: false, credential, query, for: question, name: name)
+    }
+
+    /// Replaces the connection's token, before or after the old one expires. From now on the client
+    /// gets only events that the new token may read.
+    private mutating func renew(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ request: SocketRequest
+    ) {
+        let caller = unsafe caller(token: request.token.bytes)
+        guard case .user = caller else {
+            let fault = unsafe accounts.authenticator.fault(
+                token: request.token.bytes, nowS: turn.wallMs / 1000)
+            return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
+        }
+        var credential = credential(of: caller)
+        // Keep the local rights, which were checked when the connection opened.
+        let before = unsafe session.pointee.credential.asker
+        if before.rights.contains(.ownerless), !before.isAdmin {
+            credential.asker = credential.asker.adding(.ownerless)
+        }
+        unsafe session.pointee.credential = credential
+        if case .events(let number) = line.stream {
+            let stream = unsafe live.subscribers.slots.place(number)
+            unsafe stream.pointee.credential = credential
+            unsafe stream.pointee.flags.remove(.isExpiring)
+        }
+        unsafe sendSocketAnswer(line, request.id, .ok)
+        if case .events(let number) = line.stream, endIfPresenceIsLost(line, number) { return }
+        settle(line)
+    }
+
+    /// Sends the error for a table that the client may not read.
+    mutating func sendRefusal(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ id: UnsafeRawBufferPointer, _ table: TableNumber, _ asker: Asker
+    ) {
+        guard asker.isSignedIn else {
+            return unsafe sendError(line, id: id, .unauthorized, session.pointee.tokenRefusal)
+        }
+        unsafe sendError(
+            line, id: id, .forbidden, ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
+    }
+
+    // MARK: Operations in flight
+
+    /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
+    mutating func ask(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ id: UnsafeRawBufferPointer
+    ) -> UInt64 {
+        let question = UnsafeMutablePointer<SocketQuestion>.allocate(capacity: 1)
+        unsafe question.initialize(
+            to: SocketQuestion(connection: line.number, session: session.pointee.serial, id: id))
+        unsafe session.pointee.pendingCount += 1
+        return unsafe mail.pending.ticket(for: .question(question))
+    }
+
+    /// Sends the answer of a pending operation to its client, if that is still connected.
+    mutating func questionAnswered(
+        _ memory: UnsafeMutablePointer<SocketQuestion>, _ answer: Answer, _ long: SharedBytes?
+    ) {
+        let question = unsafe memory.move()
+        unsafe memory.deallocate()
+        let line = transport.line(question.connection)
+        guard let session = unsafe line.webSocket, unsafe session.pointee.serial == question.session
+        else { return }
+        unsafe session.pointee.pendingCount -= 1
+        guard line.state == .open, unsafe session.pointee.ending.stage == .open else { return }
+        if hasReplyRoom(line) {
+            unsafe question.withID { id in
+                let shown = unsafe SocketAnswer(
+                    id: id, status: answer.status, body: answer.body, isRecord: answer.tag != nil)
+                sendSocketAnswer(line, shown, answer.error, long)
+            }
+        } else {
+            close(line)
+        }
+        // Other operations may have waited for this one.
+        makeRunnable(line)
+    }
+
+    // MARK: Answers
+
+    /// `long` contains the answer's body, if that is sent from shared memory.
+    mutating func sendSocketAnswer(
+        _ line: Line, _ answer: SocketAnswer, _ error: @autoclosure () -> ErrorText?,
+        _ long: SharedBytes? = nil
+    ) {
+        if line.flags.contains(.logsRefusals) { logRefusal(line, answer, error()) }
+        var writer = writer(line)
+        WebSocketFrame.head(.text, answer.byteCount, into: &writer)
+        answer.writeHead(into: &writer)
+        let rest = unsafe answer.rest
+        if writer.hasRoom(rest.count + 1) {
+            unsafe writer.write(rest)
+            writer.write(SocketAnswer.tail)
+            return commit(line, writer)
+        }
+        commit(line, writer)
+        let tail = SocketAnswer.tail
+        let isSent: Bool
+        if let long, let start = unsafe long.bytes.baseAddress, let from = rest.baseAddress {
+            let place = unsafe from - start
+            isSent = append(line, LongPart(long, place..<(place + rest.count)))
+        } else {
+            isSent = unsafe append(line, rest)
+        }
+        let isWhole =
+            unsafe isSent
+            && append(line, UnsafeRawBufferPointer(start: tail.utf8Start, count: 1))
+        if !isWhole { close(line) }
+    }
+
+    /// Sends an answer that has only a status.
+    mutating func sendSocketAnswer(
+        _ line: Line, _ id: UnsafeRawBufferPointer, _ status: HTTPStatus
+    ) {
+        unsafe sendSocketAnswer(
+            line,
+            SocketAnswer(
+                id: id, status: status, body: UnsafeRawBufferPointer(start: nil, count: 0)), nil)
+    }
+
+    private mutating func sendSocketAnswer(
+        _ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome
+    ) {
+        let count = outcome.bodyCount(store.owners)
+        func answer(_ body: UnsafeRawBufferPointer) -> SocketAnswer {
+            unsafe SocketAnswer(
+                id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+        }
+        // The request's decoded text is no longer needed, so the scratch memory can be reused.
+        if count <= HTTPState.scratchBytes {
+            var writer = unsafe ByteWriter(http.scratch, capacity: count)
+            outcome.writeBody(store.owners, into: &writer)
+            return unsafe sendSocketAnswer(
+                line, answer(UnsafeRawBufferPointer(writer.written)), outcome.error)
+        }
+        if let long = sharedText(outcome, count: count) {
+            return unsafe sendSocketAnswer(line, answer(long.bytes), nil, long)
+        }
+        let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
+        defer { unsafe body.deallocate() }
+        var writer = unsafe ByteWriter(
+            body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
+            capacity: count)
+        outcome.writeBody(store.owners, into: &writer)
+        unsafe sendSocketAnswer(line, answer(UnsafeRawBufferPointer(body)), outcome.error)
+    }
+
+    mutating func sendError(
+        _ line: Line, id: UnsafeRawBufferPointer, _ status: HTTPStatus,
+        _ sentence: ErrorText
+    ) {
+        let count = sentence.bodyCount
+        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
+            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
+            sentence.write(into: &writer)
+            let body = unsafe UnsafeRawBufferPointer(writer.written)
+            unsafe sendSocketAnswer(
+                line, SocketAnswer(id: id, status: status, body: body), sentence)
+        }
+    }
+
+    /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`; false: there is no room.
+    mutating func sendKeys(
+        _ question: SocketQuestion, _ keys: UnsafeRawBufferPointer, last: UnsafeRawBufferPointer?
+    ) -> Bool {
+        let index = question.connection
+        guard hasReplyRoom(transport.line(index)) else { return false }
+        return unsafe question.withID { id in
+            let opening: StaticString = "{\"id\":"
+            let middle: StaticString = ",\"status\":200,\"keys\":"
+            let cursorName: StaticString = ",\"cursor\":\""
+            let cursorCount = unsafe last.map {
+                unsafe cursorName.utf8CodeUnitCount + Cursor.byteCount($0) + 1
+            }
+            var writer = writer(transport.line(index))
+            let head = opening.utf8CodeUnitCount + id.count + middle.utf8CodeUnitCount
+            WebSocketFrame.head(.text, head + keys.count + (cursorCount ?? 0) + 1, into: &writer)
+            writer.write(opening)
+            unsafe writer.write(id)
+            writer.write(middle)
+            commit(transport.line(index), writer)
+            guard unsafe append(transport.line(index), keys), hasReplyRoom(transport.line(index))
+            else { return false }
+            writer = self.writer(transport.line(index))
+            if let last = unsafe last {
+                writer.write(cursorName)
+                unsafe Cursor.write(last, into: &writer)
+                writer.write(byte: 0x22)
+            }
+            writer.write(SocketAnswer.tail)
+            commit(transport.line(index), writer)
+            return true
+        }
+    }
+
+    /// Counts an operation on `/ws`. False: it exceeds the rate.
+    @inline(never)
+    mutating func mayAsk(_ session: UnsafeMutablePointer<WebSocketSession>) -> Bool {
+        guard accounts.rates.countsAll else { return true }
+        let asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
+        if asker.hasNoUserLimits { return true }
+        let subject: RateSubject =
+            asker.isSignedIn
+            ? .user(store.owners.identifier(of: asker.principal.rawValue))
+            : unsafe .address(session.pointee.address)
+        if accounts.rates.buckets.take(subject, nowNs: turn.startNs).allowed { return true }
+        store.countRefusal(at: .rate, of: asker.principal)
+        return false
+    }
+}

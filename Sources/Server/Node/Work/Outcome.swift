@@ -1,0 +1,248 @@
+import Cluster
+import HTTPAPI
+import Storage
+import Keyspace
+import Wire
+
+/// The result of a request at the key's shard: a status, and a JSON body that can be measured and
+/// then written. It is the same whether the client is on this shard or another.
+///
+/// An outcome may contain a record, which is in the arena and valid only until the keyspace
+/// changes. So an outcome is written, to a reply or into a message, before anything else is carried
+/// out.
+@safe struct Outcome {
+    @safe enum Body {
+        case none
+        case record(Record)
+        /// A record whose value is too long to be shown.
+        case withoutValue(Record)
+        /// The work has changed nothing, and must wait for memory or for another turn.
+        case later
+        /// Literal JSON.
+        case text(StaticString)
+        /// The record's value alone, as `/v1/kv` shows it.
+        case value(Record)
+        /// The reply of `/v1/kv` to a write.
+        case stored(StoredText)
+        /// A body that was just built, and is no error. It is valid until the next `TableWork` runs.
+        case made(UnsafeRawBufferPointer)
+        /// `{"count":n}`.
+        case count(Int)
+        /// `{"offset":O}`.
+        case offset(LogOffset)
+        /// The record of a log, with an offset as its last member.
+        case placed(Record, LogOffset)
+        /// The same with a number of entries.
+        case counted(Record, Int)
+        case error(StaticString)
+        /// An error that names the owner whose quota is used up.
+        case overQuota(UnsafeRawBufferPointer)
+        /// An error whose sentence is not a literal. It is valid as long as `made` is.
+        case sentence(UnsafeRawBufferPointer)
+        /// The work was accepted, but this node has lost its group since. Nothing has run.
+        case moved
+        /// An error about invalid JSON: the position and the reason.
+        case notJSON(Int, JSONFault)
+    }
+
+    /// Why work has failed, as far as the node itself acts on it. The sentence is for the client.
+    enum Reason: UInt8 { case none, error, moved }
+
+    var status: HTTPStatus
+    var body: Body
+    /// Version and stamp of the record in the reply, for its ETag.
+    var tag: (version: UInt64, stamp: Stamp)? = nil
+    /// The table of that record.
+    var table: TableNumber = 0
+    /// Additional fields for the head of the reply.
+    var extras = AnswerExtras.none
+    /// The journal position of the write that this outcome reveals. The outcome is sent once that
+    /// position is committed.
+    var position: CommitPosition = 0
+    /// The outcome is sent only when the write is on disk, whatever `--fsync` says: for the node's
+    /// own records.
+    var needsSync = false
+    /// The length of a long record's text, once it is measured; else 0.
+    var knownCount: UInt32 = 0
+
+    static let tooMuchHeld: StaticString =
+        "The node is out of client memory (--client-memory): try again"
+
+    static func record(_ status: HTTPStatus, _ record: Record) -> Outcome {
+        Outcome(status: status, body: .record(record), tag: (record.version, record.stamp))
+    }
+
+    static func error(_ status: HTTPStatus, _ sentence: StaticString) -> Outcome {
+        Outcome(status: status, body: .error(sentence))
+    }
+
+    static func refused(_ block: WriteBlock) -> Outcome {
+        Outcome(
+            status: .serviceUnavailable, body: block == .moved ? .moved : .error(block.sentence))
+    }
+
+    var error: ErrorText? {
+        switch body {
+        case .error(let sentence): ErrorText(sentence)
+        case .sentence(let sentence): unsafe ErrorText(copying: sentence)
+        case .overQuota(let name): unsafe .overQuota(owner: SentText(name))
+        case .moved: ErrorText(WriteBlock.moved.sentence)
+        case .notJSON(let offset, let reason): .notJSON(at: offset, reason)
+        default: nil
+        }
+    }
+
+    var reason: Reason {
+        switch body {
+        case .error, .sentence, .overQuota, .notJSON: .error
+        case .moved: .moved
+        default: .none
+        }
+    }
+
+    static var later: Outcome { Outcome(status: .serviceUnavailable, body: .later) }
+
+    var mustWait: Bool { if case .later = body { true } else { false } }
+
+    static var keyNotFound: Outcome { .error(.notFound, "Key not found") }
+
+    static var outOfMemory: Outcome {
+        .error(
+            .insufficientStorage,
+            "The node is at its memory limit: delete records, or start it with a higher --max-memory"
+        )
+    }
+
+    func bodyCount(_ owners: OwnerNumbers) -> Int {
+        switch body {
+        case .none, .later: 0
+        case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
+        case .withoutValue(let record):
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
+        case .record(let record):
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+        case .value(let record): RecordText.byteCount(valueOf: record)
+        case .stored(let text): text.byteCount
+        case .made(let text): text.count
+        case .text(let text): text.utf8CodeUnitCount
+        case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
+        case .offset: 11 + LogOffset.quotedBytes
+        case .placed(let record, _):
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+                + 10 + LogOffset.quotedBytes
+        case .counted(let record, let count):
+            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+                + 9 + ByteWriter.decimalDigits(of: UInt64(count))
+        case .error(let sentence): ErrorText.bodyCount(sentence)
+        case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence)
+        case .moved, .overQuota, .notJSON: error?.bodyCount ?? 0
+        }
+    }
+
+    func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
+        switch body {
+        case .none, .later: break
+        case .withoutValue(let record):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
+        case .record(let record):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+        case .value(let record): RecordText.write(valueOf: record, into: &writer)
+        case .stored(let text): text.write(into: &writer)
+        case .made(let text): unsafe writer.write(text)
+        case .text(let text): writer.write(text)
+        case .count(let count):
+            writer.write("{\"count\":")
+            writer.write(decimal: UInt64(count))
+            writer.write("}")
+        case .offset(let offset):
+            writer.write("{\"offset\":")
+            offset.writeQuoted(into: &writer)
+            writer.write("}")
+        case .placed(let record, let offset):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            writer.rewind(to: writer.count - 1)
+            writer.write(",\"offset\":")
+            offset.writeQuoted(into: &writer)
+            writer.write("}")
+        case .counted(let record, let count):
+            unsafe RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+            writer.rewind(to: writer.count - 1)
+            writer.write(",\"after\":")
+            writer.write(decimal: count)
+            writer.write("}")
+        case .error(let sentence): ErrorText.write(sentence, into: &writer)
+        case .sentence(let sentence): unsafe ErrorText.write(sentence, into: &writer)
+        case .moved, .overQuota, .notJSON: error?.write(into: &writer)
+        }
+    }
+}
+
+/// `{"success":true,"key":k,"primary_node":"http://host:port","replicas":0}`. Valid until the next
+/// `TableWork` runs.
+@safe struct StoredText {
+    let key: UnsafeRawBufferPointer
+    /// The address, quoted.
+    let node: UnsafeRawBufferPointer
+
+    private static let opening: StaticString = "{\"success\":true,\"key\":"
+    private static let middle: StaticString = ",\"primary_node\":"
+    // No other node has acknowledged an eventual write when it is answered.
+    private static let ending: StaticString = ",\"replicas\":0}"
+
+    var byteCount: Int {
+        unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key)
+            + Self.middle.utf8CodeUnitCount + node.count + Self.ending.utf8CodeUnitCount
+    }
+
+    func write(into writer: inout ByteWriter) {
+        writer.write(Self.opening)
+        unsafe LooseText.write(key, into: &writer)
+        writer.write(Self.middle)
+        unsafe writer.write(node)
+        writer.write(Self.ending)
+    }
+
+    /// The same for a strong write. `replicas` has one digit, so the length is the same.
+    func write(replicas: Int, into writer: inout ByteWriter) {
+        write(into: &writer)
+        let text = unsafe UnsafeMutableRawBufferPointer(
+            mutating: UnsafeRawBufferPointer(writer.written))
+        unsafe text[text.count - 2] += UInt8(replicas)
+    }
+}
+
+extension CommitPoint {
+    func mustDelay(_ outcome: Outcome) -> Bool {
+        (waitsForDisk || outcome.needsSync) && outcome.position > synced
+    }
+}
+
+extension Store {
+    /// The error for a write whose table could not be created.
+    @inline(never)
+    mutating func tableRefusal(_ name: UnsafeRawBufferPointer, _ asker: Asker) -> Outcome {
+        guard unsafe mayWrite(inNew: name, asker) else {
+            return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
+        }
+        return .error(
+            .insufficientStorage,
+            "You have reached your limit of tables: put more keys into fewer tables, or ask the admin to create this one"
+        )
+    }
+
+    /// The reply to a write for which the journal has no room.
+    var journalRefusal: Outcome {
+        mutating get {
+            guard let journal = unsafe journal else {
+                return .error(.serviceUnavailable, "The node is still loading")
+            }
+            let trouble = unsafe journal.pointee.trouble ?? .full
+            return .error(.serviceUnavailable, trouble.sentence)
+        }
+    }
+}

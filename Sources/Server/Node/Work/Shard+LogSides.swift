@@ -1,0 +1,112 @@
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// A side record that remembers an append. `isCharged`: the quota may refuse a new one.
+typealias AppendNote = (name: [UInt8], last: LastAppend, isCharged: Bool)
+
+/// Writes to a log inside a step, and the side records by which it knows a repeated append.
+extension Shard {
+    /// Writes a log, with the entries at `places` of `body`. Returns its end.
+    @discardableResult
+    mutating func change(
+        _ write: LogWrite, _ places: [Range<Int>] = [],
+        of body: UnsafeRawBufferPointer = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    ) throws(DurableReply) -> LogOffset {
+        let limit = store.limits.valueBytesMax
+        if let long = places.first(where: { $0.count > limit }) {
+            throw .error(.contentTooLarge, .valueTooLong(long.count, max: limit))
+        }
+        let entries = places.map { unsafe NewLogEntry(.init(rebasing: body[$0])) }
+        let reply = store.writeLog(write, entries)
+        switch reply.status {
+        case .done: return reply.end
+        case .refused(let status): throw DurableReply(outcome(refused: status))
+        case .missingPage: throw .incomplete
+        case .wrongKind, .closed, .idTooSmall, .idsExhausted:
+            throw .error(.conflict, "The log takes no more entries")
+        }
+    }
+
+    mutating func side(_ name: [UInt8], of record: Record) -> [UInt8]? {
+        store.keyspace.side(named: name, of: Log(record)).map { unsafe Array($0.value) }
+    }
+
+    /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
+    mutating func setSide(
+        _ name: [UInt8], of key: Key, to value: [UInt8], isSequel: Bool = false
+    ) throws(DurableReply) {
+        let status = unsafe value.withUnsafeBytes { value in
+            var command = unsafe Command(
+                .put, key, by: .system, reach: .all, value: Value(.bytes, value))
+            command.isSequel = isSequel
+            return unsafe name.withUnsafeBytes {
+                unsafe store.changeSide($0, of: key, command).status
+            }
+        }
+        guard status == .created || status == .updated else {
+            throw DurableReply(outcome(refused: status))
+        }
+    }
+
+    /// Appends, and notes the log's new end in the sides, as one transaction.
+    mutating func change(
+        _ write: LogWrite, _ places: [Range<Int>], of body: UnsafeRawBufferPointer,
+        noting sides: [AppendNote]
+    ) throws(DurableReply) -> LogOffset {
+        // Nothing can undo the append, so the sides get their memory and journal room before it.
+        let began = store.beginLogWrites()
+        defer { store.endLogWrites(began) }
+        for (name, last, isCharged) in sides {
+            try reserveSide(name, of: write.key, last.stored.count, isCharged: isCharged)
+        }
+        var room = Store.journalBytes(changes: 2 * sides.count)
+        guard room == 0 || store.reserveJournal(room) else {
+            throw DurableReply(outcome(refused: .unwritable))
+        }
+        defer { store.releaseJournalRoom(room) }
+        let end = try unsafe change(write, places, of: body)
+        store.releaseJournalRoom(room)
+        room = 0
+        for case (let name, var last, _) in sides {
+            last.end = end
+            try setSide(name, of: write.key, to: last.stored, isSequel: true)
+        }
+        return end
+    }
+
+    /// Makes a side record so long that a value of `bytes` replaces it in place. What it says stays.
+    /// `isCharged`: the quota may refuse a new one.
+    private mutating func reserveSide(_ name: [UInt8], of key: Key, _ bytes: Int, isCharged: Bool)
+        throws(DurableReply)
+    {
+        let record = store.keyspace.get(key, at: turn.wallMs)
+        let old = record.flatMap { store.keyspace.side(named: name, of: Log($0)) }
+        // The head of a record grows by 8 bytes when it is first replaced.
+        if let old, old.valueCount >= bytes + (old.created == old.stamp ? 8 : 0) { return }
+        let last = old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
+        let value = last?.stored(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
+        try setSide(name, of: key, to: value, isSequel: old != nil || !isCharged)
+    }
+
+    mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
+        guard var last = side(name, of: record).flatMap(LastAppend.init(stored:)) else {
+            return nil
+        }
+        let log = Log(record)
+        last.isLost = last.closes && !log.isClosed
+        if last.end != log.end, last.end > log.start {
+            let state = store.seek(log, .after(last.end)).state
+            if state == .ahead || state == .gone { last.isLost = true }
+        }
+        return last
+    }
+}
+
+extension DurableReply {
+    init(_ outcome: Outcome) {
+        self.init(outcome.status, error: outcome.error)
+        if status == .serviceUnavailable, error != nil { self = with("Retry-After", "1") }
+    }
+}

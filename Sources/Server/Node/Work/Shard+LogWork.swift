@@ -1,0 +1,115 @@
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// A step of a Durable Streams request. A `TableWork` refers to it, and its ticket keeps it alive.
+/// Only one shard touches it at a time, and the mailboxes order them.
+final class LogStep {
+    /// False: the step must wait, and runs again.
+    let run: (inout Shard, TableWork, Key) -> Bool
+
+    init(_ run: @escaping (inout Shard, TableWork, Key) -> Bool) { self.run = run }
+}
+
+/// Work on a log: an append, a step, and the offset at which a reader would begin.
+extension Shard {
+    /// The table's rules, the owner and `If-Match` are checked by now. `command` has the key, the
+    /// writer's rights and the expiry.
+    @inline(never)
+    mutating func appendOutcome(
+        _ work: TableWork, _ command: borrowing Command, _ record: Record?
+    ) -> Outcome {
+        let options = work.appendOptions
+        var write = LogWrite(command.key, by: command.principal, reach: command.reach)
+        var retention = LogRetention()
+        if let record {
+            if options.isOnlyIfAbsent { return preconditionFailed(work, record) }
+            guard record.kind == .log else { return Self.noLog }
+            let log = Log(record)
+            guard log.holdsJSON else {
+                return .error(.conflict, "This is not a JSON log: append to it at /TABLE/log/KEY")
+            }
+            retention = log.retention
+        }
+        let type: StaticString = "application/json"
+        unsafe write.contentType = unsafe UnsafeRawBufferPointer(
+            start: type.utf8Start, count: type.utf8CodeUnitCount)
+        write.retention = options.retention(replacing: retention)
+        if work.ttlMs > 0 { write.expiry = command.expiry }
+        let reply = store.writeLog(write, unsafe NewLogEntry(work.value))
+        switch reply.status {
+        case .done:
+            return Outcome(status: .created, body: .offset(reply.end), position: reply.position)
+        case .wrongKind: return Self.noLog
+        case .closed: return .error(.conflict, "The log is closed: it takes no more entries")
+        case .idTooSmall, .idsExhausted:
+            return .error(.conflict, "The log has used the last possible Redis stream ID")
+        case .missingPage: return Self.incompleteLog
+        case .refused(let status): return outcome(refused: status)
+        }
+    }
+
+    /// A record, and for a log also the offset at which a subscription with `from` would begin, or
+    /// the number of entries after an offset.
+    @inline(never)
+    mutating func place(_ work: TableWork, _ key: Key) -> Outcome {
+        let stored = store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = readRefusal(work, stored) { return refusal }
+        guard let record = stored else { return .keyNotFound }
+        var found = Outcome.record(.ok, record)
+        if store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
+        guard record.kind == .log, let text = unsafe work.from else { return found }
+        if let offset = unsafe LogFrom.counted(text) {
+            guard let count = store.keyspace.count(in: Log(record), after: offset) else {
+                return Self.incompleteLog
+            }
+            found.body = .counted(record, count)
+            return found
+        }
+        guard let from = unsafe LogFrom(text) else { return found }
+        var cursor = store.seek(Log(record), from: from)
+        if cursor.state == .gone || cursor.state == .ahead {
+            cursor = store.seek(Log(record), from: .start)
+        }
+        guard cursor.state == .ready else { return Self.incompleteLog }
+        found.body = .placed(record, cursor.offset)
+        return found
+    }
+
+    /// Runs a step on the log's shard.
+    @inline(never)
+    mutating func runLogStep(_ work: TableWork, _ key: Key) -> Outcome {
+        guard let step = work.logStep else { return .keyNotFound }
+        guard step.run(&self, work, key) else { return .later }
+        var outcome = Outcome(status: .ok, body: .none)
+        // A write waits even if it changed nothing: the answer to a repetition confirms the original.
+        let record = work.kind == .get ? store.keyspace.get(key, at: turn.wallMs) : nil
+        if work.kind != .get || record.map({ store.commitPoint.mustDelay($0) }) == true {
+            outcome.position = store.keyspace.position
+        }
+        return outcome
+    }
+
+    private static var noLog: Outcome {
+        .error(.conflict, "The key holds a value that is not a log: delete it, or use another key")
+    }
+
+    private static var incompleteLog: Outcome {
+        var outcome = Outcome.error(
+            .serviceUnavailable, "A part of the log has not reached this node yet: try again")
+        outcome.extras.retryAfterS = 1
+        return outcome
+    }
+}
+
+extension Store {
+    mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
+        switch from {
+        case .start: seek(log, .start)
+        case .end: seek(log, .end)
+        case .last(let count): seek(log, .last(count))
+        case .after(let offset): seek(log, .after(offset))
+        }
+    }
+}

@@ -1,0 +1,62 @@
+import Keyspace
+import Wire
+
+/// A merge patch on a hash, which HTTP shows as an object of strings.
+extension Shard {
+    /// The encoding overhead of one field's edit, beyond its name and value.
+    private static var overheadBytes: Int { MemberEdits.bytesMax(name: 0) }
+
+    /// Gives fields other values, and removes those that the patch says are `null`. A number or an object
+    /// becomes its text, as a Redis client would write it.
+    mutating func patchFields(
+        _ command: consuming Command, _ patch: UnsafeRawBufferPointer
+    ) -> Outcome {
+        guard unsafe JSONKind(of: patch) == .object else {
+            return .error(
+                .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
+        }
+        // The shortest member has six bytes, with its comma.
+        let bytes = patch.count + (patch.count / 5 + 1) * Self.overheadBytes
+        let room = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes, alignment: 8)
+        let text = UnsafeMutableRawBufferPointer.allocate(byteCount: patch.count, alignment: 8)
+        defer {
+            unsafe room.deallocate()
+            unsafe text.deallocate()
+        }
+        var edits = unsafe MemberEdits(in: room)
+        var members = unsafe JSONMembers(patch)
+        reading: while true {
+            switch members.next() {
+            case .end: break reading
+            case .invalid(let offset, let reason):
+                return Outcome(status: .badRequest, body: .notJSON(offset, reason))
+            case .member(let member):
+                let name = unsafe UnsafeRawBufferPointer(rebasing: patch[member.name])
+                let value = unsafe UnsafeRawBufferPointer(rebasing: patch[member.value])
+                let nameCount = unsafe JSONString.decode(name, into: text) ?? 0
+                let field = unsafe UnsafeRawBufferPointer(rebasing: text[..<nameCount])
+                if unsafe JSONKind(of: value) == .null {
+                    unsafe edits.remove(field)
+                } else if unsafe JSONKind(of: value) == .string {
+                    let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
+                    let count = unsafe JSONString.decode(value, into: rest) ?? 0
+                    unsafe edits.put(field, UnsafeRawBufferPointer(rebasing: rest[..<count]))
+                } else {
+                    unsafe edits.put(field, value)
+                }
+            }
+        }
+        guard edits.count > 0 else {
+            command.kind = .get
+            var same = outcome(of: command)
+            same.status = .ok
+            return same
+        }
+        command.kind = .splice
+        command.value = unsafe Value(.hash, UnsafeRawBufferPointer(start: nil, count: 0))
+        unsafe command.splice.inserted = edits.bytes
+        var made = outcome(of: command)
+        if made.status == .created { made.status = .ok }
+        return made
+    }
+}

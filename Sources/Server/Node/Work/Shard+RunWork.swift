@@ -1,0 +1,307 @@
+import Buffers
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// Carries out work on a key of this shard, whichever protocol or node has asked for it.
+extension Shard {
+    /// Carries out work on a key of this shard. The outcome is valid until the next work. If it
+    /// says `mustWait`, the caller passes the work to `waitForRoom`.
+    mutating func runWork(_ work: TableWork) -> Outcome {
+        if followsWaitingWrite(work) { return .later }
+        var outcome = outcome(of: work)
+        outcome.table = work.table
+        if work.needsSync { outcome.needsSync = true }
+        if work.kind != .get {
+            announceChanges()
+            if store.limits.quota != nil {
+                if work.asker.isBackend {
+                    storeBackend(work.asker.principal)
+                } else {
+                    outcome.extras.quotaOwner = work.asker.principal.rawValue
+                }
+            }
+        }
+        if work.form == .value { showValue(&outcome, of: work) }
+        if outcome.recordShown?.1.mayBeLongText == true { render(&outcome, of: work) }
+        if work.form == .value, !work.isDraft, !outcome.mustWait { countUse(work, outcome) }
+        return outcome
+    }
+
+    @inline(always)
+    private mutating func outcome(of work: TableWork) -> Outcome {
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        if work.kind == .get {
+            return work.form.rawValue <= TableWork.Form.value.rawValue
+                ? read(work, key) : readUnusual(work, key)
+        }
+        store.keyspace.writer = work.asker
+        if work.kind.rawValue >= TableWork.Kind.logStep.rawValue {
+            if work.kind == .logStep { return runLogStep(work, key) }
+            if let refusal = readRefusal(work, store.keyspace.get(key, at: turn.wallMs)) {
+                return refusal
+            }
+            let count =
+                work.form == .total
+                ? 0 : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key)
+            return Outcome(status: .ok, body: .count(count + work.subscribersCounted))
+        }
+
+        // The reply contains the record, so there must be memory for it before anything is written.
+        if unsafe work.value.count > ReplyMemory.inlineBytesMax,
+            unsafe !clientMemory.hasRoom(work.value.count)
+        {
+            replyMemory.callForRoom()
+            return .error(.serviceUnavailable, Outcome.tooMuchHeld)
+        }
+        let record = store.keyspace.get(key, at: turn.wallMs)
+        let access = store.writing(work.table, work.asker)
+        if let refusal = accessRefusal(work, record, access) { return refusal }
+        if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
+            let refusal = conditionRefusal(work, record)
+        {
+            return refusal
+        }
+        if store.isHeldBack(work.asker), work.grows, !work.isDraft {
+            var outcome = Outcome.error(
+                .serviceUnavailable,
+                "Writes arrive faster than snapshots can compact the journal: try again")
+            outcome.extras.retryAfterS = 1
+            return outcome
+        }
+        var command = unsafe Command(
+            .put, key, by: work.asker.principal,
+            reach: access.reach(at: work.key, deletes: work.kind == .delete),
+            value: work.form == .record
+                ? Value(.json, work.value)
+                : Value(.bytes, work.value, contentType: work.contentType))
+        if work.ttlMs > 0 { command.expiry = .at(turn.wallMs + work.ttlMs) }
+        store.keyspace.sparesReserve = work.asker.rights.contains(.sparesReserve)
+        defer { store.keyspace.sparesReserve = false }
+        switch work.kind {
+        case .publish: return publish(work, isJSON: true)
+        case .check: return Outcome(status: .ok, body: .none)
+        case .get, .put, .logStep, .listeners: break
+        case .addUse: return addUse(work, command)
+        case .append: return appendOutcome(work, command, record)
+        case .delete: command.kind = .delete
+        case .patch:
+            guard let record else { return .keyNotFound }
+            // The reply contains the whole value, not only what the patch changes.
+            if let refusal = readRefusal(work, record) { return refusal }
+            guard mayPatch(record, work) else { return .later }
+            command.expiry = work.ttlMs > 0 ? command.expiry : .keep
+            return unsafe patch(command, record, work.value)
+        }
+        return outcome(of: command)
+    }
+
+    @inline(never)
+    private mutating func readUnusual(_ work: TableWork, _ key: Key) -> Outcome {
+        switch work.form {
+        case .place: place(work, key)
+        case .log: runLogStep(work, key)
+        default: showUsage(work, key)
+        }
+    }
+
+    private mutating func read(_ work: TableWork, _ key: Key) -> Outcome {
+        let stored = store.keyspace.get(key, at: turn.wallMs)
+        if let refusal = readRefusal(work, stored) { return refusal }
+        guard let record = stored else { return .keyNotFound }
+        // Non-public data is never compressed. The compressed length would reveal how much of it
+        // matches data that an attacker has placed beside it.
+        let isCompressible =
+            record.valueCount >= ReplyMemory.inlineBytesMax && store.shows(record, to: .nobody)
+        if let field = unsafe work.ifNoneMatch {
+            guard
+                let matches = unsafe EntityTag.matches(
+                    field.bytes, version: record.version, stamp: record.stamp)
+            else { return Self.malformedTag }
+            if matches {
+                var same = Outcome(
+                    status: .notModified, body: .none, tag: (record.version, record.stamp))
+                same.extras.isCompressible = isCompressible
+                unsafe same.extras.heldCoding = EntityTag.heldCoding(
+                    field.bytes, version: record.version, stamp: record.stamp)
+                return same
+            }
+        }
+        var found = Outcome.record(.ok, record)
+        found.extras.isCompressible = isCompressible
+        if store.commitPoint.mustDelay(record) {
+            found.position = store.keyspace.position
+        }
+        return found
+    }
+
+    /// Why the client may not read the key; nil if it may.
+    @inline(__always)
+    mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        let access = store.reading(work.table, work.asker)
+        if access.reach == .all { return nil }
+        let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key))
+        return isOpen ? nil : unseen(work, record)
+    }
+
+    @inline(never)
+    private mutating func unseen(_ work: TableWork, _ record: Record?) -> Outcome {
+        let rules = store.rules(of: work.table)
+        if rules.read == .open {
+            return .error(
+                work.asker.isSignedIn ? .forbidden : .unauthorized,
+                record?.owner.isPartOfNode == true
+                    ? "The node wrote this record: only the admin and backends see it until the table has a read rule"
+                    : "This record was imported, or written over RESP by the admin or without a login: only the admin sees it here until the table has a read rule"
+            )
+        }
+        guard work.asker.isSignedIn else {
+            return .error(
+                .unauthorized,
+                "This table is not public: send Authorization: Bearer TOKEN, from POST /auth/NAME or, if its rule is granted, one whose read list names the key"
+            )
+        }
+        return .error(.forbidden, Store.mayNotRead(rules, work.asker))
+    }
+
+    static var notOwner: StaticString {
+        "Another user owns this record: only its owner and the admin may change it"
+    }
+
+    private static var malformedTag: Outcome {
+        .error(
+            .badRequest,
+            "If-Match and If-None-Match take an ETag from a reply, a \"version\" in double quotes, or *"
+        )
+    }
+
+    /// Why the client may not write the key; nil if it may.
+    mutating func accessRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        accessRefusal(work, record, store.writing(work.table, work.asker))
+    }
+
+    @inline(always)
+    private mutating func accessRefusal(
+        _ work: TableWork, _ record: Record?, _ access: Access
+    ) -> Outcome? {
+        guard unsafe access.reach(at: work.key, deletes: work.kind == .delete) != .nothing else {
+            return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
+        }
+        if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
+        return nil
+    }
+
+    /// Why a precondition refuses a write; nil if all hold.
+    private mutating func conditionRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
+        if let field = unsafe work.ifMatch {
+            guard let matches = unsafe Self.matches(field, record, allowsWeak: false) else {
+                return Self.malformedTag
+            }
+            guard let record else {
+                return work.kind == .put
+                    ? .error(.preconditionFailed, "There is no such record") : .keyNotFound
+            }
+            if !matches { return preconditionFailed(work, record) }
+        }
+        if let field = unsafe work.ifNoneMatch {
+            guard let matches = unsafe Self.matches(field, record, allowsWeak: true) else {
+                return Self.malformedTag
+            }
+            if matches, let record { return preconditionFailed(work, record) }
+        }
+        return nil
+    }
+
+    /// Whether a condition field matches the record. Nil if the field is malformed, even if there
+    /// is no record: a malformed condition must not let a write pass.
+    private static func matches(
+        _ field: UnsafeRawBufferPointer, _ record: Record?, allowsWeak: Bool
+    ) -> Bool? {
+        unsafe EntityTag.matches(
+            field.bytes, version: record?.version ?? 0, stamp: record?.stamp ?? Stamp(rawValue: 0),
+            allowsWeak: allowsWeak)
+    }
+
+    /// The reply contains the present record if the client may read it.
+    mutating func preconditionFailed(_ work: TableWork, _ record: Record) -> Outcome {
+        guard store.shows(record, to: work.asker) else {
+            return .error(.preconditionFailed, "The record does not meet the precondition")
+        }
+        return .record(.preconditionFailed, record)
+    }
+
+    private mutating func patch(
+        _ command: consuming Command, _ record: Record, _ patch: UnsafeRawBufferPointer
+    ) -> Outcome {
+        if record.kind == .hash { return unsafe patchFields(command, patch) }
+        guard record.kind == .json, unsafe JSONKind(of: record.value) == .object else {
+            return .error(
+                .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
+            )
+        }
+        if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
+        let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value)
+        let room = UnsafeMutableRawBufferPointer.allocate(byteCount: most, alignment: 8)
+        defer { unsafe room.deallocate() }
+        switch unsafe JSONMergePatch.apply(patch, to: record.value, into: room) {
+        case .merged(let count):
+            guard count <= store.limits.valueBytesMax else {
+                return .error(
+                    .contentTooLarge, "The patched value would be longer than --max-value allows")
+            }
+            command.value = unsafe Value(.json, UnsafeRawBufferPointer(rebasing: room[..<count]))
+            var made = outcome(of: command)
+            if made.status == .created { made.status = .ok }
+            return made
+        case .tooLarge, .tooManyMembers:
+            return .error(.contentTooLarge, "The patch has too many fields: apply it in parts")
+        case .invalidPatch(let offset, let reason):
+            return Outcome(status: .badRequest, body: .notJSON(offset, reason))
+        case .invalidTarget:
+            return .error(
+                .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
+            )
+        }
+    }
+
+    mutating func outcome(of command: borrowing Command) -> Outcome {
+        let reply = store.change(command)
+        switch reply.status {
+        case .created, .updated, .found:
+            guard let record = reply.record else { return .keyNotFound }
+            // Every PUT answers 201, whether the key is new or not.
+            var made = Outcome.record(.created, record)
+            made.position = reply.position
+            made.needsSync = command.key.table < ReservedTable.count
+            return made
+        case .deleted:
+            return Outcome(
+                status: .ok, body: .text("{\"message\":\"Deleted locally\"}"),
+                position: reply.position)
+        default:
+            guard reply.status == .conditionFailed, let record = reply.record else {
+                return outcome(refused: reply.status)
+            }
+            return .record(.preconditionFailed, record)
+        }
+    }
+
+    @inline(never)
+    mutating func outcome(refused status: Reply.Status) -> Outcome {
+        switch status {
+        case .created, .updated, .found, .deleted, .missing: return .keyNotFound
+        case .notOwner:
+            return .error(.unauthorized, Self.notOwner)
+        case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
+        case .outOfMemory: return .outOfMemory
+        case .overQuota:
+            let owner = unsafe store.owners.name(of: store.ownerOverQuota.rawValue)
+            return unsafe Outcome(status: .insufficientStorage, body: .overQuota(owner))
+        case .tooLarge, .grownTooLarge:
+            return .error(
+                .contentTooLarge, "The key or the value is too long: see --max-value")
+        case .unwritable: return store.journalRefusal
+        }
+    }
+}

@@ -1,0 +1,94 @@
+import Storage
+import Cluster
+import Keyspace
+import Wire
+
+/// The result of `submit`.
+enum Submitted {
+    /// It was carried out on this shard, and the outcome may be sent now.
+    case done(Outcome)
+    /// The outcome will be delivered later, under the ticket.
+    case pending
+    /// The shard that has the key takes no more requests at the moment.
+    case busy
+}
+
+extension Shard {
+    /// Submits work for a cold path. `then` gets the answer after the commit point, or nil at once if
+    /// there is no room for the work. The result is false in that case.
+    @discardableResult
+    mutating func submit(_ work: TableWork, then: ((inout Shard, Answer?) -> Void)?) -> Bool {
+        if then == nil || mail.pending.hasFree {
+            let take = { (shard: inout Shard) -> UInt64 in
+                guard let then else { return PendingReplies.noTicket }
+                return shard.mail.pending.ticket(then: then)
+            }
+            switch submit(work, ticket: take) {
+            case .done(let outcome):
+                let ticket = take(&self)
+                postAnswer(outcome, to: number, ticket: ticket)
+                return true
+            case .pending: return true
+            case .busy: break
+            }
+        }
+        then?(&self, nil)
+        return false
+    }
+
+    /// Carries out work on one key, wherever the key lives. HTTP and WebSocket use it; commands of RESP
+    /// have `runAnywhere`, and plain reads a short way of their own (`askRead`).
+    ///
+    /// `ticket` is called only if the outcome comes later: from another shard or node, after a transaction that has
+    /// locked the key, once there is memory for the reply, or once the write is durable. `line` is the
+    /// connection of a client that may send conditions.
+    @inline(always)
+    mutating func submit(
+        _ work: TableWork, from line: Line? = nil, mayPass: Bool = true,
+        ticket: (inout Shard) -> UInt64
+    ) -> Submitted {
+        if store.isInCluster, mayPass, isPassed(work) {
+            return pass(work, from: line, ticket: ticket)
+        }
+        if let line, store.isInCluster {
+            if work.kind != .get, let refusal = writeRefusal { return .done(refusal) }
+            if needsAgreement(work) {
+                guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else {
+                    return .busy
+                }
+                propose(work, from: line, ticket: ticket(&self))
+                return .pending
+            }
+            switch work.readsFirst ? requestLease(for: work) : .here {
+            case .here: break
+            case .refused(let block):
+                Self.reportRefusal(block)
+                return .done(.refused(block))
+            case .waits:
+                guard mayWaitForCluster else { return .busy }
+                waitForLease(work, line, ticket: ticket(&self))
+                return .pending
+            }
+        }
+        let target = unsafe store.shard(of: work.key, in: work.table)
+        guard target == number else {
+            guard hasRoom(for: work, at: target) else { return .busy }
+            _ = post(work, to: target, ticket: ticket(&self))
+            return .pending
+        }
+        if hasLocks, mustWait(work.hash) {
+            waitForLock(work, ticket: ticket(&self))
+            return .pending
+        }
+        let outcome = runWork(work)
+        if outcome.mustWait {
+            waitForRoom(work, ticket: ticket(&self))
+            return .pending
+        }
+        if store.commitPoint.mustDelay(outcome) {
+            postAnswer(outcome, to: number, ticket: ticket(&self))
+            return .pending
+        }
+        return .done(outcome)
+    }
+}

@@ -1,0 +1,176 @@
+import Compression
+import HTTPAPI
+import Keyspace
+import Storage
+
+/// A request to the shard that owns a key: a command and its conditions. Only that shard can check
+/// the conditions, because only there nothing changes between the check and the write.
+///
+/// The bytes belong to the caller and are valid during the call. For another shard, they are copied
+/// into the message. If they are many, they get memory of their own that the message carries.
+@safe struct TableWork {
+    /// The numbers of kinds and forms travel between nodes.
+    enum Kind: UInt8 {
+        case get, put, patch, delete
+        /// Whether a put would be allowed: the first step of a put of many keys.
+        case check
+        /// Sends a message that is not stored to the key's listeners.
+        case publish
+        /// Adds counts to a user's usage history.
+        case addUse
+        /// Adds an entry to a log.
+        case append
+        /// A write of the Durable Streams protocol. This kind and the next are no plain writes, and
+        /// come last so that one comparison finds both.
+        case logStep
+        /// How many subscribers the key has.
+        case listeners
+    }
+
+    /// The format of the request's body and of the reply.
+    enum Form: UInt8 {
+        /// The record, as JSON.
+        case record
+        /// The value alone, as bytes: `/v1/kv`.
+        case value
+        /// A user's history, as `/usage` shows it.
+        case usageByHour, usageByDay, usageTotals
+        /// The record, with the offset in a log that `from` names.
+        case place
+        /// Nothing: `logStep` does the work, and keeps its result.
+        case log
+        /// For `listeners`: `subscribersCounted` alone, because it includes those of this node.
+        case total
+    }
+
+    /// What only some work needs. No work needs two of these, so they share one field, which keeps
+    /// the work and its message small. Only code that copies work uses the bytes.
+    @safe struct Argument {
+        enum Kind: UInt8 { case none, ifNoneMatch, from, appendOptions, logStep, subscribers }
+
+        var bytes = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var kind = Kind.none
+    }
+
+    var kind: Kind
+    var form = Form.record
+    /// The content type of the value, if the value is raw bytes.
+    var contentType = ContentTypes.unknown
+    /// The write is on the disk before the answer leaves, whatever `--fsync` says.
+    var needsSync = false
+    /// What `X-Consistency` asks for.
+    var consistency = TableConsistency.inherited
+    /// The work is a draft of a strong operation and may run again. So its usage is counted only
+    /// when it is answered.
+    var isDraft = false
+    /// The reply gives the length of its body, but no body.
+    var isHead = false
+    var asker = Asker.nobody
+    var table: TableNumber
+    var hash: UInt64
+    /// 0: the record does not expire.
+    var ttlMs: Int64 = 0
+    var key: UnsafeRawBufferPointer
+    /// What the work writes, adds or sends.
+    var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    /// The header field as it was sent; nil if it is absent.
+    var ifMatch: UnsafeRawBufferPointer? = nil
+    var argument = Argument()
+
+    /// Whether the work may need more memory.
+    var grows: Bool {
+        unsafe kind == .put || kind == .patch || kind == .append
+            || (kind == .logStep && !value.isEmpty)
+    }
+
+    /// Whether it is a write whose effect depends on the record that it finds.
+    var readsFirst: Bool {
+        unsafe kind == .patch || kind == .append || kind == .logStep
+            || (kind != .get && (ifMatch != nil || ifNoneMatch != nil))
+    }
+}
+
+/// The arguments by their names. Work refers to its argument, so a value is lent for one call.
+extension TableWork {
+    /// The header field as it was sent; nil if it is absent.
+    var ifNoneMatch: UnsafeRawBufferPointer? {
+        get { unsafe bytes(of: .ifNoneMatch) }
+        set { unsafe set(.ifNoneMatch, to: newValue) }
+    }
+
+    /// The text of a `LogFrom`, or of `LogFrom.counted`.
+    var from: UnsafeRawBufferPointer? {
+        get { unsafe bytes(of: .from) }
+        set { unsafe set(.from, to: newValue) }
+    }
+
+    var appendOptions: AppendOptions { load(.appendOptions) ?? AppendOptions() }
+
+    var logStep: LogStep? {
+        let step: Unmanaged<LogStep>? = unsafe load(.logStep)
+        return unsafe step?.takeUnretainedValue()
+    }
+
+    /// The subscribers that were counted before the work reached the key's shard.
+    var subscribersCounted: Int { load(.subscribers) ?? 0 }
+
+    func with<Value>(_ options: AppendOptions, _ body: (TableWork) -> Value) -> Value {
+        lend(options, as: .appendOptions, body)
+    }
+
+    /// The caller keeps the step alive until the work is answered.
+    func with<Value>(_ step: LogStep, _ body: (TableWork) -> Value) -> Value {
+        unsafe lend(Unmanaged.passUnretained(step), as: .logStep, body)
+    }
+
+    func with<Value>(subscribersCounted count: Int, _ body: (TableWork) -> Value) -> Value {
+        lend(count, as: .subscribers, body)
+    }
+
+    private func bytes(of kind: Argument.Kind) -> UnsafeRawBufferPointer? {
+        unsafe argument.kind == kind ? argument.bytes : nil
+    }
+
+    private mutating func set(_ kind: Argument.Kind, to bytes: UnsafeRawBufferPointer?) {
+        if let bytes = unsafe bytes {
+            argument = unsafe Argument(bytes: bytes, kind: kind)
+        } else if argument.kind == kind {
+            argument = Argument()
+        }
+    }
+
+    private func load<Plain: BitwiseCopyable>(_ kind: Argument.Kind) -> Plain? {
+        unsafe bytes(of: kind)?.loadUnaligned(as: Plain.self)
+    }
+
+    private func lend<Plain: BitwiseCopyable, Value>(
+        _ plain: Plain, as kind: Argument.Kind, _ body: (TableWork) -> Value
+    ) -> Value {
+        unsafe withUnsafeBytes(of: plain) { bytes in
+            var work = self
+            unsafe work.set(kind, to: bytes)
+            return body(work)
+        }
+    }
+}
+
+/// The optional header fields of a reply.
+struct AnswerExtras {
+    static var none: AnswerExtras { AnswerExtras() }
+
+    /// 0: the reply has no Retry-After field.
+    var retryAfterS: UInt32 = 0
+    /// The body contains a secret, so no cache may store it.
+    var noStore = false
+    /// The body is long and public, so it may be compressed.
+    var isCompressible = false
+    /// For 304: the content coding of the client's cached copy.
+    var heldCoding = ContentCoding.identity
+    /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
+    /// body in a sandbox.
+    var valueType: UInt16? = nil
+    /// The number of the owner whose quota the reply shows; 0: it shows none.
+    var quotaOwner: UInt32 = 0
+    /// For HEAD: the length of a long body that was not made.
+    var headLength: UInt32 = 0
+}

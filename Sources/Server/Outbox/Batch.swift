@@ -1,0 +1,119 @@
+import HTTPAPI
+import Keyspace
+import Wire
+
+/// A row of `needletail.outbox`.
+struct OutboxRow {
+    let number: UInt64
+    let verb: String
+    /// As bytes, because `String` takes two spellings of an accented letter for equal.
+    let topic: [UInt8]
+    /// Empty for a deletion, and for a value that was too long to be read.
+    let value: [UInt8]
+    var ttlMs: Int64 = 0
+    var keep: Int?
+
+    var kind: CallRun.Kind? {
+        switch verb {
+        case "put", "delete": .records
+        case "append": .entries
+        case "publish": .messages
+        default: nil
+        }
+    }
+
+    var table: [UInt8] { Array(topic.prefix { $0 != UInt8(ascii: "/") }) }
+    var key: [UInt8] { Array(topic.drop { $0 != UInt8(ascii: "/") }.dropFirst()) }
+
+    /// Why no node can apply it. The functions in SQL check topics too, but a row may be written
+    /// without them.
+    var fault: String? {
+        let table = table
+        guard kind != nil, (1...Key.bytesMax).contains(topic.count - table.count - 1),
+            unsafe table.withUnsafeBytes({
+                unsafe TableName.judge($0) == .good && !$0.elementsEqual(Tables.filesName)
+            })
+        else { return "The node does not take this verb or topic" }
+        if verb == "delete" { return nil }
+        if value.isEmpty { return "The value is longer than --max-value allows" }
+        guard
+            case .invalid(let offset, let reason) = unsafe value.withUnsafeBytes({
+                unsafe JSONValidator.validate($0)
+            })
+        else { return nil }
+        return ErrorText.notJSON(at: offset, reason).string
+    }
+}
+
+/// What the database has yet to learn about calls.
+struct Settlement {
+    /// These rows go. Those in `failures` move to `needletail.failed`.
+    var finished: [UInt64] = []
+    var failures: [(number: UInt64, reason: String)] = []
+    /// Topics that can't be written now, and the last reason.
+    var delayed: [[UInt8]] = []
+    var delay = ""
+
+    mutating func finish(_ number: UInt64, failure: String?) {
+        finished.append(number)
+        if let failure { failures.append((number, failure)) }
+    }
+}
+
+/// The calls of one read of the outbox. They are applied in rounds, and a round has one run for
+/// each key. So a call begins only when all earlier calls on its key are safe, or in its own step.
+struct Batch {
+    private var queues: [ArraySlice<OutboxRow>] = []
+    private(set) var settlement = Settlement()
+
+    var isFinished: Bool { queues.isEmpty }
+
+    /// `rows` are in the order of their numbers.
+    init(_ rows: [OutboxRow]) {
+        var places: [[UInt8]: Int] = [:]
+        for row in rows {
+            if let fault = row.fault {
+                settlement.finish(row.number, failure: fault)
+            } else if let place = places[row.topic] {
+                queues[place].append(row)
+            } else {
+                places[row.topic] = queues.count
+                queues.append([row])
+            }
+        }
+        // A put or a deletion makes a log forget its last number. So a batch, which a crash may
+        // repeat, has either these or appends for a key. The rest waits for the next batch.
+        queues = queues.map { queue in
+            let first = queue.first { $0.kind != .messages }?.kind
+            return queue.prefix { $0.kind == first || $0.kind == .messages }
+        }
+    }
+
+    var nextRound: [CallRun] {
+        queues.map { queue in
+            let first = queue[queue.startIndex]
+            var run = CallRun(
+                table: first.table, key: first.key, kind: first.kind ?? .records, keep: first.keep)
+            for row in queue.prefix(while: { $0.kind == run.kind && $0.keep == run.keep }) {
+                run.add(number: row.number, value: row.value, ttlMs: row.ttlMs)
+            }
+            return run
+        }
+    }
+
+    /// Takes a result for each run of `nextRound`. A key that made no progress is delayed.
+    mutating func finishRound(_ results: [RunResult]) {
+        for (place, result) in zip(queues.indices, results) {
+            if result.failures.isEmpty, let row = queues[place].first {
+                settlement.delayed.append(row.topic)
+                settlement.delay = result.delay
+                queues[place] = []
+            }
+            for failure in result.failures {
+                guard let row = queues[place].popFirst() else { break }
+                settlement.finish(row.number, failure: failure)
+            }
+        }
+        queues.removeAll(where: \.isEmpty)
+    }
+}

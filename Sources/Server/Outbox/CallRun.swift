@@ -1,0 +1,103 @@
+import Cluster
+
+/// Consecutive calls of one kind on one key. The key's shard carries them out in one step.
+public struct CallRun: Sendable {
+    /// The numbers travel between nodes.
+    public enum Kind: UInt8, Sendable { case records, entries, messages }
+
+    public struct Call: Sendable {
+        /// It rises with each call on a key, also after the database was restored.
+        public let number: UInt64
+        /// Where its value is in `values`. A deletion has none.
+        public let place: Range<Int>
+        /// 0: the record does not expire.
+        public let ttlMs: Int64
+    }
+
+    public let table: [UInt8]
+    public let key: [UInt8]
+    public let kind: Kind
+    /// How many entries the log keeps; nil leaves its limit as it is.
+    public let keep: Int?
+    public private(set) var calls: [Call] = []
+    public private(set) var values: [UInt8] = []
+
+    mutating func add(number: UInt64, value: some Sequence<UInt8>, ttlMs: Int64) {
+        let start = values.count
+        values += value
+        calls.append(Call(number: number, place: start..<values.count, ttlMs: ttlMs))
+    }
+}
+
+/// What became of a run's first calls. The others have to be sent again.
+public struct RunResult: Sendable {
+    /// For each finished call: nil if it is applied and safe, or why it can never be applied.
+    public var failures: [String?] = []
+    /// Why the next call can't be applied now.
+    public var delay = ""
+
+    public init(delay: String = "") { self.delay = delay }
+}
+
+extension CallRun {
+    /// `untilMs` is the deadline on the cluster's clock.
+    public static func pack(_ runs: [CallRun], untilMs: Int64) -> [UInt8] {
+        var packer = Packer()
+        packer.put(untilMs)
+        packer.put(UInt32(runs.count))
+        for run in runs {
+            packer.put(run.table)
+            packer.put(run.key)
+            packer.put(run.kind.rawValue)
+            packer.put(Int32(run.keep ?? -1))
+            packer.put(UInt32(run.calls.count))
+            for call in run.calls {
+                packer.put(call.number)
+                packer.put(Array(run.values[call.place]))
+                packer.put(call.ttlMs)
+            }
+        }
+        return packer.bytes
+    }
+
+    public static func unpack(_ bytes: [UInt8]) -> (runs: [CallRun], untilMs: Int64)? {
+        var from = Unpacker(bytes)
+        let untilMs = from.take(Int64.self)
+        var runs: [CallRun] = []
+        for _ in 0..<from.takeCount(bytesMin: 17) {
+            let (table, key) = (from.takeBytes(), from.takeBytes())
+            guard let kind = Kind(rawValue: from.take(UInt8.self)) else { return nil }
+            let keep = Int(from.take(Int32.self))
+            var run = CallRun(table: table, key: key, kind: kind, keep: keep < 0 ? nil : keep)
+            for _ in 0..<from.takeCount(bytesMin: 20) {
+                run.add(
+                    number: from.take(UInt64.self), value: from.takeBytes(),
+                    ttlMs: from.take(Int64.self))
+            }
+            runs.append(run)
+        }
+        return from.isWhole ? (runs, untilMs) : nil
+    }
+}
+
+extension RunResult {
+    public static func pack(_ results: [RunResult]) -> [UInt8] {
+        var packer = Packer()
+        for result in results {
+            packer.put(texts: result.failures.map { $0 ?? "" })
+            packer.put(result.delay)
+        }
+        return packer.bytes
+    }
+
+    public static func unpack(_ bytes: [UInt8], count: Int) -> [RunResult]? {
+        var from = Unpacker(bytes)
+        let results = (0..<count).map { _ in
+            var result = RunResult()
+            result.failures = from.takeTexts().map { $0.isEmpty ? nil : $0 }
+            result.delay = from.takeText()
+            return result
+        }
+        return from.isWhole ? results : nil
+    }
+}

@@ -1,0 +1,263 @@
+import Accounts
+import Glibc
+public import Machine
+public import Options
+import Synchronization
+
+/// The runs that a shard is to apply at the same time, and the way back for their results.
+public final class OutboxRound: Sendable {
+    public let runs: [CallRun]
+    /// No run may begin from this time of the monotonic clock on.
+    public let deadlineMs: UInt64
+    fileprivate let state: Guarded<(results: [RunResult], left: Int)>
+    private let waker: Waker
+
+    fileprivate init(_ runs: [CallRun], deadlineMs: UInt64, _ waker: Waker) {
+        (self.runs, self.deadlineMs, self.waker) = (runs, deadlineMs, waker)
+        let silent = RunResult(delay: "The write was not confirmed in time")
+        state = Guarded((Array(repeating: silent, count: runs.count), runs.count))
+    }
+
+    /// Reports the results of the runs at these places.
+    public func finish(_ places: [Int], _ results: [RunResult]) {
+        let isLast = state.withLock { state in
+            for (place, result) in zip(places, results) { state.results[place] = result }
+            state.left -= places.count
+            return state.left == 0
+        }
+        if isLast { waker.wake() }
+    }
+}
+
+/// The thread that reads the outbox of `OUTBOX_URL`. It has one batch in memory at a time.
+public final class OutboxReader: @unchecked Sendable {
+    /// What the reader needs of its node. These are called on the reader's thread.
+    public struct Host: Sendable {
+        let isReady: @Sendable () -> Bool
+        let isInCluster: @Sendable () -> Bool
+        let apply: @Sendable (OutboxRound) -> Void
+
+        public init(
+            isReady: @escaping @Sendable () -> Bool, isInCluster: @escaping @Sendable () -> Bool,
+            apply: @escaping @Sendable (OutboxRound) -> Void
+        ) {
+            (self.isReady, self.isInCluster, self.apply) = (isReady, isInCluster, apply)
+        }
+    }
+
+    /// The size of a batch. A longer value is a batch by itself.
+    private static let callsMax = 1000
+    private static let bytesMax = 1 << 20
+    /// A batch begins no more rounds after this time, so that newer calls get their turn.
+    private static let batchMs: UInt64 = 100
+    private static let reconnectAfterMs: UInt64 = 500
+    private static let stopMs: UInt64 = 3000
+    /// The calls of a long transaction are old when it commits, and that is no problem.
+    private static let lagGraceMs: UInt64 = 2000
+
+    private let postgres: Postgres
+    private let valueBytesMax: Int
+    private let log: Logger
+    private let waker: Waker
+    private let isStopping = Atomic(false)
+    private let hasStopped = Atomic(false)
+    /// When the oldest waiting call was made, on the wall clock; 0: none waits.
+    private let oldestMs = Atomic<UInt64>(0)
+
+    // Only the thread uses these.
+    private var state = ReaderState()
+    private var settlement = Settlement()
+    private var lastDelay = ""
+    private var lastFailure = ""
+    private var isLate = false
+    private var isShutOut = false
+
+    /// Loads libpq, and does not connect yet.
+    public init(_ url: Secret, valueBytesMax: Int, _ log: Logger) throws {
+        postgres = try Postgres(url, for: .outbox)
+        waker = try Waker.make()
+        (self.valueBytesMax, self.log) = (valueBytesMax, log)
+    }
+
+    /// The age of the oldest call that waits in the outbox.
+    public var lagMs: UInt64 {
+        let sinceMs = oldestMs.load(ordering: .relaxed)
+        return sinceMs == 0 ? 0 : max(Clock.wallMs(), sinceMs) - sinceMs
+    }
+
+    public func start(nodeID: String, _ host: Host) throws(SystemError) {
+        // A single node takes its own lease back at once. The last run of a member may still have
+        // writes on their way to other members.
+        let name = host.isInCluster() ? "\(nodeID) \(Clock.wallMs())" : nodeID
+        _ = try Thread.start(name: "outbox") { self.run(as: name, host) }
+    }
+
+    /// Finishes the batch and gives up the lease. Call it while the shards still work.
+    public func stop() {
+        isStopping.store(true, ordering: .sequentiallyConsistent)
+        waker.wake()
+        let endMs = Clock.monotonicMs() + Self.stopMs
+        while !hasStopped.load(ordering: .sequentiallyConsistent), Clock.monotonicMs() < endMs {
+            usleep(1000)
+        }
+    }
+
+    // MARK: The loop
+
+    private func run(as name: String, _ host: Host) {
+        var isLast = false
+        while !isLast {
+            isLast = isStopping.load(ordering: .sequentiallyConsistent)
+            do throws(Postgres.Failure) {
+                if postgres.socket < 0 {
+                    if isLast { break }
+                    try connect()
+                }
+                let mayRead = !isLast && host.isReady()
+                let hasCalls = try advance(as: name, mayRead: mayRead)
+                report(isShutOut: mayRead && !state.hasLease && !host.isInCluster())
+                if hasCalls {
+                    apply(Batch(try read()), host)
+                } else if !isLast {
+                    try awaitCalls()
+                }
+                recover()
+            } catch {
+                lose(error)
+                if !isLast { wait(ms: Self.reconnectAfterMs) }
+            }
+        }
+        postgres.disconnect()
+        hasStopped.store(true, ordering: .sequentiallyConsistent)
+    }
+
+    private func connect() throws(Postgres.Failure) {
+        try postgres.connect()
+        try Migrations.requireLatest(postgres)
+        try postgres.run(
+            """
+            SET statement_timeout = \(Postgres.timeoutMs - 1000);
+            SET default_transaction_isolation = 'read committed';
+            LISTEN needletail_outbox
+            """)
+    }
+
+    /// Tells the database what is finished, and keeps the lease. Returns whether calls are ready.
+    private func advance(as name: String, mayRead: Bool) throws(Postgres.Failure) -> Bool {
+        let (askedMs, hadLease) = (Clock.monotonicMs(), state.hasLease)
+        let request = state.request(at: askedMs, mayRead: mayRead)
+        _ = try postgres.takeNotifications()
+        let failures = settlement.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }
+        let delayed = settlement.delayed.map { Logger.quoted(String(decoding: $0, as: UTF8.self)) }
+        let rows = try postgres.run(
+            "SELECT * FROM needletail.outbox_advance($1, $2, $3, $4, $5, $6, $7)",
+            [
+                name, "\(request.leaseMs)", "\(Self.callsMax)", "\(request.retries)",
+                "{\(settlement.finished.map(String.init).joined(separator: ","))}",
+                "{\(failures.joined(separator: ","))}", "[\(delayed.joined(separator: ","))]",
+            ])
+        guard let row = rows.first, row.count == 5 else { throw postgres.unexpectedAnswer }
+        settlement = Settlement()
+        state.answered(
+            request, askedMs: askedMs, leaseLeftMs: UInt64(row[0]) ?? 0, isBehind: row[2] == "t")
+        if state.hasLease != hadLease { log.info("outbox", ("reading", "\(state.hasLease)")) }
+        report(lagMs: UInt64(row[3]) ?? 0, hasFailed: row[4] == "t")
+        return row[1] != "0"
+    }
+
+    private func read() throws(Postgres.Failure) -> [OutboxRow] {
+        try postgres.run(
+            "SELECT * FROM needletail.outbox_read($1, $2, $3)",
+            ["\(Self.callsMax)", "\(Self.bytesMax)", "\(valueBytesMax)"]
+        ).map { row throws(Postgres.Failure) in
+            guard row.count == 6, let number = UInt64(row[0]) else {
+                throw postgres.unexpectedAnswer
+            }
+            return OutboxRow(
+                number: number, verb: row[1], topic: Array(row[2].utf8), value: Array(row[3].utf8),
+                ttlMs: Int64(row[4]) ?? 0, keep: Int(row[5]))
+        }
+    }
+
+    private func apply(_ batch: consuming Batch, _ host: Host) {
+        let endMs = Clock.monotonicMs() + Self.batchMs
+        while !batch.isFinished, let deadlineMs = state.deadline(at: Clock.monotonicMs()) {
+            let round = OutboxRound(batch.nextRound, deadlineMs: deadlineMs, waker)
+            host.apply(round)
+            while round.state.withLock({ $0.left > 0 }), case let nowMs = Clock.monotonicMs(),
+                nowMs < deadlineMs + ReaderState.marginMs
+            {
+                wait(ms: deadlineMs + ReaderState.marginMs - nowMs)
+            }
+            batch.finishRound(round.state.withLock { $0.results })
+            if Clock.monotonicMs() >= endMs { break }
+        }
+        settlement = batch.settlement
+        state.finished(settlement, at: Clock.monotonicMs(), isInCluster: host.isInCluster())
+        if !settlement.delayed.isEmpty, settlement.delay != lastDelay {
+            lastDelay = settlement.delay
+            log.warn("outbox calls wait", ("why", lastDelay))
+        }
+    }
+
+    private func awaitCalls() throws(Postgres.Failure) {
+        let pauseMs = state.pauseMs(at: Clock.monotonicMs())
+        guard state.hasLease else { return wait(ms: pauseMs) }
+        // The last statement may have read a notification from the socket.
+        if try !postgres.takeNotifications() { wait(ms: pauseMs, orFor: postgres.socket) }
+    }
+
+    private func wait(ms: UInt64, orFor socket: Int32 = -1) {
+        var wanted = [waker.descriptor, socket].map {
+            pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
+        }
+        guard unsafe poll(&wanted, 2, Int32(ms)) > 0, wanted[0].revents != 0 else { return }
+        var count: UInt64 = 0
+        _ = unsafe Glibc.read(wanted[0].fd, &count, 8)
+    }
+
+    // MARK: Problems
+
+    /// Anybody may read a problem's message, so only the log has the database's own words.
+    private func lose(_ failure: Postgres.Failure) {
+        postgres.disconnect()
+        guard failure.description != lastFailure else { return }
+        lastFailure = failure.description
+        log.error("outbox away", ("error", lastFailure))
+        let isOther = failure.isAboutVersion
+        problems.set(
+            .outboxNotMigrated,
+            isOther ? "The database of OUTBOX_URL lacks this version's functions." : nil)
+        problems.set(.outboxAway, isOther ? nil : "The outbox in PostgreSQL can't be read.")
+    }
+
+    /// Only a whole turn of the loop shows that the outbox can be read again.
+    private func recover() {
+        guard !lastFailure.isEmpty else { return }
+        lastFailure = ""
+        problems.end(.outboxNotMigrated)
+        problems.end(.outboxAway)
+    }
+
+    /// A single node never gets the calls that another reads. The lease of a dead one ends by itself.
+    private func report(isShutOut: Bool) {
+        guard isShutOut != self.isShutOut else { return }
+        self.isShutOut = isShutOut
+        problems.set(
+            .outboxTaken, isShutOut ? "Another node takes the calls from PostgreSQL." : nil,
+            afterMs: 2 * ReaderState.leaseMs)
+    }
+
+    private func report(lagMs: UInt64, hasFailed: Bool) {
+        oldestMs.store(lagMs == 0 ? 0 : Clock.wallMs() &- lagMs, ordering: .relaxed)
+        if lagMs == 0 { lastDelay = "" }
+        if isLate != (lagMs > Problem.stallMs) {
+            isLate.toggle()
+            problems.set(
+                .outboxBehind, isLate ? "Calls have waited in PostgreSQL for over 30 s." : nil,
+                afterMs: Self.lagGraceMs)
+        }
+        problems.set(
+            .outboxFailed, hasFailed ? "Calls from PostgreSQL could not be applied." : nil)
+    }
+}

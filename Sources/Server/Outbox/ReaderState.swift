@@ -1,0 +1,87 @@
+/// When a reader may write, and what it asks of the database. Times are on the monotonic clock.
+///
+/// Every write has a deadline inside the lease, which the key's shard checks. The reader goes on
+/// only when a write is answered or its deadline has passed. So no write overtakes a later one,
+/// even that of a reader which was frozen and replaced.
+struct ReaderState {
+    /// The database renews the lease when a fifth of it is used.
+    static let leaseMs: UInt64 = 5000
+    /// How long a write may take to begin. It bounds how long one key delays the others.
+    static let roundMs: UInt64 = 2000
+    /// After a deadline: for the answer's way back, and for another node whose clock is behind.
+    static let marginMs: UInt64 = 500
+    /// Without a notification, a change arrives within 0.2 s.
+    static let pollMs: UInt64 = 150
+    private static let standbyPollMs: UInt64 = 500
+    private static let retryMs: ClosedRange<UInt64> = 25...2000
+    /// How long a backlog may keep delayed keys waiting, and how long a member reads in vain before
+    /// it lets another try.
+    private static let patienceMs: UInt64 = 10_000
+
+    struct Request: Equatable {
+        /// 0 gives the lease up.
+        var leaseMs: UInt64
+        /// The delayed keys are tried again.
+        var retries: Bool
+    }
+
+    private var leaseEndMs: UInt64 = 0
+    /// An earlier run of this node may have left delayed keys.
+    private var retryAtMs: UInt64? = 0
+    private var retryPauseMs = retryMs.lowerBound
+    private var hasRetried = false
+    private var isBehind = false
+    private var stuckSinceMs: UInt64?
+    private var restsUntilMs: UInt64 = 0
+
+    var hasLease: Bool { leaseEndMs > 0 }
+
+    /// `mayRead`: the node is ready, and is not stopping.
+    func request(at nowMs: UInt64, mayRead: Bool) -> Request {
+        // Delayed calls are the oldest, so each retry would start the backlog from the beginning.
+        let dueMs = retryAtMs.map { isBehind ? $0 + Self.patienceMs : $0 }
+        return Request(
+            leaseMs: mayRead && nowMs >= restsUntilMs ? Self.leaseMs : 0,
+            retries: nowMs >= dueMs ?? .max)
+    }
+
+    /// The database has answered a request that was made at `askedMs`.
+    mutating func answered(
+        _ request: Request, askedMs: UInt64, leaseLeftMs: UInt64, isBehind: Bool
+    ) {
+        leaseEndMs = leaseLeftMs > 0 ? askedMs + leaseLeftMs : 0
+        self.isBehind = isBehind
+        hasRetried = request.retries
+        if request.retries { retryAtMs = nil }
+        if retryAtMs == nil, !request.retries || !hasLease { stuckSinceMs = nil }
+    }
+
+    /// The deadline of a round that begins now; nil if too little of the lease is left.
+    func deadline(at nowMs: UInt64) -> UInt64? {
+        nowMs + Self.roundMs + Self.marginMs < leaseEndMs ? nowMs + Self.roundMs : nil
+    }
+
+    mutating func finished(_ settlement: Settlement, at nowMs: UInt64, isInCluster: Bool) {
+        let hasProgress = !settlement.finished.isEmpty
+        if hasProgress { stuckSinceMs = nil }
+        if hasRetried, hasProgress || settlement.delayed.isEmpty {
+            retryPauseMs = Self.retryMs.lowerBound
+        }
+        guard !settlement.delayed.isEmpty else { return }
+        if retryAtMs == nil {
+            retryAtMs = nowMs + retryPauseMs
+            retryPauseMs = min(2 * retryPauseMs, Self.retryMs.upperBound)
+        }
+        guard isInCluster, !hasProgress else { return }
+        stuckSinceMs = stuckSinceMs ?? nowMs
+        if nowMs >= (stuckSinceMs ?? nowMs) + Self.patienceMs {
+            (restsUntilMs, stuckSinceMs) = (nowMs + 2 * Self.standbyPollMs, nil)
+        }
+    }
+
+    /// How long to wait when there is nothing to apply.
+    func pauseMs(at nowMs: UInt64) -> UInt64 {
+        guard hasLease else { return Self.standbyPollMs }
+        return min(Self.pollMs, max(retryAtMs ?? .max, nowMs) - nowMs)
+    }
+}

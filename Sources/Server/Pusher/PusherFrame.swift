@@ -1,0 +1,99 @@
+/// The protocol's own messages to a client.
+enum PusherFrame {
+    /// After so many silent seconds a client sends `pusher:ping`. The node's own pings do not count,
+    /// because a browser does not show them.
+    private static let activityTimeoutS = 120
+
+    static let pong = event("pusher:pong", data: .emptyObject)
+
+    static func established(_ socket: SocketID) -> [UInt8] {
+        let data = JSONText([
+            "socket_id": JSONText(string: socket.text),
+            "activity_timeout": JSONText(activityTimeoutS),
+        ])
+        return event("pusher:connection_established", data: data)
+    }
+
+    static func signedIn(_ userData: [UInt8]) -> [UInt8] {
+        event("pusher:signin_success", data: JSONText(["user_data": JSONText(string: userData)]))
+    }
+
+    static func subscribed(_ channel: ChannelName, data: JSONText = .emptyObject) -> [UInt8] {
+        event("pusher_internal:subscription_succeeded", on: channel, data: data)
+    }
+
+    static func added(_ user: [UInt8], _ info: JSONText, to channel: ChannelName) -> [UInt8] {
+        event("pusher_internal:member_added", on: channel, data: Member(user, info).value)
+    }
+
+    static func removed(_ user: [UInt8], from channel: ChannelName) -> [UInt8] {
+        let data = JSONText(["user_id": JSONText(string: user)])
+        return event("pusher_internal:member_removed", on: channel, data: data)
+    }
+
+    static func cacheMiss(_ channel: ChannelName) -> [UInt8] {
+        event("pusher:cache_miss", on: channel, data: .emptyObject)
+    }
+
+    /// The one message whose data is an object, and no string.
+    static func error(_ message: String, code: Int? = nil) -> [UInt8] {
+        let data = JSONText([
+            "code": code.map(JSONText.init) ?? .null, "message": JSONText(string: message.utf8),
+        ])
+        return JSONText(["event": JSONText(string: "pusher:error".utf8), "data": data]).bytes
+    }
+
+    /// SDKs hand this to the channel's own error callback, which `pusher:error` does not reach.
+    static func refused(_ name: [UInt8], _ message: String, status: Int) -> [UInt8] {
+        let data = JSONText([
+            "type": JSONText(string: (status == 401 ? "AuthError" : "SubscriptionError").utf8),
+            "error": JSONText(string: message.utf8), "status": JSONText(status),
+        ])
+        return JSONText([
+            "event": JSONText(string: "pusher:subscription_error".utf8),
+            "channel": JSONText(string: name), "data": JSONText(string: data.bytes),
+        ]).bytes
+    }
+
+    private static func event(_ name: String, on channel: ChannelName? = nil, data: JSONText)
+        -> [UInt8]
+    {
+        JSONText([
+            "event": JSONText(string: name.utf8),
+            "channel": channel.map { JSONText(string: $0.bytes) },
+            "data": JSONText(string: data.bytes),
+        ]).bytes
+    }
+}
+
+/// Why the node closes a connection. Below 4100 a client stays away, from 4100 it comes back after a
+/// pause, and from 4200 at once.
+public enum PusherClose: Equatable, Sendable {
+    case unknownApp, unknownProtocol, terminated, overCapacity, missedEvents, draining
+
+    public var code: UInt16 {
+        switch self {
+        case .unknownApp: 4001
+        case .unknownProtocol: 4007
+        case .terminated: 4009
+        case .overCapacity, .missedEvents: 4100
+        case .draining: 4200
+        }
+    }
+
+    public var reason: StaticString {
+        switch self {
+        case .unknownApp: "No app has this key: see PUSHER_APP_KEY"
+        case .unknownProtocol: "The node supports protocol versions 5 to 7"
+        case .terminated: "The app has ended this user's connections"
+        case .overCapacity: "The node can't serve this connection now"
+        case .missedEvents: "The connection has fallen behind, and has missed events"
+        case .draining: "The node is draining"
+        }
+    }
+
+    /// Some SDKs look only at this message, and would reconnect for ever without it.
+    public var frame: [UInt8]? {
+        code < 4100 ? PusherFrame.error("\(reason)", code: Int(code)) : nil
+    }
+}

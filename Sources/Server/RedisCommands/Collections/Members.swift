@@ -1,0 +1,282 @@
+import Buffers
+import Keyspace
+import Storage
+import Wire
+
+/// Code shared by hashes, sets and sorted sets: lookup, editing and iteration.
+extension Call {
+    // MARK: Finding
+
+    /// The key's collection, or an empty one if the key does not exist. nil: the error has been
+    /// written.
+    @inline(__always)
+    func lookMembers(_ key: UnsafeRawBufferPointer, _ kind: ValueKind) -> Members? {
+        switch unsafe look(key) {
+        case .refused: return nil
+        case .missing: return Members(none: kind)
+        case .record(let record):
+            guard record.kind == kind else {
+                out.error(RedisError.wrongType)
+                return nil
+            }
+            return unsafe Members(record.value)
+        }
+    }
+
+    /// The key's collection of any kind, also if another shard lent it. This does not check the
+    /// client's access. nil: the key holds no collection.
+    func peekMembers(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
+        guard let value = unsafe peek(key, table), value.kind.hasMembers else { return nil }
+        return unsafe Members(value.bytes)
+    }
+
+    /// The key's value, also if another shard lent it. This does not check the client's access.
+    func peek(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Value? {
+        if let block = unsafe scratch.lent?.block(of: key) {
+            return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
+        }
+        guard key.count <= Key.bytesMax else { return nil }
+        let key = unsafe Key(table, key, store.keyspace.hashing)
+        return store.keyspace.get(key, at: store.wallMs).map { unsafe Value($0.kind, $0.value) }
+    }
+
+    // MARK: Changing
+
+    /// A buffer outside the arena, large enough for edits with all words from position `first` on.
+    @unsafe
+    func editsRoom(from first: Int) -> UnsafeMutableRawBufferPointer {
+        var bytes = 0
+        for place in first..<words.count {
+            bytes += unsafe MemberEdits.bytesMax(name: words[place].count)
+        }
+        return unsafe editsRoom(bytes)
+    }
+
+    @unsafe
+    func editsRoom(_ bytes: Int) -> UnsafeMutableRawBufferPointer {
+        return unsafe scratch.value.take(bytes)
+    }
+
+    /// The reply to a command that changes nothing. A client that may not change the key must learn
+    /// nothing about its members from the reply.
+    func replyUnchanged(_ key: UnsafeRawBufferPointer) {
+        guard unsafe mayOverwrite(key) else { return out.error(RedisError.noPermission) }
+        out.integer(0)
+    }
+
+    /// Applies edits to a key's collection and returns the new member count. nil: the edits were
+    /// refused, and the error has been written.
+    @discardableResult
+    func edit(
+        _ key: UnsafeRawBufferPointer, _ kind: ValueKind, _ edits: borrowing MemberEdits,
+        _ event: KeyEvent?, isSequel: Bool = false
+    ) -> Int? {
+        var command = unsafe command(.splice, key, value: Value(kind, noBytes))
+        unsafe command.splice.inserted = edits.bytes
+        command.isSequel = isSequel
+        guard let reply = outcome(ofWriting: command, event: event) else { return nil }
+        guard reply.status != .deleted else {
+            unsafe note(.del, key)
+            return 0
+        }
+        return reply.record.map { unsafe Members($0.value).count } ?? 0
+    }
+
+    // MARK: Walking
+
+    /// The longest member that is compared with a pattern. The matcher needs 32 bytes for each of
+    /// its bytes.
+    private static let matchedBytesMax = 64 * 1024
+    /// A scan returns early after this much work, which takes a few milliseconds. A unit is about
+    /// one byte copied.
+    private static let scanWorkMax = 4 << 20
+    /// MATCH fails after this much work in one call.
+    private static let matchWorkMax = 20 << 20
+    /// The work to visit one member, apart from its bytes.
+    private static let workPerMember = 128
+
+    /// The work to compare one byte of a name. It grows with the pattern's length.
+    private static func matchWork(patternBytes: Int) -> Int { 8 + patternBytes / 16 }
+
+    @safe private struct ScanOptions {
+        var pattern: UnsafeRawBufferPointer?
+        var count: Int64 = 10
+        var hasValues: Bool
+    }
+
+    /// HSCAN, SSCAN and ZSCAN.
+    func scanMembers(_ kind: ValueKind) {
+        guard let cursor = unsafe ScanCursor.number(words[2]) else {
+            return out.error("ERR invalid cursor")
+        }
+        guard let members = unsafe lookMembers(words[1], kind) else { return }
+        let start = out.count
+        // Redis looks up the key first, and checks the options only if the key exists.
+        if members.isEmpty { return out.insertScanHead(cursor: 0, 0, at: start) }
+        guard var options = scanOptions(kind) else { return }
+        var found = 0
+        let nowMs = store.wallMs
+        let workPerByte = unsafe options.pattern.map { Self.matchWork(patternBytes: $0.count) } ?? 1
+        var (next, work, written) = (cursor, 0, 0)
+        var hasFailed = false
+        // The cursor can only stop between pages, and one page may refer to 200 long members.
+        repeat {
+            next = members.scan(next, count: 1) { member in
+                options.count -= 1
+                work += unsafe Self.workPerMember + member.name.count * workPerByte
+                if hasFailed || member.isExpired(at: nowMs) { return }
+                if let pattern = unsafe options.pattern {
+                    if let refusal = Self.refusalToMatch(member, work: work) {
+                        out.replace(from: start, withError: refusal)
+                        hasFailed = true
+                        return
+                    }
+                    guard unsafe Glob.matches(pattern, member.name) else { return }
+                }
+                unsafe out.bulk(member.name)
+                if options.hasValues, kind == .hash { unsafe out.bulk(member.value) }
+                if options.hasValues, kind == .sortedSet {
+                    unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) }
+                }
+                found += options.hasValues ? 2 : 1
+                written += unsafe member.value.count
+            }
+        } while next != 0 && options.count > 0 && work + written < Self.scanWorkMax && !hasFailed
+        if hasFailed { return }
+        out.insertScanHead(cursor: next, found, at: start)
+    }
+
+    /// Estimates how many microseconds one call of a scan takes.
+    func effortOfScan() -> Int {
+        guard let members = unsafe peekMembers(words[1], context.table) else { return 1 }
+        var (wanted, workPerByte) = (Int64(0), 1)
+        // A pattern may look like an option, so the most costly reading counts.
+        for place in 3..<max(3, words.count - 1) {
+            let value = unsafe words[place + 1]
+            if unsafe words[place].isOption("count") {
+                wanted = unsafe max(wanted, RESPNumber.integer(value) ?? 0)
+            } else if unsafe words[place].isOption("match") {
+                workPerByte = max(workPerByte, Self.matchWork(patternBytes: value.count))
+            }
+        }
+        // A call visits at least one page.
+        let visited = min(members.count, max(Int(wanted), MemberBuffer.flatCountMax))
+        let bytes = members.bytes / max(1, members.count)
+        return min(visited * (Self.workPerMember + bytes * workPerByte), Self.matchWorkMax) / 1000
+    }
+
+    private static func refusalToMatch(_ member: Member, work: Int) -> StaticString? {
+        if unsafe member.name.count > matchedBytesMax {
+            return "ERR a member is too long for MATCH, at most 64 KiB: scan without it"
+        }
+        guard work > matchWorkMax else { return nil }
+        return "ERR MATCH would take too long: use a shorter pattern, or scan without it"
+    }
+
+    /// nil: the error has been written.
+    private func scanOptions(_ kind: ValueKind) -> ScanOptions? {
+        func refuse(_ text: StaticString) -> ScanOptions? {
+            out.error(text)
+            return nil
+        }
+        var options = unsafe ScanOptions(hasValues: kind != .set)
+        var place = 3
+        while place < words.count {
+            if unsafe words[place].isOption("novalues") {
+                guard kind == .hash else {
+                    return refuse("ERR NOVALUES option can only be used in HSCAN")
+                }
+                options.hasValues = false
+                place += 1
+                continue
+            }
+            guard place + 1 < words.count else { return refuse(RedisError.syntax) }
+            let value = unsafe words[place + 1]
+            if unsafe words[place].isOption("count") {
+                guard let count = unsafe integer(value) else { return nil }
+                guard count >= 1 else { return refuse(RedisError.syntax) }
+                options.count = count
+            } else if unsafe words[place].isOption("match") {
+                guard value.count <= Key.bytesMax else { return refuse(RedisError.longPattern) }
+                // A lone `*` must also match the empty name. The glob matcher would not match it,
+                // just as in Redis.
+                let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
+                unsafe options.pattern = isAll ? nil : value
+            } else {
+                return refuse(RedisError.syntax)
+            }
+            place += 2
+        }
+        return options
+    }
+
+    // MARK: Random members
+
+    /// The most members that a command may draw with repetition. The shard does nothing else
+    /// meanwhile.
+    private static var drawsMax: Int64 { 1 << 20 }
+
+    /// Runs HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
+    func randomMembers(_ kind: ValueKind) {
+        guard words.count > 2 else {
+            guard let members = unsafe lookMembers(words[1], kind) else {
+                return
+            }
+            guard !members.isEmpty else { return out.null() }
+            return unsafe out.bulk(members.member(at: Int.random(in: 0..<members.count)).name)
+        }
+        guard let count = unsafe integer(words[2]) else { return }
+        guard count != .min else {
+            return out.error(
+                "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807"
+            )
+        }
+        var withMore = false
+        if words.count > 3 {
+            let option: StaticString = kind == .hash ? "withvalues" : "withscores"
+            guard kind != .set, words.count == 4, unsafe words[3].isOption(option) else {
+                return out.error(RedisError.syntax)
+            }
+            withMore = true
+            guard abs(count) <= Int64.max / 2 else { return out.error("ERR value is out of range") }
+        }
+        guard let members = unsafe lookMembers(words[1], kind) else { return }
+        guard !members.isEmpty, count != 0 else { return out.array(0) }
+        let isPair = withMore && out.version == 3
+        func write(_ member: Member) {
+            if isPair { out.array(2) }
+            unsafe out.bulk(member.name)
+            guard withMore else { return }
+            if kind == .hash { unsafe out.bulk(member.value) } else { out.double(member.score) }
+        }
+        if count < 0 {
+            // The same member may be drawn more than once.
+            guard -count <= Self.drawsMax else {
+                return out.error("ERR value is out of range, at most 1048576 members are returned")
+            }
+            out.array(Int(-count) * (withMore && !isPair ? 2 : 1))
+            for _ in 0..<Int(-count) {
+                write(members.member(at: Int.random(in: 0..<members.count)))
+            }
+            return
+        }
+        let wanted = Int(min(count, Int64(members.count)))
+        out.array(wanted * (withMore && !isPair ? 2 : 1))
+        for rank in Self.randomRanks(wanted, of: members.count) {
+            write(members.member(at: rank))
+        }
+    }
+
+    /// Distinct random numbers below a limit, in the order in which they are drawn.
+    static func randomRanks(_ count: Int, of limit: Int) -> [Int] {
+        if count * 2 >= limit { return Array((0..<limit).shuffled().prefix(count)) }
+        var seen = Set<Int>()
+        var ranks: [Int] = []
+        ranks.reserveCapacity(count)
+        while ranks.count < count {
+            let rank = Int.random(in: 0..<limit)
+            if seen.insert(rank).inserted { ranks.append(rank) }
+        }
+        return ranks
+    }
+}

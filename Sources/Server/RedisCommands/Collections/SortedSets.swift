@@ -1,0 +1,491 @@
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// Sorted set commands, as in Redis.
+extension Call {
+    func readScores() {
+        var range: SortedSetRange? = nil
+        if facts.command == .zcount || facts.command == .zlexcount {
+            range = unsafe self.range(facts.command == .zcount ? .score : .name, words[2], words[3])
+            guard range != nil else { return }
+        }
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        switch facts.command {
+        case .zcard: out.integer(members.count)
+        case .zscore: writeScore(unsafe members.score(of: words[2]))
+        case .zmscore:
+            out.array(words.count - 2)
+            for place in 2..<words.count {
+                writeScore(unsafe members.score(of: words[place]))
+            }
+        case .zrank, .zrevrank:
+            guard words.count <= 4 else { return out.wrongArity(facts.command) }
+            let hasScore = words.count == 4
+            if hasScore, unsafe !words[3].isOption("withscore") {
+                return out.error(RedisError.syntax)
+            }
+            guard let rank = unsafe members.rank(of: words[2]) else {
+                return hasScore ? out.nullArray() : out.null()
+            }
+            if hasScore { out.array(2) }
+            out.integer(facts.command == .zrank ? rank : members.count - 1 - rank)
+            if hasScore { writeScore(unsafe members.score(of: words[2])) }
+        default: out.integer(range?.ranks(in: members).count ?? 0)
+        }
+    }
+
+    private func writeScore(_ score: Double?) {
+        if let score { out.double(score) } else { out.null() }
+    }
+
+    // MARK: Ranges
+
+    /// How many members a command on one collection returns or removes; nil: all of them.
+    func reach(in members: Members) -> Int? {
+        // The command has not checked the type yet, and other collections have no scores to read.
+        guard members.kind == .sortedSet else { return nil }
+        let kind = fixedRange(facts.command).kind
+        switch facts.command {
+        case .zrange:
+            var by = SortedSetRange.Kind.rank
+            for place in 4..<words.count {
+                if unsafe words[place].isOption("byscore") { by = .score }
+                if unsafe words[place].isOption("bylex") { by = .name }
+            }
+            return unsafe reach(by, words[2], words[3], members)
+        default:
+            guard let kind else { return nil }
+            return unsafe reach(kind, words[2], words[3], members)
+        }
+    }
+
+    private func reach(
+        _ kind: SortedSetRange.Kind, _ first: UnsafeRawBufferPointer,
+        _ last: UnsafeRawBufferPointer, _ members: Members
+    ) -> Int {
+        guard let range = unsafe SortedSetRange(kind, first, last) else { return 1 }
+        var count = range.ranks(in: members).count
+        // In reverse order, the upper bound comes first.
+        if kind != .rank, let other = unsafe SortedSetRange(kind, last, first) {
+            count = max(count, other.ranks(in: members).count)
+        }
+        for place in 4..<max(4, words.count - 2) where unsafe words[place].isOption("limit") {
+            let limit = unsafe RESPNumber.integer(words[place + 2]) ?? 0
+            return limit < 0 ? count : min(count, Int(min(limit, 1 << 30)))
+        }
+        return count
+    }
+
+    /// Parses a range. nil: the bounds are invalid, and the error has been written.
+    private func range(
+        _ kind: SortedSetRange.Kind, _ first: UnsafeRawBufferPointer, _ last: UnsafeRawBufferPointer
+    ) -> SortedSetRange? {
+        if let range = unsafe SortedSetRange(kind, first, last) { return range }
+        switch kind {
+        case .rank: out.error(RedisError.notInteger)
+        case .score: out.error("ERR min or max is not a float")
+        case .name: out.error("ERR min or max not valid string range item")
+        }
+        return nil
+    }
+
+    /// The range options that a command's name implies.
+    private func fixedRange(_ command: RESPCommand) -> (
+        kind: SortedSetRange.Kind?, isReversed: Bool?
+    ) {
+        switch command {
+        case .zrevrange: (.rank, true)
+        case .zremrangebyrank: (.rank, false)
+        case .zremrangebyscore: (.score, false)
+        case .zremrangebylex: (.name, false)
+        case .zrangebyscore: (.score, false)
+        case .zrevrangebyscore: (.score, true)
+        case .zrangebylex: (.name, false)
+        case .zrevrangebylex: (.name, true)
+        default: (nil, nil)
+        }
+    }
+
+    /// Runs ZRANGE, its variants, and ZRANGESTORE.
+    func scoreRange(_ walk: inout MembersWalk) -> Bool {
+        let stores = facts.command == .zrangestore
+        if walk.isGathered {
+            return unsafe storeMembers(&walk, words[1], .zrangestore)
+        }
+        var options: (range: SortedSetRange, withScores: Bool)?
+        if walk.range == nil {
+            options = rangeOptions()
+            if options == nil { return true }
+        }
+        guard let members = unsafe lookSource(words[stores ? 2 : 1], .sortedSet) else {
+            return true
+        }
+        if let (range, withScores) = options {
+            walk.range = (range.ranks(in: members), range.isReversed, withScores)
+        }
+        guard let (ranks, isReversed, withScores) = walk.range else { return true }
+        guard stores else {
+            return writeMembers(&walk, members, ranks, isReversed, withScores)
+        }
+        beginGathering(&walk, .sortedSet)
+        let isComplete = walk.next(ranks, of: members) { member in
+            unsafe scratch.members.put(member.name, score: member.score)
+        }
+        guard isComplete else { return false }
+        walk.isGathered = true
+        return unsafe storeMembers(&walk, words[1], .zrangestore)
+    }
+
+    /// Parses a command's range and options. nil: the error has been written.
+    private func rangeOptions() -> (range: SortedSetRange, withScores: Bool)? {
+        let stores = facts.command == .zrangestore
+        let source = stores ? 2 : 1
+        var (kind, isReversed) = fixedRange(facts.command)
+        var withScores = false
+        var offset: Int64 = 0
+        var limit: Int64 = -1
+        var place = source + 3
+        while place < words.count {
+            let option = unsafe words[place]
+            if !stores, unsafe option.isOption("withscores") {
+                withScores = true
+            } else if unsafe option.isOption("limit"), place + 2 < words.count {
+                guard let first = unsafe integer(words[place + 1]),
+                    let second = unsafe integer(words[place + 2])
+                else { return nil }
+                (offset, limit) = (first, second)
+                place += 2
+            } else if isReversed == nil, unsafe option.isOption("rev") {
+                isReversed = true
+            } else if kind == nil, unsafe option.isOption("bylex") {
+                kind = .name
+            } else if kind == nil, unsafe option.isOption("byscore") {
+                kind = .score
+            } else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            place += 1
+        }
+        let by = kind ?? .rank
+        if limit != -1, by == .rank {
+            out.error(
+                "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
+            )
+            return nil
+        }
+        if withScores, by == .name {
+            out.error("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+            return nil
+        }
+        // In reverse order, the upper bound comes first.
+        let swaps = isReversed == true && by != .rank
+        guard
+            var range = unsafe range(
+                by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
+        else { return nil }
+        range.isReversed = isReversed ?? false
+        (range.offset, range.limit) = by == .rank ? (0, -1) : (offset, limit)
+        return (range, withScores)
+    }
+
+    /// Writes the members in `ranks`, optionally reversed and with scores. Returns false if some
+    /// remain.
+    func writeMembers(
+        _ walk: inout MembersWalk, _ members: Members, _ ranks: Range<Int>, _ isReversed: Bool,
+        _ withScores: Bool
+    ) -> Bool {
+        let isPair = withScores && out.version == 3
+        if !walk.isWriting {
+            walk.isWriting = true
+            out.array(ranks.count * (withScores && !isPair ? 2 : 1))
+        }
+        return walk.next(ranks, of: members, isReversed: isReversed) { member in
+            if isPair { out.array(2) }
+            unsafe out.bulk(member.name)
+            if withScores { out.double(member.score) }
+        }
+    }
+
+    /// Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX.
+    func removeRange(_ walk: inout MembersWalk) -> Bool {
+        let (kind, event): (SortedSetRange.Kind, KeyEvent) =
+            switch facts.command {
+            case .zremrangebyrank: (.rank, .zremrangebyrank)
+            case .zremrangebyscore: (.score, .zremrangebyscore)
+            default: (.name, .zremrangebylex)
+            }
+        var bounds: SortedSetRange?
+        if !walk.hasBegun {
+            walk.hasBegun = true
+            bounds = unsafe range(kind, words[2], words[3])
+            if bounds == nil { return true }
+        }
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return true }
+        if let bounds { walk.removed = bounds.ranks(in: members) }
+        // The collection may have expired since the last step.
+        let ranks = walk.removed.clamped(to: 0..<members.count)
+        if walk.isSliced {
+            walk.limitSteps(ranks, of: members, toBytes: MembersWalk.stepBytesMax)
+        } else if ranks.count < members.count, !ensureRoomToCopy(ranks, of: members) {
+            return true
+        }
+        let count = min(ranks.count, walk.steps)
+        let isLast = count == ranks.count
+        if count > 0 {
+            walk.isChanging = true
+            let first = ranks.lowerBound..<(ranks.lowerBound + count)
+            guard unsafe remove(first, of: members, words[1], isLast ? event : nil) else {
+                return true
+            }
+        }
+        walk.found += count
+        walk.removed = ranks.lowerBound..<(ranks.upperBound - count)
+        if isLast { out.integer(walk.found) }
+        return isLast
+    }
+
+    /// Removes members by their ranks. False: the error has been written. `event` is nil if more
+    /// removals follow for the same command.
+    @discardableResult
+    func remove(
+        _ ranks: Range<Int>, of members: Members, _ key: UnsafeRawBufferPointer, _ event: KeyEvent?
+    ) -> Bool {
+        if ranks.count == members.count {
+            guard unsafe write(command(.delete, key), event: event) else { return false }
+            unsafe note(.del, key)
+            return true
+        }
+        var bytes = 0
+        members.each(ranks) { bytes += unsafe MemberEdits.bytesMax(name: $0.name.count) }
+        var edits = unsafe MemberEdits(in: editsRoom(bytes))
+        members.each(ranks) { unsafe edits.remove($0.name) }
+        return unsafe edit(key, .sortedSet, edits, event) != nil
+    }
+
+    // MARK: Adding
+
+    private struct AddOptions {
+        var onlyNew = false
+        var onlyThere = false
+        var onlyGreater = false
+        var onlyLess = false
+        var countsChanges = false
+        var increases = false
+    }
+
+    func addScores() {
+        if words.count == 4, let score = unsafe RESPNumber.double(words[2]) {
+            return addScore(score)
+        }
+        var options = AddOptions()
+        var first = 2
+        while first < words.count {
+            let word = unsafe words[first]
+            if unsafe word.isOption("nx") {
+                options.onlyNew = true
+            } else if unsafe word.isOption("xx") {
+                options.onlyThere = true
+            } else if unsafe word.isOption("gt") {
+                options.onlyGreater = true
+            } else if unsafe word.isOption("lt") {
+                options.onlyLess = true
+            } else if unsafe word.isOption("ch") {
+                options.countsChanges = true
+            } else if unsafe word.isOption("incr") {
+                options.increases = true
+            } else {
+                break
+            }
+            first += 1
+        }
+        guard words.count > first, (words.count - first) % 2 == 0 else {
+            return out.error(RedisError.syntax)
+        }
+        if options.onlyNew, options.onlyThere {
+            return out.error("ERR XX and NX options at the same time are not compatible")
+        }
+        if (options.onlyGreater && (options.onlyNew || options.onlyLess))
+            || (options.onlyLess && options.onlyNew)
+        {
+            return out.error("ERR GT, LT, and/or NX options at the same time are not compatible")
+        }
+        if options.increases, words.count - first > 2 {
+            return out.error("ERR INCR option supports a single increment-element pair")
+        }
+        addScores(options, from: first)
+    }
+
+    /// ZADD of one member, without options. A paged set is searched only once, by the edit.
+    private func addScore(_ score: Double) {
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        if !members.isPaged, unsafe members.score(of: words[3]) == score {
+            return unsafe replyUnchanged(words[1])
+        }
+        let before = members.count
+        var edits = unsafe MemberEdits(in: editsRoom(from: 3))
+        unsafe edits.put(words[3], score)
+        guard let count = unsafe edit(words[1], .sortedSet, edits, .zadd) else { return }
+        out.integer(count == before ? 0 : 1)
+    }
+
+    func increaseScore() {
+        var options = AddOptions()
+        options.increases = true
+        addScores(options, from: 2)
+    }
+
+    private func addScores(_ options: AddOptions, from first: Int) {
+        // Nothing is added unless all scores are numbers.
+        for place in stride(from: first, to: words.count, by: 2)
+        where unsafe RESPNumber.double(words[place]) == nil {
+            return out.error(RedisError.notFloat)
+        }
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        if members.isEmpty, options.onlyThere {
+            return options.increases ? out.null() : out.integer(0)
+        }
+        // A member may be named more than once. Each occurrence sees the score that the previous
+        // one set.
+        let isMany = words.count - first > 2
+        if isMany { scratch.members.begin(.sortedSet, seed: Randomness.word()) }
+        var edits = unsafe MemberEdits(in: editsRoom(from: first))
+        var added = 0
+        var updated = 0
+        var result: Double? = nil
+        for place in stride(from: first, to: words.count, by: 2) {
+            let name = unsafe words[place + 1]
+            var score = unsafe RESPNumber.double(words[place]) ?? 0
+            let before =
+                unsafe (isMany ? scratch.members.members.score(of: name) : nil)
+                ?? members.score(of: name)
+            if let before {
+                if options.onlyNew { continue }
+                if options.increases {
+                    score += before
+                    if score.isNaN {
+                        return out.error("ERR resulting score is not a number (NaN)")
+                    }
+                }
+                if options.onlyGreater && score <= before || options.onlyLess && score >= before {
+                    continue
+                }
+                result = score
+                if score == before { continue }
+                updated += 1
+            } else {
+                if options.onlyThere { continue }
+                result = score
+                added += 1
+            }
+            unsafe edits.put(name, score)
+            if isMany { unsafe scratch.members.put(name, score: score) }
+        }
+        if edits.count > 0 {
+            let event: KeyEvent = options.increases ? .zincr : .zadd
+            guard unsafe edit(words[1], .sortedSet, edits, event) != nil else { return }
+        } else if unsafe !mayOverwrite(words[1]) {
+            return out.error(RedisError.noPermission)
+        }
+        if options.increases {
+            writeScore(result)
+        } else {
+            out.integer(options.countsChanges ? added + updated : added)
+        }
+    }
+
+    // MARK: Popping
+
+    func popScores() {
+        guard words.count <= 3 else { return out.error(RedisError.syntax) }
+        var wanted: Int64 = 1
+        if words.count == 3 {
+            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+                return out.error("ERR value is out of range, must be positive")
+            }
+            wanted = number
+        }
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        let isMax = facts.command == .zpopmax
+        let count = Int(min(wanted, Int64(members.count)))
+        guard count > 0 else { return out.array(0) }
+        let ranks = isMax ? (members.count - count)..<members.count : 0..<count
+        guard ensureRoomToCopy(ranks, of: members) else { return }
+        let isPair = words.count == 3 && out.version == 3
+        out.array(count * (isPair ? 1 : 2))
+        members.each(ranks, isReversed: isMax) { member in
+            if isPair { out.array(2) }
+            unsafe out.bulk(member.name)
+            out.double(member.score)
+        }
+        let event: KeyEvent = isMax ? .zpopmax : .zpopmin
+        unsafe remove(ranks, of: members, words[1], event)
+    }
+
+    /// ZMPOP and BZMPOP: `words` begin with the key count.
+    func popFromFirst(waitsMs: UInt64?) {
+        guard let asked = popOptions("min", "max") else { return }
+        for place in asked.keys {
+            guard let members = unsafe lookMembers(words[place], .sortedSet) else { return }
+            if members.isEmpty { continue }
+            let count = Int(min(asked.count, Int64(members.count)))
+            let isMax = asked.isSecond
+            let ranks = isMax ? (members.count - count)..<members.count : 0..<count
+            guard ensureRoomToCopy(ranks, of: members) else { return }
+            out.array(2)
+            unsafe out.bulk(words[place])
+            out.array(count)
+            members.each(ranks, isReversed: isMax) { member in
+                out.array(2)
+                unsafe out.bulk(member.name)
+                out.double(member.score)
+            }
+            let event: KeyEvent = isMax ? .zpopmax : .zpopmin
+            unsafe remove(ranks, of: members, words[place], event)
+            return
+        }
+        waitOrNothing(waitsMs, .sortedSet)
+    }
+
+    struct PopOptions {
+        var keys: Range<Int>
+        var isSecond: Bool
+        var count: Int64
+    }
+
+    /// `numkeys key … FIRST|SECOND [COUNT count]`; nil when the error has been written.
+    func popOptions(_ first: StaticString, _ second: StaticString) -> PopOptions? {
+        guard let keys = unsafe RESPNumber.integer(words[1]), keys > 0 else {
+            out.error("ERR numkeys should be greater than 0")
+            return nil
+        }
+        guard keys < Int64(words.count - 2) else {
+            out.error(RedisError.syntax)
+            return nil
+        }
+        var place = 2 + Int(keys)
+        let isSecond = unsafe words[place].isOption(second)
+        guard unsafe isSecond || words[place].isOption(first) else {
+            out.error(RedisError.syntax)
+            return nil
+        }
+        var count: Int64? = nil
+        place += 1
+        while place < words.count {
+            guard count == nil, place + 1 < words.count, unsafe words[place].isOption("count")
+            else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            guard let number = unsafe RESPNumber.integer(words[place + 1]), number > 0 else {
+                out.error("ERR count should be greater than 0")
+                return nil
+            }
+            count = number
+            place += 2
+        }
+        return PopOptions(keys: 2..<(2 + Int(keys)), isSecond: isSecond, count: count ?? 1)
+    }
+}

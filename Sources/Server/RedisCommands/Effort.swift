@@ -1,0 +1,226 @@
+import Keyspace
+import Storage
+public import Wire
+
+/// The bytes of some values, and their elements or members.
+public struct ValueSize: BitwiseCopyable {
+    public var bytes = 0
+    public var count = 0
+
+    public init(bytes: Int = 0, count: Int = 0) { (self.bytes, self.count) = (bytes, count) }
+
+    public mutating func add(_ other: ValueSize) {
+        // A transaction can double a value at each step, so the sums must not overflow.
+        bytes = min(bytes + other.bytes, 1 << 36)
+        count = min(count + other.count, 1 << 36)
+    }
+}
+
+/// Estimates how long a command takes, and limits what a user may ask for in one step. The admin
+/// has no such limit.
+extension Call {
+    /// A command that is estimated to take longer runs in slices.
+    public static var longEffortUs: Int { 200 }
+
+    /// The most work for a command that cannot pause. All other clients of the shard wait for it.
+    public static var commandEffortUsMax: Int { 70_000 }
+
+    /// Why a command of over 1024 words has too many. Each limit allows about `commandEffortUsMax` of work.
+    public static func wordsRefusal(_ facts: CommandFacts, _ words: RESPWords) -> StaticString? {
+        switch facts.command {
+        case .lpush, .rpush, .lpushx, .rpushx, .mget, .mset, .msetnx, .exists, .touch, .del,
+            .unlink:
+            return words.count > 1 << 17 ? "ERR this command takes at most 131072 arguments" : nil
+        case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe: break
+        default: if !facts.hasKeys { return "ERR this command takes at most 1024 arguments" }
+        }
+        return words.count > 1 << 15 ? "ERR this command takes at most 32768 arguments" : nil
+    }
+
+    /// Estimates how many microseconds a command takes.
+    public func effortUs() -> Int {
+        switch facts.command {
+        case .keys:
+            // A pattern may be compared at every position of a key.
+            return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
+        // Assume the worst case: an earlier command of the transaction may still write the strings.
+        case .lcs: return 10_000
+        case .copy, .rename, .renamenx:
+            let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
+            return (store.keyspace.get(key, at: store.wallMs)?.valueCount ?? 0) / 4096 + 2
+        case .strlen, .getrange, .substr, .object:
+            let name = unsafe words[facts.command == .object ? words.count - 1 : 1]
+            let key = unsafe Key(context.table, name, store.keyspace.hashing)
+            guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .json
+            else {
+                return 1
+            }
+            // A JSON string is decoded as a whole.
+            return record.valueCount / 256 + 1
+        case .hscan, .sscan, .zscan: return effortOfScan()
+        case .dump where peekStream(at: 1) != nil, .xrange, .xrevrange, .xread, .xreadgroup, .xtrim,
+            .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
+            return effortOfStreams()
+        case .hrandfield:
+            let fields = unsafe peekMembers(words[1], context.table)
+            let expiringUs = fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
+            return expiringUs + facts.effort(words, on: size()) + 1
+        case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
+            .srandmember, .zrandmember:
+            if facts.hasOneKey, words.count == 2 { return 1 }
+            return facts.effort(words, on: size()) + 1
+        case .lmove, .rpoplpush, .blmove, .brpoplpush:
+            guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
+                return 1
+            }
+            let list = unsafe ListForm(value.bytes)
+            let last = list.used - list.place(before: list.used)
+            return unsafe max(list.element(at: 0).next, last) / 256 + 1
+        case .setbit, .setrange, .bitfield, .bitfieldRO:
+            let bytes = touchedBytes() ?? 0..<0
+            let padding = bytes.lowerBound - size().bytes
+            return (bytes.count + (facts.flags.contains(.write) ? max(0, padding) : 0)) / 256 + 1
+        case .pfadd, .pfcount, .pfmerge:
+            return facts.hasOneKey ? 25 + words.count / 4 : 50 * words.count
+        case .geoadd: return 2 * words.count
+        case .geopos, .geohash, .geodist: return 4 * words.count
+        case .geosearch, .geosearchstore, .georadius, .georadiusRO, .georadiusbymember,
+            .georadiusbymemberRO:
+            return effortOfSearch()
+        default:
+            if facts.slices == .list { return effortOfWalk() }
+            if facts.slices == .members { return effortOfMembers() }
+            guard facts.flags.contains(.costly) else { return words.count / 2 + 1 }
+            return facts.effort(words, on: size()) + 1
+        }
+    }
+
+    /// The stored size of a command's keys on this shard, without the key that it only writes.
+    public func size() -> ValueSize {
+        var size = ValueSize()
+        let target = facts.targetPlace(words)
+        for place in facts.keys(words) where place != target {
+            guard let value = unsafe peek(words[place], context.table) else { continue }
+            size.bytes += unsafe value.bytes.count
+            if value.kind == .list { size.count += unsafe ListForm(value.bytes).count }
+            if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
+        }
+        return size
+    }
+
+    /// A command may visit all members of its collections, or only those that it returns.
+    private func effortOfMembers() -> Int {
+        // The command is refused at once. It must not wait with its target locked.
+        if facts.storesResult, unsafe !mayOverwrite(words[1]) { return 1 }
+        // Members processed per microsecond.
+        let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
+        var effort = 0
+        for place in facts.keys(words) {
+            guard let members = unsafe peekMembers(words[place], context.table) else { continue }
+            // A reply or a result copies about 4 KiB per microsecond.
+            let copyUs = members.bytes / 4096
+            let isMany = members.count / speed + copyUs > Self.longEffortUs
+            let count = isMany && facts.hasOneKey ? reach(in: members) : nil
+            let visited = count ?? members.count
+            effort += visited / speed + 1
+            if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
+            if members.hasExpired(at: store.wallMs) { effort += members.count }
+        }
+        return max(1, effort)
+    }
+
+    private func effortOfWalk() -> Int {
+        let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
+        guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .list else {
+            return 1
+        }
+        let count = unsafe ListForm(record.value).count
+        let used = unsafe ListForm(record.value).used
+        let hasRange = facts.command == .lrange || facts.command == .ltrim
+        if facts.command == .lindex || facts.command == .lset || hasRange,
+            let index = unsafe RESPNumber.integer(words[2])
+        {
+            var fromStart = index < 0 ? Int64(count) + index : index
+            guard fromStart < Int64(count) else { return 1 }
+            if hasRange {
+                fromStart = max(0, fromStart)
+                guard let last = unsafe RESPNumber.integer(words[3]) else { return 1 }
+                let end = min(Int64(count) - 1, last < 0 ? Int64(count) + last : last) + 1
+                guard end > fromStart else { return 1 }
+                // Both ends of the range are searched from the nearer end of the list.
+                let walked =
+                    min(fromStart, Int64(count) - fromStart) + min(end, Int64(count) - end)
+                let copies = facts.command == .lrange || fromStart > 0 && end < Int64(count)
+                let copied = copies ? Int(end - fromStart) * used / count : 0
+                return Int(walked) / 128 + copied / 4096 + 1
+            }
+            guard fromStart >= 0 else { return 1 }
+            return Int(min(fromStart, Int64(count) - fromStart)) / 256 + 1
+        }
+        return count / 128 + used / 4096 + 1
+    }
+}
+
+extension CommandFacts {
+    /// The microseconds that the command takes if it goes through all of values of this size.
+    public func effort(_ words: RESPWords, on size: ValueSize) -> Int {
+        let copyUs = size.bytes / 256
+        switch command {
+        case .sort, .sortRO:
+            // A pattern may name keys of any size. `SortBudget` limits what is copied from them.
+            let patterns = (1..<words.count).count { unsafe words[$0].contains(UInt8(ascii: "*")) }
+            return copyUs + size.count * (1 + 3 * patterns)
+        case .dump: return 2 * copyUs + size.count / 4
+        // What these do depends on their words, or has a limit of its own.
+        case .xread, .xreadgroup, .xtrim, .xdel, .xgroup, .xack, .xclaim, .xautoclaim: return 0
+        case .bitcount: return size.bytes / 2048
+        case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
+            .hrandfield, .srandmember, .zrandmember:
+            return effortOfTaking(words, from: size)
+        // These use one element, or remove each element only once.
+        case .lmove, .rpoplpush, .blmove, .brpoplpush, .ltrim, .zremrangebyrank, .zremrangebyscore,
+            .zremrangebylex, .geoadd, .geopos, .geohash, .geodist, .pfadd, .pfcount, .strlen,
+            .getrange, .substr, .object, .bitfieldRO:
+            return size.bytes / max(1, size.count) / 4096
+        case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
+        case .restore:
+            // The first byte is the type: a string, a plain collection, or a compressed one.
+            let type = unsafe words[3].first ?? 0
+            return words.packedBytes * (type == 0 ? 1 : type <= 5 ? 40 : 256) / 128
+        default:
+            let isWalk =
+                isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan
+            return isWalk ? size.bytes / 4096 + size.count / 32 : copyUs + 2 * size.count
+        }
+    }
+
+    /// Pops and random draws cost as much as they take. A negative count draws with repetition,
+    /// and one member that arrives later in a transaction is enough for that.
+    private func effortOfTaking(_ words: RESPWords, from size: ValueSize) -> Int {
+        guard unsafe hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count"),
+            let asked = unsafe RESPNumber.integer(words[hasOneKey ? 2 : words.count - 1])
+        else { return 0 }
+        let repeats = asked < 0 && !flags.contains(.write)
+        let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 26 : size.count)))
+        let copyUs = count * (size.bytes / max(1, size.count)) / 256
+        switch command {
+        case .lpop, .rpop, .lmpop, .blmpop: return count / 16 + copyUs
+        default: return 2 * count + copyUs
+        }
+    }
+
+    /// The position of the key that the command fills from its other keys.
+    public func targetPlace(_ words: RESPWords) -> Int? {
+        switch command {
+        case .copy, .rename, .renamenx, .bitop: 2
+        case .geosearchstore, .pfmerge: 1
+        case .sort, .georadius, .georadiusbymember: keys(words).first.flatMap { $0 > 1 ? $0 : nil }
+        default: storesResult ? 1 : nil
+        }
+    }
+
+    /// Whether the command may add values to the journal. Deletions and expiries do not.
+    public var mayJournalMuch: Bool {
+        flags.contains(.write) && !flags.isDisjoint(with: [.denyoom, .costly])
+    }
+}

@@ -1,0 +1,383 @@
+import Buffers
+import Keyspace
+import Storage
+import Wire
+
+/// The progress of a command that searches a list. The list may have millions of elements, so the
+/// search can pause after any of them. It continues as long as the list is unchanged.
+public struct ListWalk {
+    var hasBegun = false
+    var cursor = ListCursor(place: 0, index: 0)
+    /// LTRIM: where the remaining part begins, once that is known.
+    var first: Int? = nil
+    /// LPOS: the options, which only the first step parses.
+    var options: PositionOptions?
+    /// LPOS: matches still to skip, elements that may still be compared, matches found, and where
+    /// the reply begins.
+    var toSkip: Int64 = 0
+    var elementsLeft = Int.max
+    var found: Int64 = 0
+    var replyStart = 0
+    /// LREM: the elements to remove, in the order in which they were found. Adjacent elements form
+    /// one run.
+    var removed: [Run] = []
+    var removedCount = 0
+    /// LREM: the elements that remain between the first run and the last, and how many runs have
+    /// been processed for that.
+    var kept: [UInt8] = []
+    var joined = 0
+
+    struct PositionOptions {
+        var rank: Int64 = 1
+        var count: Int64? = nil
+        var lookedMax: Int64 = 0
+    }
+
+    /// Adjacent elements, by their positions. A position in a list always fits into 32 bits.
+    struct Run {
+        var start: UInt32
+        var end: UInt32
+    }
+
+    public init() {}
+
+    /// Marks an element for removal.
+    mutating func take(_ element: Range<Int>) {
+        removedCount += 1
+        let run = Run(start: UInt32(element.lowerBound), end: UInt32(element.upperBound))
+        guard let last = removed.last else { return removed.append(run) }
+        if last.end == run.start {
+            removed[removed.count - 1].end = run.end
+        } else if run.end == last.start {
+            removed[removed.count - 1].start = run.start
+        } else {
+            removed.append(run)
+        }
+    }
+}
+
+/// Commands that search a list, by index or by element. Each makes one change at the end, whether
+/// the search took one turn or many.
+extension Call {
+    /// LRANGE: how many bytes are copied in one step.
+    private static var rangeStepBytes: Int { 256 * 1024 }
+
+    // MARK: By index
+
+    /// Moves the cursor to an index, starting from the nearer end of the list. False: it is not
+    /// there yet.
+    private func reach(_ index: Int, _ walk: inout ListWalk, _ list: ListForm, _ steps: Int) -> Bool
+    {
+        if !walk.hasBegun {
+            walk.hasBegun = true
+            walk.cursor = list.nearerEnd(to: index)
+        }
+        return list.move(&walk.cursor, to: index, steps: steps)
+    }
+
+    func listIndex(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        guard let list = lookList() else { return true }
+        guard list.count > 0 else {
+            out.null()
+            return true
+        }
+        guard let number = unsafe integer(words[2]) else { return true }
+        let index = number < 0 ? Int64(list.count) + number : number
+        guard index >= 0, index < Int64(list.count) else {
+            out.null()
+            return true
+        }
+        guard reach(Int(index), &walk, list, steps) else { return false }
+        unsafe out.bulk(list.element(at: walk.cursor.place).bytes)
+        return true
+    }
+
+    /// Writes the next elements of a long LRANGE reply.
+    func listRange(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        guard let (list, range) = rangeOfList() else { return true }
+        if walk.first == nil {
+            guard reach(range.lowerBound, &walk, list, steps) else { return false }
+            walk.first = walk.cursor.place
+            walk.replyStart = out.count
+            out.array(range.count)
+        }
+        let from = walk.cursor.place
+        var left = steps
+        var isDone = false
+        // Elements may be long, so their bytes are counted, too.
+        while !isDone, left > 0, walk.cursor.place - from < Self.rangeStepBytes {
+            isDone = list.move(&walk.cursor, to: range.upperBound, steps: min(left, 64))
+            left -= 64
+        }
+        let places = from..<walk.cursor.place
+        return !longRange(list, places, from: walk.replyStart) || isDone
+    }
+
+    func listSet(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        guard let list = lookList() else { return true }
+        guard list.count > 0 else {
+            out.error("ERR no such key")
+            return true
+        }
+        guard let number = unsafe integer(words[2]) else { return true }
+        let index = number < 0 ? Int64(list.count) + number : number
+        guard index >= 0, index < Int64(list.count) else {
+            out.error("ERR index out of range")
+            return true
+        }
+        guard reach(Int(index), &walk, list, steps) else { return false }
+        let place = walk.cursor.place
+        let next = unsafe list.element(at: place).next
+        let change = unsafe ListSplice(
+            place: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
+        if unsafe splice(words[1], change, .lset) { out.ok() }
+        return true
+    }
+
+    func listTrim(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        guard let begin = unsafe integer(words[2]),
+            let end = unsafe integer(words[3]),
+            let list = lookList()
+        else { return true }
+        let count = Int64(list.count)
+        let start = max(0, begin < 0 ? count + begin : begin)
+        let stop = min(count - 1, end < 0 ? count + end : end)
+        if count == 0 || (start == 0 && stop == count - 1) {
+            out.ok()
+            return true
+        }
+        guard start <= stop, start < count else {
+            let change = unsafe ListSplice(
+                place: 0, removed: list.used, inserted: noBytes, countChange: -list.count)
+            if unsafe splice(words[1], change, .ltrim, isLast: true) {
+                out.ok()
+            }
+            return true
+        }
+        if walk.first == nil {
+            guard reach(Int(start), &walk, list, steps) else { return false }
+            walk.first = walk.cursor.place
+            walk.hasBegun = false
+        }
+        guard let from = walk.first, reach(Int(stop) + 1, &walk, list, steps) else { return false }
+        let kept = from..<walk.cursor.place
+        if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
+            out.ok()
+        }
+        return true
+    }
+
+    /// Removes everything before and after a part of a list.
+    private func trim(
+        _ key: UnsafeRawBufferPointer, _ list: ListForm, to kept: Range<Int>,
+        elements: ClosedRange<Int>
+    ) -> Bool {
+        let (headCount, count) = (elements.lowerBound, elements.count)
+        let (from, to) = (kept.lowerBound, kept.upperBound)
+        var change = unsafe ListSplice(
+            place: 0, removed: from, inserted: noBytes, countChange: count - list.count)
+        if from == 0 {
+            change.place = to
+            change.removed = list.used - to
+        } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
+            let tail = list.count - headCount - count
+            change.countChange = -headCount
+            let second = unsafe ListSplice(
+                place: kept.count, removed: list.used - to, inserted: noBytes, countChange: -tail)
+            return unsafe spliceTogether(key, change, second)
+        } else if to < list.used {
+            let room = unsafe scratch.value.take(kept.count)
+            unsafe list.copy(kept, to: room)
+            change.removed = list.used
+            unsafe change.inserted = UnsafeRawBufferPointer(room)
+        }
+        return unsafe splice(key, change, .ltrim)
+    }
+
+    /// Whether LTRIM cuts off each end, instead of copying and journaling the elements that stay.
+    /// The second cut must not fail, so the memory and the journal need room for both.
+    private func cutsBothEnds(of list: ListForm, keeping bytes: Int) -> Bool {
+        bytes > 64 << 10 && !store.isDrafting && store.keyspace.freeBytes > 2 * list.used
+            && store.hasJournalRoom(changes: 4, valueBytes: 0)
+    }
+
+    /// Makes both cuts of LTRIM in one transaction.
+    private func spliceTogether(
+        _ key: UnsafeRawBufferPointer, _ first: ListSplice, _ second: ListSplice
+    ) -> Bool {
+        let isAlone = store.journalRange.transaction == 0
+        if isAlone { store.beginAtomicWrites() }
+        var command = unsafe command(.splice, key)
+        command.splice = first
+        var isDone = write(command, event: nil)
+        if isDone { isDone = unsafe splice(key, second, .ltrim) }
+        if isAlone { store.endAtomicWrites() }
+        // A write to a strong table is durable only once the end record is synced.
+        if isAlone, store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
+        return isDone
+    }
+
+    // MARK: By element
+
+    func listInsert(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        let isBefore = unsafe words[2].isOption("before")
+        guard unsafe isBefore || words[2].isOption("after") else {
+            out.error(RedisError.syntax)
+            return true
+        }
+        guard let list = lookList() else { return true }
+        guard list.count > 0 else {
+            out.integer(0)
+            return true
+        }
+        var left = steps
+        guard let pivot = unsafe list.find(words[3], &walk.cursor, isForward: true, steps: &left)
+        else {
+            guard walk.cursor.place == list.used else { return false }
+            out.integer(-1)
+            return true
+        }
+        let count = list.count + 1
+        let change = unsafe ListSplice(
+            place: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
+            inserted: encoded(words[4]), countChange: 1)
+        if unsafe splice(words[1], change, .linsert) { out.integer(count) }
+        return true
+    }
+
+    func listRemove(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        guard let wanted = unsafe integer(words[2]),
+            let list = lookList()
+        else { return true }
+        let isForward = wanted >= 0
+        let most = wanted == 0 ? UInt64.max : wanted.magnitude
+        if !walk.hasBegun {
+            walk.hasBegun = true
+            walk.cursor = isForward ? list.start : list.end
+        }
+        if walk.joined == 0 {
+            var left = steps
+            while walk.removedCount < most,
+                let match = unsafe list.find(
+                    words[3], &walk.cursor, isForward: isForward, steps: &left)
+            { walk.take(match) }
+            let isAtEnd = walk.cursor.place == (isForward ? list.used : 0)
+            guard isAtEnd || walk.removedCount >= most else { return false }
+        }
+        guard let first = walk.removed.first, let last = walk.removed.last else {
+            out.integer(0)
+            return true
+        }
+        guard join(&walk, list, isForward, steps) else { return false }
+        let place = Int(min(first.start, last.start))
+        let end = Int(max(first.end, last.end))
+        let isDone = unsafe walk.kept.withUnsafeBytes { kept in
+            let change = unsafe ListSplice(
+                place: place, removed: end - place, inserted: kept, countChange: -walk.removedCount)
+            return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
+        }
+        if isDone { out.integer(walk.removedCount) }
+        return true
+    }
+
+    /// Copies the elements that remain between the runs to remove. False: there are more to copy.
+    private func join(_ walk: inout ListWalk, _ list: ListForm, _ isForward: Bool, _ steps: Int)
+        -> Bool
+    {
+        let runs = walk.removed.count
+        walk.joined = max(1, walk.joined)
+        let until = steps < runs - walk.joined ? walk.joined + steps : runs
+        while walk.joined < until {
+            let number = isForward ? walk.joined : runs - walk.joined
+            let before = walk.removed[isForward ? number - 1 : number]
+            let behind = walk.removed[isForward ? number : number - 1]
+            list.append(Int(before.end)..<Int(behind.start), to: &walk.kept)
+            walk.joined += 1
+        }
+        return walk.joined == runs
+    }
+
+    func listPosition(_ walk: inout ListWalk, _ steps: Int) -> Bool {
+        if walk.options == nil { walk.options = listPositionOptions() }
+        guard let options = walk.options,
+            let list = lookList()
+        else { return true }
+        guard list.count > 0 else {
+            if options.count != nil { out.array(0) } else { out.null() }
+            return true
+        }
+        let isForward = options.rank > 0
+        if !walk.hasBegun {
+            walk.hasBegun = true
+            walk.cursor = isForward ? list.start : list.end
+            // `Int64.min` has no positive counterpart: Redis 7.0 treats it as the first match from
+            // the end.
+            walk.toSkip = options.rank == .min ? 0 : Int64(clamping: options.rank.magnitude) - 1
+            if options.lookedMax > 0 { walk.elementsLeft = Int(options.lookedMax) }
+            walk.replyStart = out.count
+        }
+        var isEnough = false
+        var left = min(steps, walk.elementsLeft)
+        while !isEnough {
+            let before = left
+            let match = unsafe list.find(
+                words[2], &walk.cursor, isForward: isForward, steps: &left)
+            walk.elementsLeft -= before - left
+            guard match != nil else { break }
+            if walk.toSkip > 0 {
+                walk.toSkip -= 1
+                continue
+            }
+            out.integer(isForward ? walk.cursor.index - 1 : walk.cursor.index)
+            guard let count = options.count else { return true }
+            walk.found += 1
+            isEnough = count > 0 && walk.found == count
+        }
+        let isAtEnd = walk.cursor.place == (isForward ? list.used : 0)
+        guard isEnough || isAtEnd || walk.elementsLeft == 0 else { return false }
+        if options.count != nil {
+            out.insertArrayHead(Int(walk.found), at: walk.replyStart)
+        } else {
+            out.null()
+        }
+        return true
+    }
+
+    /// Parses the options of LPOS. nil: the error has been written.
+    private func listPositionOptions() -> ListWalk.PositionOptions? {
+        var options = ListWalk.PositionOptions()
+        for place in stride(from: 3, to: words.count, by: 2) {
+            guard place + 1 < words.count else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            let value = unsafe words[place + 1]
+            if unsafe words[place].isOption("rank") {
+                guard let number = unsafe integer(value) else { return nil }
+                if number == 0 {
+                    out.error(
+                        "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list"
+                    )
+                    return nil
+                }
+                options.rank = number
+            } else if unsafe words[place].isOption("count") {
+                guard let number = unsafe RESPNumber.integer(value), number >= 0 else {
+                    out.error("ERR COUNT can't be negative")
+                    return nil
+                }
+                options.count = number
+            } else if unsafe words[place].isOption("maxlen") {
+                guard let number = unsafe RESPNumber.integer(value), number >= 0 else {
+                    out.error("ERR MAXLEN can't be negative")
+                    return nil
+                }
+                options.lookedMax = number
+            } else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+        }
+        return options
+    }
+}

@@ -1,0 +1,105 @@
+import Journal
+import Keyspace
+import Storage
+import Wire
+
+/// DUMP and RESTORE: a value as bytes that redis-server reads and writes, too.
+extension Call {
+    func dump() {
+        switch unsafe look(words[1]) {
+        case .refused: break
+        case .missing: out.null()
+        case .record(let record):
+            guard let value = store.redisValue(of: record) else {
+                return out.error(Self.missingPage)
+            }
+            let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
+            unsafe payload.withUnsafeBytes { unsafe out.bulk($0) }
+        }
+    }
+
+    func restore() {
+        var replaces = false
+        var isAbsolute = false
+        var place = 4
+        while place < words.count {
+            let option = unsafe words[place]
+            let hasNext = place + 1 < words.count
+            if unsafe option.isOption("replace") {
+                replaces = true
+            } else if unsafe option.isOption("absttl") {
+                isAbsolute = true
+            } else if hasNext, unsafe option.isOption("idletime") || option.isOption("freq") {
+                // IDLETIME and FREQ are validated but ignored.
+                guard let number = unsafe integer(words[place + 1]) else { return }
+                guard number >= 0, unsafe option.isOption("idletime") || number <= 255 else {
+                    return unsafe option.isOption("freq")
+                        ? out.error("ERR Invalid FREQ value, must be >= 0 and <= 255")
+                        : out.error("ERR Invalid IDLETIME value, must be >= 0")
+                }
+                place += 1
+            } else {
+                return out.error(RedisError.syntax)
+            }
+            place += 1
+        }
+        if !replaces, unsafe isThere(words[1]) {
+            return out.error("BUSYKEY Target key name already exists.")
+        }
+        guard let ttl = unsafe integer(words[2]) else { return }
+        guard ttl >= 0 else { return out.error("ERR Invalid TTL value, must be >= 0") }
+        let (endMs, overflows) = ttl.addingReportingOverflow(isAbsolute ? 0 : store.wallMs)
+        if overflows { return badExpiry() }
+        // Limit the size of a collection, because its members are sorted in one turn. The payload's
+        // first byte is its type; 0 is a string.
+        if context.asker.isOrdinaryUser, unsafe words[3].count > 64 * 1024, unsafe words[3][0] != 0
+        {
+            return out.error(
+                "ERR only the admin may restore a collection over 64 KiB: AUTH as admin")
+        }
+        let limits = RDBLimits(
+            valueBytesMax: store.limits.valueBytesMax, keyBytesMax: Key.bytesMax,
+            streamBytesMax: context.asker.isOrdinaryUser
+                ? 128 << 10 : 8 * store.limits.valueBytesMax)
+        let read: RDBValue
+        do throws(RDBPayload.Refusal) {
+            read = try unsafe RDBPayload.read(words[3], limits)
+        } catch {
+            return error == .footer
+                ? out.error("ERR DUMP payload version or checksum are wrong")
+                : out.error("ERR Bad data format")
+        }
+        let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
+        if case .stream(let stream) = read { return restore(stream, expiry) }
+        guard let (kind, bytes) = DumpImport.value(of: read) else { return }
+        unsafe bytes.withUnsafeBytes { bytes in
+            let command = unsafe command(.put, words[1], value: Value(kind, bytes), expiry: expiry)
+            if write(command, event: .restore) { out.ok() }
+        }
+    }
+
+    /// A stream takes several writes, and nothing brings back the value that it replaces.
+    private func restore(_ stream: RDBStream, _ expiry: Expiry) {
+        var creation = logWrite(at: 1, creates: true)
+        creation.expiry = expiry
+        if unsafe isThere(words[1]),
+            let status = store.refusal(ofRestoring: stream, creation, by: context.asker)
+        {
+            return refuse(status)
+        }
+        let hasBegun = store.beginLogWrites()
+        defer { store.endLogWrites(hasBegun) }
+        let deletion = unsafe command(.delete, words[1])
+        guard write(deletion, event: nil) else { return }
+        if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.ok() }
+        let status = store.restore(stream, creation)
+        if status == .done {
+            unsafe note(.restore, words[1])
+            out.ok()
+        } else {
+            write(deletion, event: nil)
+            refuse(log: status)
+        }
+        store.revealedWrite = store.keyspace.position
+    }
+}

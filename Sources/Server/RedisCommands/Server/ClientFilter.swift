@@ -1,0 +1,154 @@
+public import Wire
+
+/// Selects the connections for CLIENT LIST, CLIENT KILL or CLIENT UNBLOCK.
+public struct ClientFilter: Sendable {
+    private enum Kind { case normal, pubsub, other }
+
+    public private(set) var kills = false
+    /// Set for CLIENT UNBLOCK: the selected clients are unblocked instead of disconnected.
+    public private(set) var unblocks: Unblocking? = nil
+    /// The old form `CLIENT KILL address`, which has a different reply.
+    private var isOldForm = false
+    private var ids: [UInt64]?
+    private var kind: Kind?
+    private var address: [UInt8]?
+    private var localAddress: [UInt8]?
+    private var user: [UInt8]?
+    private var sparesAsker = false
+
+    /// nil: the error has been written.
+    public static func read(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        if unsafe words[1].isOption("unblock") { return unblock(words, into: &out) }
+        return unsafe words[1].isOption("kill") ? kill(words, into: &out) : list(words, into: &out)
+    }
+
+    private static func list(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
+        var filter = ClientFilter()
+        if count == 2 { return filter }
+        if count == 4, unsafe words[2].isOption("type") {
+            guard let kind = unsafe Self.kind(words[3], into: &out) else { return nil }
+            filter.kind = kind
+            return filter
+        }
+        guard count > 3, unsafe words[2].isOption("id") else {
+            out.error("ERR syntax error")
+            return nil
+        }
+        var ids: [UInt64] = []
+        for place in 3..<count {
+            guard let id = unsafe RESPNumber.integer(words[place]) else {
+                out.error("ERR Invalid client ID")
+                return nil
+            }
+            if id > 0 { ids.append(UInt64(id)) }
+        }
+        filter.ids = ids
+        return filter
+    }
+
+    /// The reply to a client that is unblocked.
+    public enum Unblocking: Sendable { case timeout, error }
+
+    private static func unblock(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
+        var filter = ClientFilter()
+        filter.kills = true
+        filter.unblocks = .timeout
+        if count == 4, unsafe words[3].isOption("error") {
+            filter.unblocks = .error
+        } else if count > 4 || count == 4, unsafe !words[3].isOption("timeout") {
+            out.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+            return nil
+        }
+        guard let id = unsafe RESPNumber.integer(words[2]) else {
+            out.error("ERR value is not an integer or out of range")
+            return nil
+        }
+        filter.ids = id > 0 ? [UInt64(id)] : []
+        return filter
+    }
+
+    private static func kill(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
+        let count = words.count
+        var filter = ClientFilter()
+        filter.kills = true
+        if count == 3 {
+            filter.isOldForm = true
+            filter.address = unsafe Array(words[2])
+            return filter
+        }
+        filter.sparesAsker = true
+        for place in stride(from: 2, to: count, by: 2) {
+            let option = unsafe words[place]
+            guard place + 1 < count else {
+                out.error("ERR syntax error")
+                return nil
+            }
+            let value = unsafe words[place + 1]
+            if unsafe option.isOption("id") {
+                guard let id = unsafe RESPNumber.integer(value), id > 0 else {
+                    out.error("ERR client-id should be greater than 0")
+                    return nil
+                }
+                filter.ids = [UInt64(id)]
+            } else if unsafe option.isOption("type") {
+                guard let kind = unsafe Self.kind(value, into: &out) else { return nil }
+                filter.kind = kind
+            } else if unsafe option.isOption("addr") {
+                filter.address = unsafe Array(value)
+            } else if unsafe option.isOption("laddr") {
+                filter.localAddress = unsafe Array(value)
+            } else if unsafe option.isOption("user") {
+                filter.user = unsafe Array(value)
+            } else if unsafe option.isOption("skipme"),
+                unsafe value.isOption("yes") || value.isOption("no")
+            {
+                filter.sparesAsker = unsafe value.isOption("yes")
+            } else {
+                out.error("ERR syntax error")
+                return nil
+            }
+        }
+        return filter
+    }
+
+    private static func kind(
+        _ word: UnsafeRawBufferPointer, into out: inout RESPWriter
+    ) -> Kind? {
+        if unsafe word.isOption("normal") { return .normal }
+        if unsafe word.isOption("pubsub") { return .pubsub }
+        // No client has one of these types, but the filter is valid.
+        for known: StaticString in ["master", "slave", "replica"]
+        where unsafe word.isOption(known) {
+            return .other
+        }
+        unsafe out.error("ERR Unknown client type '", word: word, "'")
+        return nil
+    }
+
+    /// Whether the filter selects a connection. `asker` is the id of the client that sent the
+    /// command.
+    public func matches(
+        id: UInt64, address: String, local: String, user: [UInt8], isSubscribed: Bool, asker: UInt64
+    ) -> Bool {
+        if sparesAsker, id == asker { return false }
+        if let ids, !ids.contains(id) { return false }
+        if let wanted = self.address, wanted != Array(address.utf8) { return false }
+        if let localAddress, localAddress != Array(local.utf8) { return false }
+        if let wanted = self.user, wanted != (user.isEmpty ? Array("default".utf8) : user) {
+            return false
+        }
+        return kind == nil || kind == (isSubscribed ? .pubsub : .normal)
+    }
+
+    /// Joins the parts of all shards.
+    public func reply(to parts: [[UInt8]], into out: inout RESPWriter) {
+        guard kills else {
+            return out.verbatim("txt", String(decoding: parts.joined(), as: UTF8.self))
+        }
+        let killed = parts.reduce(0) { $0 + (RESPText.number($1) ?? 0) }
+        guard isOldForm else { return out.integer(killed) }
+        if killed > 0 { out.ok() } else { out.error("ERR No such client") }
+    }
+}

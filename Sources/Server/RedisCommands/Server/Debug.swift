@@ -1,0 +1,198 @@
+import Glibc
+import Journal
+import Keyspace
+import Storage
+import Wire
+
+/// DEBUG: the subcommands that the test suites of Redis and its clients need. For nodes that only
+/// the local machine can reach.
+extension Call {
+    /// A longer sleep would stall the node's other clients.
+    private static var sleepSMax: Double { 10 }
+    private static var populatedMax: Int64 { 10_000_000 }
+
+    func debug() {
+        let name = unsafe String(decoding: words[1], as: UTF8.self).lowercased()
+        switch (name, words.count) {
+        case ("sleep", 3): sleep(unsafe RESPNumber.double(words[2]) ?? 0)
+        case ("digest", 2): out.line(digest().text)
+        case ("digest-value", 3...):
+            out.array(words.count - 2)
+            for place in 2..<words.count {
+                let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+                let record = store.keyspace.get(key, at: store.wallMs)
+                out.line((record.map(digest(of:)) ?? ValueDigest()).text)
+            }
+        case ("object", 3): describe()
+        case ("populate", 3...5): populate()
+        case ("protocol", 3): unsafe showType(words[2])
+        // These do nothing: the journal is always on, and the switches and encodings that they set
+        // do not exist here.
+        case ("reload", _), ("loadaof", 2), ("set-active-expire", 3),
+            ("quicklist-packed-threshold", 3), ("log", 3), ("pause-cron", 3),
+            ("set-disable-deny-scripts", 3), ("jmap", 2):
+            out.ok()
+        default:
+            unsafe out.error(
+                "ERR unknown subcommand or wrong number of arguments for '", word: words[1],
+                "'. Try DEBUG HELP.")
+        }
+    }
+
+    private func sleep(_ seconds: Double) {
+        usleep(UInt32(min(max(0, seconds), Self.sleepSMax) * 1_000_000))
+        out.ok()
+    }
+
+    private func describe() {
+        let key = unsafe Key(context.table, words[2], store.keyspace.hashing)
+        guard let record = store.keyspace.get(key, at: store.wallMs) else {
+            return out.error("ERR no such key")
+        }
+        let idleS = max(0, (store.wallMs - record.timestamp) / 1000)
+        out.line(
+            "Value at:0x0 refcount:1 encoding:\(encoding(of: record)) serializedlength:\(record.valueCount) lru:0 lru_seconds_idle:\(idleS)"
+        )
+    }
+
+    // MARK: Digests
+
+    private func digest() -> ValueDigest {
+        var all = ValueDigest()
+        let nothing = unsafe noBytes
+        for database in 0..<Int64(RESPDatabases.count) {
+            guard let table = store.tables.number(ofDatabase: database) else { continue }
+            var page = unsafe store.keyspace.list(
+                table, prefix: nothing, after: nothing, steps: .max)
+            while let record = store.keyspace.next(&page, at: store.wallMs) {
+                var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
+                one.append(digest(of: record))
+                if record.expiresAt != 0 { one.append(ValueDigest("expires".utf8)) }
+                all.add(one)
+            }
+        }
+        return all
+    }
+
+    private func digest(of record: Record) -> ValueDigest {
+        var all = ValueDigest()
+        switch store.redisValue(of: record) {
+        case nil: break
+        case .stream(let stream):
+            stream.each { id, parts in
+                for part in [id.packed] + parts { all.append(ValueDigest(part)) }
+                return true
+            }
+        case .string(let bytes): all.append(ValueDigest(bytes))
+        case .list(let elements): for element in elements { all.append(ValueDigest(element)) }
+        case .set(let members): for member in members { all.add(ValueDigest(member)) }
+        case .hash(let parts, _):
+            for place in stride(from: 0, to: parts.count, by: 2) {
+                var one = ValueDigest(parts[place])
+                one.append(ValueDigest(parts[place + 1]))
+                all.add(one)
+            }
+        case .sortedSet(let members):
+            for member in members {
+                var one = ValueDigest(member.member)
+                one.append(ValueDigest("\(member.score)".utf8))
+                all.add(one)
+            }
+        }
+        return all
+    }
+
+    // MARK: POPULATE
+
+    /// Creates the requested keys that belong to this shard.
+    private func populate() {
+        guard let count = unsafe integer(words[2]), count >= 0,
+            count <= Self.populatedMax
+        else { return out.error("ERR value is out of range") }
+        let prefix = words.count > 3 ? unsafe Array(words[3]) : Array("key".utf8)
+        var size: Int? = nil
+        if words.count > 4 {
+            guard let number = unsafe integer(words[4]), number >= 0,
+                number <= Int64(store.limits.valueBytesMax)
+            else { return out.error("ERR value is out of range") }
+            size = Int(number)
+        }
+        for number in 0..<count {
+            let key = prefix + Array(":\(number)".utf8)
+            var value = Array("value:\(number)".utf8)
+            if let size {
+                value = Array(value.prefix(size))
+                value += repeatElement(0, count: size - value.count)
+            }
+            let isMade = unsafe key.withUnsafeBytes { key in
+                guard unsafe store.shard(of: key, in: context.table) == store.shard,
+                    unsafe !isThere(key)
+                else { return true }
+                return unsafe value.withUnsafeBytes {
+                    let command = unsafe command(.put, key, value: Value(.bytes, $0))
+                    return write(command, event: .set)
+                }
+            }
+            guard isMade else { return }
+        }
+        out.ok()
+    }
+
+    // MARK: PROTOCOL
+
+    /// An example of each type of RESP3.
+    private func showType(_ name: UnsafeRawBufferPointer) {
+        let isNew = out.version == 3
+        switch unsafe String(decoding: name, as: UTF8.self).lowercased() {
+        case "string": out.bulk("Hello World")
+        case "integer": out.integer(12345)
+        case "double": out.double(3.141)
+        case "bignum":
+            let digits: StaticString = "1234567999999999999999999999999999999"
+            guard isNew else { return out.bulk(digits) }
+            out.add("(")
+            out.add(digits)
+            out.endLine()
+        case "null": out.null()
+        case "array":
+            out.array(3)
+            for number in 0..<3 { out.integer(number) }
+        case "set":
+            out.set(3)
+            for number in 0..<3 { out.integer(number) }
+        case "map":
+            out.map(3)
+            for number in 0..<3 {
+                out.integer(number)
+                write(number == 1)
+            }
+        case "attrib":
+            if isNew {
+                out.add("|1\r\n")
+                out.bulk("key-popularity")
+                out.array(2)
+                out.bulk("key:123")
+                out.integer(90)
+            }
+            out.bulk("Some real reply following the attribute")
+        case "push":
+            guard isNew else { return out.error("ERR RESP2 is not supported by this command") }
+            out.push(2)
+            out.bulk("server-cpu-usage")
+            out.integer(42)
+            out.bulk("Some real reply following the push reply")
+        case "true": write(true)
+        case "false": write(false)
+        case "verbatim": out.verbatim("txt", "This is a verbatim\nstring")
+        default:
+            out.error(
+                "ERR Wrong protocol type name. Please use one of the following: string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|true|false"
+            )
+        }
+    }
+
+    private func write(_ value: Bool) {
+        guard out.version == 3 else { return out.integer(value ? 1 : 0) }
+        out.add(value ? "#t\r\n" : "#f\r\n")
+    }
+}

@@ -1,0 +1,209 @@
+public import Machine
+public import Wire
+
+/// The most recent slow commands, for SLOWLOG.
+public struct SlowLog {
+    public struct Entry {
+        var id: Int64 = 0
+        var timeS: Int64
+        var durationUs: Int64
+        var words: [[UInt8]]
+        public var address = ""
+        public var name: [UInt8] = []
+
+        public init(timeS: Int64, durationUs: Int64, words: [[UInt8]]) {
+            (self.timeS, self.durationUs, self.words) = (timeS, durationUs, words)
+        }
+    }
+
+    static let wordsMax = 32
+    static let wordBytesMax = 128
+    /// The most entries kept, regardless of `slowlog-max-len`. Each has up to 32 words of 160
+    /// bytes.
+    private static let entriesMax = 4096
+
+    /// The latest first.
+    private var entries: [Entry] = []
+    private var nextID: Int64 = 0
+    private var countMax = 128
+
+    public init() {}
+
+    public mutating func add(_ entry: Entry) {
+        guard countMax > 0 else { return }
+        var entry = entry
+        entry.id = nextID
+        nextID += 1
+        entries.insert(entry, at: 0)
+        if entries.count > countMax { entries.removeLast(entries.count - countMax) }
+    }
+
+    public mutating func shorten(to count: Int) {
+        countMax = min(count, Self.entriesMax)
+        if entries.count > countMax { entries.removeLast(entries.count - countMax) }
+    }
+
+    /// A command as it is shown: no more than 32 words, and no more than 128 bytes of each.
+    public static func shortened(_ words: [[UInt8]]) -> [[UInt8]] {
+        var shown = words.prefix(words.count > wordsMax ? wordsMax - 1 : wordsMax).map { word in
+            word.count <= wordBytesMax
+                ? word
+                : word.prefix(wordBytesMax)
+                    + Array("... (\(word.count - wordBytesMax) more bytes)".utf8)
+        }
+        if words.count > wordsMax {
+            shown.append(Array("... (\(words.count - wordsMax + 1) more arguments)".utf8))
+        }
+        return shown
+    }
+
+    /// A command's words for display, without secrets.
+    public static func withoutSecrets(_ facts: CommandFacts, _ words: RESPWords) -> [[UInt8]] {
+        var shown: [[UInt8]] = []
+        let redacted = Array("(redacted)".utf8)
+        var hidden = 0
+        for place in 0..<words.count {
+            let word = unsafe words[place]
+            var isHidden = hidden > 0
+            hidden = max(0, hidden - 1)
+            switch facts.command {
+            case .auth: isHidden = place > 0
+            case .acl: isHidden = unsafe place > 1 && words[1].isOption("setuser")
+            case .hello: if !isHidden, unsafe word.isOption("auth") { hidden = 2 }
+            case .config:
+                // Hide the value of a parameter whose name suggests a secret.
+                let name = unsafe String(decoding: word, as: UTF8.self).lowercased()
+                if !isHidden, place > 1, place % 2 == 0, unsafe words[1].isOption("set"),
+                    name.contains("auth") || name.contains("pass") || name == "masteruser"
+                {
+                    hidden = 1
+                }
+            default: break
+            }
+            unsafe shown.append(isHidden ? redacted : Array(word))
+        }
+        return shown
+    }
+
+    /// SLOWLOG
+    public static func run(_ words: RESPWords, on log: Guarded<SlowLog>, into out: inout RESPWriter)
+    {
+        let name = unsafe words[1]
+        if unsafe name.isOption("len") {
+            out.integer(log.withLock { $0.entries.count })
+        } else if unsafe name.isOption("reset") {
+            log.withLock { $0.entries = [] }
+            out.ok()
+        } else if unsafe name.isOption("get") {
+            var count = 10
+            if words.count > 2 {
+                guard let number = unsafe RESPNumber.integer(words[2]), number >= -1 else {
+                    return out.error("ERR count should be greater than or equal to -1")
+                }
+                count = number < 0 ? Int.max : Int(number)
+            }
+            let entries = log.withLock { Array($0.entries.prefix(count)) }
+            out.array(entries.count)
+            for entry in entries {
+                out.array(6)
+                out.integer(entry.id)
+                out.integer(entry.timeS)
+                out.integer(entry.durationUs)
+                out.array(entry.words.count)
+                for word in entry.words { unsafe word.withUnsafeBytes { unsafe out.bulk($0) } }
+                out.bulk(entry.address)
+                unsafe entry.name.withUnsafeBytes { unsafe out.bulk($0) }
+            }
+        } else {
+            out.help(.slowlog)
+        }
+    }
+}
+
+/// The history of latency spikes, for LATENCY.
+public struct Latencies {
+    public struct Sample: Equatable {
+        var timeS: Int64
+        var ms: Int64
+
+        public init(timeS: Int64, ms: Int64) { (self.timeS, self.ms) = (timeS, ms) }
+    }
+
+    static let samplesMax = 160
+
+    private var events: [String: [Sample]] = [:]
+    private var longest: [String: Int64] = [:]
+
+    public init() {}
+
+    public mutating func add(_ event: String, _ sample: Sample) {
+        longest[event] = max(longest[event] ?? 0, sample.ms)
+        var samples = events[event] ?? []
+        // Only the longest sample of each second is kept.
+        if let last = samples.last, last.timeS == sample.timeS {
+            samples[samples.count - 1].ms = max(last.ms, sample.ms)
+        } else {
+            samples.append(sample)
+        }
+        if samples.count > Self.samplesMax { samples.removeFirst() }
+        events[event] = samples
+    }
+
+    /// Removes the named events, or all if none is named. Returns how many were removed.
+    private mutating func forget(_ names: [String]) -> Int {
+        let gone = names.isEmpty ? Array(events.keys) : names.filter { events[$0] != nil }
+        for name in gone {
+            events[name] = nil
+            longest[name] = nil
+        }
+        return gone.count
+    }
+
+    /// LATENCY. `isOn`: a threshold is set.
+    public static func run(
+        _ words: RESPWords, on latencies: Guarded<Latencies>, isOn: Bool, into out: inout RESPWriter
+    ) {
+        let name = unsafe words[1]
+        let names = (2..<max(2, words.count)).map {
+            unsafe String(decoding: words[$0], as: UTF8.self)
+        }
+        if unsafe name.isOption("latest") {
+            let (events, longest) = latencies.withLock { ($0.events, $0.longest) }
+            out.array(events.count)
+            for (event, samples) in events.sorted(by: { $0.key < $1.key }) {
+                out.array(4)
+                out.bulk(event)
+                out.integer(samples.last?.timeS ?? 0)
+                out.integer(samples.last?.ms ?? 0)
+                out.integer(longest[event] ?? 0)
+            }
+        } else if unsafe name.isOption("history") {
+            let samples = latencies.withLock { $0.events[names[0]] ?? [] }
+            out.array(samples.count)
+            for sample in samples {
+                out.array(2)
+                out.integer(sample.timeS)
+                out.integer(sample.ms)
+            }
+        } else if unsafe name.isOption("reset") {
+            out.integer(latencies.withLock { $0.forget(names) })
+        } else if unsafe name.isOption("doctor") {
+            out.verbatim("txt", latencies.withLock { $0 }.doctorText(isOn: isOn))
+        } else {
+            out.help(.latency)
+        }
+    }
+
+    private func doctorText(isOn: Bool) -> String {
+        guard isOn else {
+            return
+                "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold 100.\n"
+        }
+        if events.isEmpty { return "No latency spikes since the last reset.\n" }
+        return events.sorted { $0.key < $1.key }.map { event, samples in
+            let mean = samples.reduce(0) { $0 + $1.ms } / Int64(max(1, samples.count))
+            return "\(event): \(samples.count) times, \(mean) ms on average, "
+                + "\(longest[event] ?? 0) ms at most. SLOWLOG GET names the commands.\n"
+        }.joined()
+    }
+}

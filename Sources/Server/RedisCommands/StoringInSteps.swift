@@ -1,0 +1,170 @@
+import Buffers
+import Keyspace
+import Machine
+import Storage
+
+/// Large values that a command writes under another key: copies, and stored unions. A part is
+/// written in each step, because the journal takes tens of milliseconds for all of a large value.
+/// The parts are one transaction, and the key is locked until the last one is written.
+extension Call {
+    enum Storing {
+        case more, done
+        /// The error has been written.
+        case refused
+    }
+
+    /// Smaller values are written in one step.
+    private static var wholeBytesMax: Int { 512 * 1024 }
+    /// The approximate number of bytes written in one step.
+    private static var partBytes: Int { 128 * 1024 }
+
+    /// Whether a value is written in steps.
+    func storesInSteps(_ walk: MembersWalk, valueBytes: Int) -> Bool {
+        walk.isSliced && (walk.isChanging || valueBytes > Self.wholeBytesMax)
+    }
+
+    /// Whether the journal and the quota have room for all parts. Without this check, only a part
+    /// of the value would be written.
+    private func canBegin(_ bytes: Int, _ asker: Asker) -> Bool {
+        guard store.fitsQuota(keys: 0, bytes: bytes, asker) else {
+            refuse(.overQuota)
+            return false
+        }
+        // The journal reserves at most this much at once, and grows as the parts are written.
+        let asked = min(bytes + bytes / 4, 32 << 20)
+        // Other clients may fill the journal between two parts, so reserve room for the final
+        // delete now.
+        if store.hasJournalRoom(changes: 2, valueBytes: asked),
+            store.keepJournalRoom(
+                Store.journalBytes(changes: 1), for: store.journalRange.transaction)
+        {
+            return true
+        }
+        refuse(.unwritable)
+        return false
+    }
+
+    /// Whether memory has room for a value that replaces another. The first part destroys the old
+    /// value, so a refusal must come before it. A growing value takes up to twice its size.
+    private func canReplace(_ key: UnsafeRawBufferPointer, bytes: Int) -> Bool {
+        guard !store.limits.evicts, unsafe isThere(key) else { return true }
+        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+        let freed = store.keyspace.get(target, at: store.wallMs)?.valueCount ?? 0
+        if store.keyspace.freeBytes >= 2 * bytes - freed { return true }
+        refuse(.outOfMemory)
+        return false
+    }
+
+    /// Whether the parts written so far are still there. A lock does not keep a record from being
+    /// evicted.
+    private func canContinue(_ key: UnsafeRawBufferPointer) -> Bool {
+        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+        if store.keyspace.get(target, at: store.wallMs) != nil { return true }
+        refuse(.outOfMemory)
+        return false
+    }
+
+    /// Deletes the parts of a failed command, or the source of a finished RENAME. Nothing can
+    /// refuse this: `canBegin` has reserved its room in the journal, and the client had the
+    /// permission when the command began.
+    func deleteAfterParts(_ key: UnsafeRawBufferPointer) {
+        var deletion = unsafe command(.delete, key)
+        deletion.reach = .all
+        let reply = store.changeInReservedRoom(deletion)
+        if reply.status == .deleted { store.revealedWrite = reply.position }
+    }
+
+    // MARK: Collections
+
+    /// Writes the next members of a collection under a key. `members` must not point into that
+    /// key's record in the arena.
+    func storeNext(
+        _ walk: inout MembersWalk, _ members: Members, as key: UnsafeRawBufferPointer,
+        _ expiry: Expiry, _ event: KeyEvent
+    ) -> Storing {
+        let all = 0..<members.count
+        guard walk.isChanging else {
+            guard unsafe canReplace(key, bytes: members.bytes),
+                canBegin(members.bytes, context.asker)
+            else { return .refused }
+            walk.isChanging = true
+            walk.steps = max(1, min(walk.steps, MemberBuffer.flatCountMax))
+            var first = MemberBuffer()
+            first.begin(members.kind, seed: Randomness.word())
+            let isLast = walk.next(all, of: members) { member in
+                switch members.kind {
+                case .hash: unsafe first.put(member.name, value: member.value, endMs: member.endMs)
+                case .sortedSet: unsafe first.put(member.name, score: member.score)
+                default: unsafe first.put(member.name)
+                }
+            }
+            let value = unsafe Value(members.kind, first.value)
+            let command = unsafe command(.put, key, value: value, expiry: expiry)
+            guard write(command, event: isLast ? event : nil) else { return .refused }
+            return isLast ? .done : .more
+        }
+        guard unsafe canContinue(key) else { return .refused }
+        walk.limitSteps(all, of: members, toBytes: Self.partBytes)
+        let (part, isLast) = walk.next(all)
+        var bytes = 0
+        members.each(part) { member in
+            let value = unsafe members.kind == .hash ? member.value.count : 0
+            bytes += unsafe MemberEdits.bytesMax(name: member.name.count, value: value)
+        }
+        var edits = unsafe MemberEdits(in: editsRoom(bytes))
+        members.each(part) { member in
+            switch members.kind {
+            case .hash: unsafe edits.put(member.name, member.value, endMs: member.endMs)
+            case .sortedSet: unsafe edits.put(member.name, member.score)
+            default: unsafe edits.put(member.name)
+            }
+        }
+        let count = unsafe edit(key, members.kind, edits, isLast ? event : nil, isSequel: true)
+        if count == nil { unsafe deleteAfterParts(key) }
+        return count == nil ? .refused : isLast ? .done : .more
+    }
+
+    // MARK: Lists
+
+    /// Writes the next elements of a list under another key.
+    func storeNext(
+        _ walk: inout MembersWalk, _ list: ListForm, as key: UnsafeRawBufferPointer,
+        _ expiry: Expiry, _ event: KeyEvent
+    ) -> Storing {
+        if !walk.isChanging {
+            guard unsafe canReplace(key, bytes: list.used),
+                canBegin(list.used, context.asker)
+            else { return .refused }
+        }
+        let from = walk.cursor
+        var isLast = false
+        while !isLast, walk.cursor.place - from.place < Self.partBytes {
+            isLast = list.move(&walk.cursor, to: list.count, steps: 256)
+        }
+        let (places, count) = (from.place..<walk.cursor.place, walk.cursor.index - from.index)
+        let headBytes = walk.isChanging ? 0 : ListForm.headBytes
+        let room = unsafe scratch.value.take(headBytes + places.count)
+        unsafe list.copy(
+            places, to: UnsafeMutableRawBufferPointer(rebasing: room[headBytes...]))
+        let bytes = UnsafeRawBufferPointer(room)
+        let isWritten: Bool
+        if walk.isChanging {
+            guard unsafe canContinue(key) else { return .refused }
+            let change = unsafe ListSplice(
+                place: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
+            var command = unsafe command(.splice, key)
+            command.splice = change
+            command.isSequel = true
+            isWritten = write(command, event: isLast ? event : nil)
+            if !isWritten { unsafe deleteAfterParts(key) }
+        } else {
+            walk.isChanging = true
+            unsafe ListForm.writeHead(
+                count: count, front: headBytes, used: places.count,
+                to: room.baseAddress.unsafelyUnwrapped)
+            let command = unsafe command(.put, key, value: Value(.list, bytes), expiry: expiry)
+            isWritten = write(command, event: isLast ? event : nil)
+        }
+        return !isWritten ? .refused : isLast ? .done : .more
+    }
+}

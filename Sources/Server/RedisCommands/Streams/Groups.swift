@@ -1,0 +1,223 @@
+import Keyspace
+import Storage
+import Wire
+
+/// Consumer groups: XGROUP, and what the other commands need to find and change a group.
+extension Call {
+    /// A dump copies all groups of a stream in one turn.
+    private static var groupsMax: Int { 10_000 }
+    /// Room for a stream, its anchor, its directory and a group, and to undo them.
+    private static var groupWritesMax: Int { 16 }
+
+    // MARK: Finding and changing
+
+    /// A side record of a stream. A reply that reveals it waits until it is on disk.
+    private func side(_ name: [UInt8], of log: Log) -> Members? {
+        guard let record = store.keyspace.side(named: name, of: log) else {
+            return nil
+        }
+        if store.commitPoint.waitsForDisk, record.stamp > store.commitPoint.syncedStamp {
+            store.revealedWrite = store.keyspace.position
+        }
+        return unsafe Members(record.value)
+    }
+
+    func group(_ name: [UInt8], of log: Log) -> ConsumerGroup? {
+        guard name.count <= ConsumerGroup.nameBytesMax else { return nil }
+        return side(ConsumerGroup.sideName(name), of: log).map { ConsumerGroup($0) }
+    }
+
+    func groupCount(of log: Log) -> Int { side(ConsumerGroup.directoryName, of: log)?.count ?? 0 }
+
+    /// The group that a word names. nil: the error has been written.
+    func group(at place: Int, of found: FoundStream, keyAt key: Int) -> (Log, ConsumerGroup)? {
+        if case .refused = found { return nil }
+        if case .log(let log) = found, let group = group(bytes(at: place), of: log) {
+            return (log, group)
+        }
+        let isManaging = facts.command == .xgroup || facts.command == .xinfo
+        out.begin(error: isManaging ? "NOGROUP No such consumer group '" : "NOGROUP No such key '")
+        addName(at: isManaging ? place : key)
+        let between: StaticString = isManaging ? "' for key name '" : "' or consumer group '"
+        out.add(between)
+        addName(at: isManaging ? key : place)
+        out.add(byte: UInt8(ascii: "'"))
+        if facts.command == .xreadgroup { out.add(" in XREADGROUP with GROUP option") }
+        out.endLine()
+        return nil
+    }
+
+    func addName(at place: Int) {
+        unsafe out.addPrintable(UnsafeRawBufferPointer(rebasing: words[place].prefix(Key.bytesMax)))
+    }
+
+    /// Whether a word may name a group or a consumer. If not, the error has been written.
+    func isName(at place: Int) -> Bool {
+        if unsafe words[place].count <= ConsumerGroup.nameBytesMax { return true }
+        out.error("ERR a group or consumer name must be at most 512 bytes")
+        return false
+    }
+
+    /// Changes the group that a word names. All views are stale afterwards. False: the write was
+    /// refused, and the error has replaced the reply so far.
+    func apply(_ edits: GroupEdits, groupAt place: Int, keyAt key: Int) -> Bool {
+        // The client would not learn of the entries that it is given.
+        if out.isFull {
+            out.dropReply(from: replyStart)
+            out.error(RedisError.outOfRoom)
+            return false
+        }
+        if edits.bytes.isEmpty { return true }
+        return change(ConsumerGroup.sideName(bytes(at: place)), edits, keyAt: key)
+    }
+
+    /// Without `edits`, the side record is deleted.
+    private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
+        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        let reply = store.changeGroup(side, of: key, edits)
+        switch reply.status {
+        case .created, .updated, .deleted: store.revealedWrite = reply.position
+        case .found, .missing, .conditionFailed: break
+        default:
+            refuse(reply.status)
+            return false
+        }
+        return true
+    }
+
+    func note(_ event: KeyEvent, keyAt place: Int) {
+        store.noteOfGroup(event, unsafe Key(context.table, words[place], store.keyspace.hashing))
+    }
+
+    // MARK: XGROUP
+
+    func manageGroups() {
+        if isWord(1, "help") { return out.help(.xgroup) }
+        let isCreation = isWord(1, "create")
+        guard let options = groupOptions(isCreation: isCreation) else { return }
+        let found = lookStreamToChange(at: 2)
+        if case .missing = found, !options.makesStream {
+            return out.error(
+                "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
+            )
+        }
+        if isCreation { return createGroup(in: found, entriesRead: options.entriesRead) }
+        if isWord(1, "destroy") { return destroyGroup(in: found) }
+        guard let (log, group) = group(at: 3, of: found, keyAt: 2) else { return }
+        var edits = GroupEdits()
+        let event: KeyEvent
+        if isWord(1, "setid") {
+            guard words.count <= 7 else { return refuseSubcommand() }
+            guard let id = isWord(4, "$") ? log.lastID : groupStart() else { return }
+            edits.replace(group.position, with: .init(lastID: id, entriesRead: options.entriesRead))
+            event = .xgroupSetID
+            out.ok()
+        } else if isWord(1, "createconsumer") {
+            guard isName(at: 4) else { return }
+            guard group.consumer(bytes(at: 4)) == nil else { return out.integer(0) }
+            let consumer = ConsumerGroup.Consumer(name: bytes(at: 4), seenMs: store.wallMs)
+            edits.replace(nil, with: consumer)
+            event = .xgroupCreateConsumer
+            out.integer(1)
+        } else {
+            guard let consumer = group.consumer(bytes(at: 4)) else { return out.integer(0) }
+            let ranks = group.pendingRanks(of: consumer.name)
+            edits.replace(consumer, with: nil)
+            group.eachPending(ranks) {
+                edits.replace($0, with: nil)
+                return true
+            }
+            event = .xgroupDeleteConsumer
+            out.integer(ranks.count)
+        }
+        guard apply(edits, groupAt: 3, keyAt: 2) else { return }
+        note(event, keyAt: 2)
+        if event == .xgroupSetID { unsafe store.wakeClients(of: words[2], in: context.table) }
+    }
+
+    private func groupStart() -> LogID? {
+        isWord(4, "-") ? .zero : isWord(4, "+") ? .max : id(at: 4)
+    }
+
+    private func groupOptions(isCreation: Bool) -> (makesStream: Bool, entriesRead: Int64?)? {
+        var options: (makesStream: Bool, entriesRead: Int64?) = (false, nil)
+        var place = 5
+        while place < words.count {
+            if isCreation, isWord(place, "mkstream") {
+                options.makesStream = true
+            } else if place + 1 < words.count, isWord(place, "entriesread") {
+                place += 1
+                guard let count = integer(at: place) else { return nil }
+                guard count >= -1 else {
+                    return failed("ERR value for ENTRIESREAD must be positive or -1")
+                }
+                options.entriesRead = count < 0 ? nil : count
+            } else {
+                refuseSubcommand()
+                return nil
+            }
+            place += 1
+        }
+        return options
+    }
+
+    func refuseSubcommand() {
+        out.begin(error: "ERR unknown subcommand or wrong number of arguments for '")
+        addName(at: 1)
+        out.add("'. Try \(facts.command.rawValue.uppercased()) HELP.")
+        out.endLine()
+    }
+
+    private func createGroup(in found: FoundStream, entriesRead: Int64?) {
+        var log: Log?
+        if case .refused = found { return }
+        if case .log(let present) = found { log = present }
+        guard words.count <= 8 else { return refuseSubcommand() }
+        guard let id = isWord(4, "$") ? log?.lastID ?? .zero : id(at: 4), isName(at: 3) else {
+            return
+        }
+        let name = bytes(at: 3)
+        guard store.hasJournalRoom(changes: Self.groupWritesMax) else { return refuse(.unwritable) }
+        if let log {
+            guard group(name, of: log) == nil else {
+                return out.error("BUSYGROUP Consumer Group name already exists")
+            }
+            guard groupCount(of: log) < Self.groupsMax else {
+                return out.error("ERR a stream may have at most 10000 groups")
+            }
+        } else if !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
+            return
+        }
+        var (listed, edits) = (GroupEdits(), GroupEdits())
+        listed.replace(member: nil, with: name)
+        edits.replace(nil, with: ConsumerGroup.Position(lastID: id, entriesRead: entriesRead))
+        // Readers of the directory pass over a name that has no record.
+        guard change(ConsumerGroup.directoryName, listed, keyAt: 2),
+            apply(edits, groupAt: 3, keyAt: 2)
+        else {
+            // The memory or the quota is full. Deleting needs neither.
+            if log == nil { _ = unsafe silenced().write(command(.delete, words[2]), event: nil) }
+            return unlist(name)
+        }
+        note(.xgroupCreate, keyAt: 2)
+        out.ok()
+    }
+
+    /// Takes a name out of the directory. If that is refused, readers pass over the name.
+    private func unlist(_ name: [UInt8]) {
+        var listed = GroupEdits()
+        listed.replace(member: name, with: nil)
+        _ = silenced().change(ConsumerGroup.directoryName, listed, keyAt: 2)
+    }
+
+    private func destroyGroup(in found: FoundStream) {
+        guard case .log(let log) = found else { return }
+        let name = bytes(at: 3)
+        guard group(name, of: log) != nil else { return out.integer(0) }
+        guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
+        unlist(name)
+        note(.xgroupDestroy, keyAt: 2)
+        unsafe store.wakeClients(of: words[2], in: context.table)
+        out.integer(1)
+    }
+}

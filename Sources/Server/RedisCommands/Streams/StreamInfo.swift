@@ -1,0 +1,219 @@
+import Keyspace
+import Storage
+import Wire
+
+/// XPENDING and XINFO.
+extension Call {
+    // MARK: XPENDING
+
+    struct PendingRange {
+        var first: LogID
+        var last: LogID
+        var count: Int
+        var idleMsMin: Int64
+        var consumer: [UInt8]?
+    }
+
+    /// nil: the error has been written.
+    func pendingRange() -> PendingRange? {
+        guard (6...9).contains(words.count) else { return failed(RedisError.syntax) }
+        var (place, idleMs) = (3, Int64(0))
+        if isWord(3, "idle") {
+            guard let number = integer(at: 4) else { return nil }
+            guard words.count >= 8 else { return failed(RedisError.syntax) }
+            (place, idleMs) = (5, number)
+        }
+        guard let count = integer(at: place + 2), let first = bound(at: place, isStart: true),
+            let last = bound(at: place + 1, isStart: false)
+        else { return nil }
+        return PendingRange(
+            first: first, last: last, count: max(0, Int(count)), idleMsMin: idleMs,
+            consumer: place + 3 < words.count ? bytes(at: place + 3) : nil)
+    }
+
+    func listPending() {
+        guard words.count > 3 else { return summarisePending() }
+        guard let range = pendingRange(),
+            let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1)
+        else { return }
+        let ranks = group.pendingRanks(of: range.consumer, from: range.first, through: range.last)
+        var count = 0
+        group.eachPending(ranks) { one in
+            guard count < range.count else { return false }
+            let idleMs = idleMs(since: one.deliveredMs)
+            guard idleMs >= range.idleMsMin else { return true }
+            out.array(4)
+            out.bulk(one.id)
+            out.bulk(name: one.consumer)
+            out.integer(idleMs)
+            out.integer(one.deliveries)
+            count += 1
+            return true
+        }
+        out.insertArrayHead(count, at: replyStart)
+    }
+
+    private func summarisePending() {
+        guard let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1) else { return }
+        let ranks = group.pendingRanks()
+        out.array(4)
+        out.integer(ranks.count)
+        guard !ranks.isEmpty else {
+            out.null()
+            out.null()
+            return out.nullArray()
+        }
+        for end in [ranks.prefix(1), ranks.suffix(1)] {
+            group.eachPending(end) {
+                out.bulk($0.id)
+                return false
+            }
+        }
+        let owners = group.consumers.map { ($0.name, group.pendingRanks(of: $0.name).count) }
+        out.array(owners.count { $0.1 > 0 })
+        for (name, count) in owners where count > 0 {
+            out.array(2)
+            out.bulk(name: name)
+            out.bulk(decimal: Int64(count))
+        }
+    }
+
+    // MARK: XINFO
+
+    func streamInfo() {
+        if isWord(1, "help") { return out.help(.xinfo) }
+        let found = lookStream(at: 2)
+        if case .missing = found { return out.error("ERR no such key") }
+        guard case .log(let log) = found, let counts = counts(of: log) else { return }
+        if isWord(1, "consumers") {
+            if let (_, group) = group(at: 3, of: found, keyAt: 2) { describeConsumers(of: group) }
+        } else if isWord(1, "groups") {
+            describeGroups(of: log, counts)
+        } else if words.count == 3 {
+            describe(log, counts)
+        } else if let count = fullCount() {
+            describe(log, counts, fully: count)
+        }
+    }
+
+    /// How many items of each list FULL shows. nil: the error has been written.
+    func fullCount() -> Int? {
+        guard isWord(3, "full"), words.count == 4 || words.count == 6 && isWord(4, "count") else {
+            refuseSubcommand()
+            return nil
+        }
+        guard let count = words.count == 4 ? -1 : integer(at: 5) else { return nil }
+        return count < 0 ? 10 : count == 0 ? .max : Int(count)
+    }
+
+    private func field(_ name: StaticString, _ number: (some BinaryInteger)?) {
+        out.bulk(name)
+        out.integer(orNull: number.map { Int64($0) })
+    }
+
+    private func field(_ name: StaticString, id: LogID) {
+        out.bulk(name)
+        out.bulk(id)
+    }
+
+    private func beginMap(_ pairs: Int, name: [UInt8]) {
+        out.map(pairs)
+        out.bulk("name")
+        out.bulk(name: name)
+    }
+
+    private func describeConsumers(of group: ConsumerGroup) {
+        out.array(group.consumerCount)
+        for one in group.consumers {
+            beginMap(4, name: one.name)
+            field("pending", group.pendingRanks(of: one.name).count)
+            field("idle", idleMs(since: one.seenMs))
+            field("inactive", one.activeMs < 0 ? -1 : idleMs(since: one.activeMs))
+        }
+    }
+
+    private func describeGroups(of log: Log, _ counts: StreamCounts) {
+        let groups = store.groups(of: log)
+        out.array(groups.count)
+        for (name, group) in groups {
+            beginMap(6, name: name)
+            field("consumers", group.consumerCount)
+            field("pending", group.pendingRanks().count)
+            describe(group.position, counts)
+        }
+    }
+
+    private func describe(_ position: ConsumerGroup.Position, _ counts: StreamCounts) {
+        field("last-delivered-id", id: position.lastID)
+        field("entries-read", position.entriesRead)
+        field("lag", counts.lag(entriesRead: position.entriesRead, after: position.lastID))
+    }
+
+    private func describe(_ counts: StreamCounts, pairs: Int) {
+        out.map(pairs)
+        field("length", counts.length)
+        // There is no radix tree. These are about what Redis would show.
+        let nodes = (counts.length + 99) / 100
+        field("radix-tree-keys", nodes)
+        field("radix-tree-nodes", nodes + 1)
+        field("last-generated-id", id: counts.lastID)
+        field("max-deleted-entry-id", id: counts.deletedIDMax)
+        field("entries-added", counts.added)
+        field("recorded-first-entry-id", id: counts.firstID)
+    }
+
+    private func describe(_ log: Log, _ counts: StreamCounts) {
+        describe(counts, pairs: 10)
+        field("groups", groupCount(of: log))
+        for isLast in [false, true] {
+            guard let entry = outerEntry(of: log, isLast: isLast) else { return }
+            let name: StaticString = isLast ? "last-entry" : "first-entry"
+            out.bulk(name)
+            if let entry { out.entry(entry) } else { out.null() }
+        }
+    }
+
+    private func describe(_ log: Log, _ counts: StreamCounts, fully most: Int) {
+        describe(counts, pairs: 9)
+        out.bulk("entries")
+        let (count, start) = (min(most, log.count), out.count)
+        var (cursor, written) = (seek(log, .start), 0)
+        while written < count, !out.isFull, let entry = store.next(&cursor) {
+            out.entry(entry)
+            written += 1
+        }
+        guard isWhole(cursor) else { return }
+        out.insertArrayHead(written, at: start)
+        let groups = store.groups(of: log)
+        out.bulk("groups")
+        out.array(groups.count)
+        for (name, group) in groups {
+            beginMap(7, name: name)
+            describe(group.position, counts)
+            describePending(of: nil, in: group, most)
+            out.bulk("consumers")
+            out.array(group.consumerCount)
+            for one in group.consumers {
+                beginMap(5, name: one.name)
+                field("seen-time", one.seenMs)
+                field("active-time", one.activeMs)
+                describePending(of: one.name, in: group, most)
+            }
+        }
+    }
+
+    private func describePending(of consumer: [UInt8]?, in group: ConsumerGroup, _ most: Int) {
+        let ranks = group.pendingRanks(of: consumer)
+        field("pel-count", ranks.count)
+        out.bulk("pending")
+        out.array(min(most, ranks.count))
+        group.eachPending(ranks.prefix(most)) { one in
+            out.array(consumer == nil ? 4 : 3)
+            out.bulk(one.id)
+            if consumer == nil { out.bulk(name: one.consumer) }
+            out.integer(one.deliveredMs)
+            out.integer(one.deliveries)
+            return true
+        }
+    }
+}

@@ -1,0 +1,278 @@
+import Keyspace
+import Storage
+import Wire
+
+/// How much one XREAD, XREADGROUP or XAUTOCLAIM hands out. Such a command cannot pause, and its
+/// client asks again anyway.
+struct ReadBudget {
+    static var entriesMax: Int { 10_000 }
+    static var bytesMax: Int { 4 << 20 }
+    /// A pending entry counts as so many, because it must be searched in the log.
+    static var searchCost: Int { 5 }
+
+    private var wanted: Int
+    private var work: Int
+    private var bytes: Int
+
+    /// The share of one of several streams.
+    init(count: Int, streams: Int = 1) {
+        wanted = count
+        work = max(1, Self.entriesMax / streams)
+        bytes = max(1, Self.bytesMax / streams)
+    }
+
+    var entries: Int { min(wanted, work) }
+    var isLeft: Bool { entries > 0 && bytes > 0 }
+
+    mutating func spend(_ entryBytes: Int, cost: Int = 1) {
+        (wanted, work, bytes) = (wanted - 1, work - cost, bytes - entryBytes)
+    }
+}
+
+/// XRANGE, XREAD and XREADGROUP.
+extension Call {
+    // MARK: Ranges
+
+    /// XRANGE and XREVRANGE. True: the reply is complete.
+    func streamRange(_ walk: inout MembersWalk) -> Bool {
+        guard let (ids, count) = rangeOptions() else { return true }
+        let isReversed = facts.command == .xrevrange
+        let found = lookStream(at: 1)
+        if case .missing = found { out.array(0) }
+        guard case .log(let log) = found else { return true }
+        guard count > 0 else {
+            out.nullArray()
+            return true
+        }
+        let start = walk.streamID ?? (isReversed ? ids.last : ids.first)
+        var cursor = seek(
+            log, isReversed ? .through(start) : .from(start),
+            bound: isReversed ? ids.first : ids.last)
+        if walk.streamID == nil { walk.replyStart = out.count }
+        let end = out.count + MembersWalk.stepBytesMax
+        while walk.found < count,
+            let entry = isReversed ? store.previous(&cursor) : store.next(&cursor),
+            entry.id >= ids.first, entry.id <= ids.last
+        {
+            guard walk.steps > 0, out.count < end, !out.isFull else {
+                walk.streamID = entry.id
+                return false
+            }
+            out.entry(entry)
+            (walk.found, walk.steps) = (walk.found + 1, walk.steps - 1)
+        }
+        if cursor.state == .ready {
+            out.insertArrayHead(walk.found, at: walk.replyStart)
+        } else {
+            out.replace(from: walk.replyStart, withError: Self.refusal(of: cursor))
+        }
+        return true
+    }
+
+    func rangeOptions() -> (ids: (first: LogID, last: LogID), count: Int)? {
+        let isReversed = facts.command == .xrevrange
+        guard let first = bound(at: isReversed ? 3 : 2, isStart: true),
+            let last = bound(at: isReversed ? 2 : 3, isStart: false)
+        else { return nil }
+        var count = Int.max
+        for place in stride(from: 4, to: words.count, by: 2) {
+            guard place + 1 < words.count, isWord(place, "count") else {
+                return failed(RedisError.syntax)
+            }
+            guard let number = integer(at: place + 1) else { return nil }
+            count = max(0, Int(number))
+        }
+        return ((first, last), count)
+    }
+
+    // MARK: The words of XREAD and XREADGROUP
+
+    struct StreamRead {
+        var keys = 0..<0
+        var count = Int.max
+        var waitsMs: UInt64?
+        /// The index of the group's name, which the consumer's follows; 0 for XREAD.
+        var group = 0
+        var keepsPending = true
+    }
+
+    func streamRead() -> StreamRead? {
+        var read = StreamRead()
+        let isGrouped = facts.command == .xreadgroup
+        var place = 1
+        while read.keys.isEmpty {
+            let more = words.count - place - 1
+            if more > 0, isWord(place, "block") {
+                let refusal: StaticString = "ERR timeout is not an integer or out of range"
+                guard let ms = integer(at: place + 1, or: refusal) else { return nil }
+                guard ms >= 0 else { return failed("ERR timeout is negative") }
+                guard ms <= .max - store.wallMs else {
+                    return failed("ERR timeout is out of range")
+                }
+                read.waitsMs = UInt64(ms)
+                place += 2
+            } else if more > 0, isWord(place, "count") {
+                guard let count = integer(at: place + 1) else { return nil }
+                read.count = count > 0 ? Int(count) : .max
+                place += 2
+            } else if more > 0, isWord(place, "streams") {
+                guard more % 2 == 0 else { return failed(unbalanced) }
+                read.keys = (place + 1)..<(place + 1 + more / 2)
+            } else if more > 1, isWord(place, "group") {
+                guard isGrouped else { return onlyInGroups("GROUP") }
+                read.group = place + 1
+                place += 3
+            } else if more >= 0, isWord(place, "noack") {
+                guard isGrouped else { return onlyInGroups("NOACK") }
+                read.keepsPending = false
+                place += 1
+            } else {
+                return failed(RedisError.syntax)
+            }
+        }
+        guard isGrouped else { return read }
+        guard read.group > 0 else { return failed("ERR Missing GROUP option for XREADGROUP") }
+        return isName(at: read.group + 1) ? read : nil
+    }
+
+    private var unbalanced: StaticString {
+        facts.command == .xread
+            ? "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified."
+            : "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified."
+    }
+
+    private func onlyInGroups(_ option: StaticString) -> StreamRead? {
+        out.begin(error: "ERR The ")
+        out.add(option)
+        out.add(" option is only supported by XREADGROUP. You called XREAD instead.")
+        out.endLine()
+        return nil
+    }
+
+    /// Where a read begins in one stream.
+    private enum Start {
+        case after(LogID)
+        /// `>`: after what the group has delivered.
+        case undelivered
+
+        var word: [UInt8] {
+            if case .after(let id) = self { id.word } else { [UInt8(ascii: ">")] }
+        }
+    }
+
+    /// Checks one key of a read, and its id. nil: the error has been written.
+    private func start(at place: Int, _ read: StreamRead) -> Start? {
+        let idPlace = place + read.keys.count
+        let found = read.group > 0 ? lookStreamToChange(at: place) : lookStream(at: place)
+        if case .refused = found { return nil }
+        if read.group > 0 {
+            guard group(at: read.group, of: found, keyAt: place) != nil else { return nil }
+            if isWord(idPlace, ">") { return .undelivered }
+            if isWord(idPlace, "$") {
+                return failed(
+                    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set."
+                )
+            }
+        } else if isWord(idPlace, ">") {
+            return failed(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+            )
+        } else if isWord(idPlace, "$") || isWord(idPlace, "+") {
+            guard case .log(let log) = found else { return .after(.zero) }
+            if isWord(idPlace, "$") { return .after(log.lastID) }
+            return outerEntry(of: log, isLast: true).map { .after($0?.id.preceding ?? log.lastID) }
+        }
+        return id(at: idPlace).map { .after($0) }
+    }
+
+    /// For a read over several shards: checks one key, and replies with its id as a retry needs it.
+    func checkStreamRead() {
+        guard let read = streamRead(), let start = start(at: read.keys.lowerBound, read) else {
+            return
+        }
+        out.bulk(name: start.word)
+    }
+
+    // MARK: Reading
+
+    /// XREAD and XREADGROUP.
+    func readStreams() {
+        guard let read = streamRead() else { return }
+        var starts: [Start] = []
+        for place in read.keys {
+            guard let start = start(at: place, read) else { return }
+            starts.append(start)
+        }
+        var served = 0
+        for (place, start) in zip(read.keys, starts) where !out.isFull {
+            // An error replaces only this stream's part of the reply.
+            let part = continued()
+            guard let isServed = part.readStream(at: place, from: start, read) else {
+                // What a group has delivered from earlier streams must reach the client.
+                guard served > 0, read.group > 0 else {
+                    return out.remove(from: replyStart, to: part.replyStart)
+                }
+                out.rewind(to: part.replyStart)
+                break
+            }
+            if isServed { served += 1 } else { out.rewind(to: part.replyStart) }
+        }
+        guard served == 0 else {
+            let end = out.count
+            out.streams(served)
+            return out.moveTail(from: end, to: replyStart)
+        }
+        waitOrNothing(read.waitsMs, .log)
+        guard scratch.waits != nil else { return }
+        // `$` must keep the meaning that it has now.
+        let head = (0..<read.keys.upperBound).map { bytes(at: $0) }
+        scratch.retriedWords = PackedCommand(head + starts.map(\.word))
+    }
+
+    /// Writes one stream's key and entries. False: it has nothing to say. nil: the error has been
+    /// written.
+    private func readStream(at place: Int, from start: Start, _ read: StreamRead) -> Bool? {
+        guard let log = peekStream(at: place) else { return false }
+        if out.version == 2 { out.array(2) }
+        unsafe out.bulk(words[place])
+        let listStart = out.count
+        let budget = ReadBudget(count: read.count, streams: read.keys.count)
+        let count: Int?
+        var isHistory = false
+        if read.group > 0 {
+            var after: LogID?
+            if case .after(let id) = start { (after, isHistory) = (id, true) }
+            count = deliver(log, keyAt: place, pendingAfter: after, read, budget)
+        } else if case .after(let id) = start {
+            count = writeEntries(of: log, after: id, budget) { _ in }
+        } else {
+            count = 0
+        }
+        guard let count else { return nil }
+        out.insertArrayHead(count, at: listStart)
+        return count > 0 || isHistory
+    }
+
+    /// Returns how many entries were written. nil: the error has been written.
+    func writeEntries(of log: Log, after id: LogID, _ budget: ReadBudget, _ each: (LogID) -> Void)
+        -> Int?
+    {
+        guard id < log.lastID else { return 0 }
+        var (cursor, left, count) = (seek(log, .through(id)), budget, 0)
+        while left.isLeft, let entry = store.next(&cursor) {
+            out.entry(entry)
+            left.spend(unsafe entry.bytes.count)
+            each(entry.id)
+            count += 1
+        }
+        return count > 0 || isWhole(cursor) ? count : nil
+    }
+
+    /// The key's log. This does not check the client's access.
+    func peekStream(at place: Int) -> Log? {
+        guard let value = unsafe peek(words[place], context.table), value.kind == .log else {
+            return nil
+        }
+        return unsafe Log(value.bytes)
+    }
+}

@@ -1,0 +1,391 @@
+import Keyspace
+import Storage
+import Wire
+
+/// Commands on the bits of a string: SETBIT, BITCOUNT, BITFIELD and others.
+extension Call {
+    private static var badOffset: StaticString {
+        "ERR bit offset is not an integer or out of range"
+    }
+
+    /// Looks up a string for reading, on this shard or lent by another. Empty if the key does not
+    /// exist; nil when the error has been written. Valid until the next text is read.
+    func lookText(
+        _ key: UnsafeRawBufferPointer, isThere: inout Bool,
+        wrongType: StaticString = RedisError.wrongType
+    ) -> UnsafeRawBufferPointer? {
+        if let block = unsafe scratch.lent?.block(of: key) {
+            isThere = block.count > 0
+            guard isThere else { return unsafe block }
+            let (value, _) = unsafe RecordBlock.read(block)
+            guard value.kind.isString else {
+                out.error(wrongType)
+                return nil
+            }
+            return unsafe value.kind == .json ? scratch.jsonText(value.bytes) : value.bytes
+        }
+        isThere = false
+        switch unsafe look(key) {
+        case .refused: return nil
+        case .missing: return unsafe noBytes
+        case .record(let record) where record.kind.isString:
+            isThere = true
+            return unsafe text(record)
+        case .record:
+            out.error(wrongType)
+            return nil
+        }
+    }
+
+    /// The bytes of a string that SETRANGE, SETBIT or BITFIELD touches. nil: this is another
+    /// command, or it fails.
+    public func touchedBytes() -> Range<Int>? {
+        switch facts.command {
+        case .setrange, .setbit:
+            guard let offset = unsafe RESPNumber.integer(words[2]), offset >= 0,
+                case let start = Int(facts.command == .setbit ? offset >> 3 : offset),
+                start < store.limits.valueBytesMax
+            else { return nil }
+            return unsafe start..<start + words[3].count
+        case .bitfield, .bitfieldRO:
+            let places = (fieldWork() ?? []).map { $0.offset >> 3 }
+            guard let first = places.min(), let last = places.max() else { return nil }
+            return first..<last + 1
+        default: return nil
+        }
+    }
+
+    // MARK: One bit
+
+    /// The offset of a bit; nil when the error has been written.
+    private func bitOffset(_ word: UnsafeRawBufferPointer, field: Int? = nil) -> Int? {
+        var digits = unsafe word
+        var scale: Int64 = 1
+        if let field, unsafe word.first == UInt8(ascii: "#") {
+            unsafe digits = UnsafeRawBufferPointer(rebasing: word[1...])
+            scale = Int64(field)
+        }
+        guard let number = unsafe RESPNumber.integer(digits), number >= 0,
+            case let (offset, isOver) = number.multipliedReportingOverflow(by: scale), !isOver,
+            offset >> 3 < Int64(store.limits.valueBytesMax)
+        else {
+            out.error(Self.badOffset)
+            return nil
+        }
+        return Int(offset)
+    }
+
+    func setBit() {
+        guard let offset = unsafe bitOffset(words[2]) else { return }
+        guard let on = unsafe RESPNumber.integer(words[3]), on == 0 || on == 1 else {
+            return out.error("ERR bit is not an integer or out of range")
+        }
+        var isRefused = false
+        let record = unsafe string(words[1], isRefused: &isRefused)
+        if isRefused { return }
+        let text = unsafe record.map { unsafe self.text($0) } ?? noBytes
+        let (at, mark) = (offset >> 3, UInt8(0x80) >> UInt8(offset & 7))
+        let before = at < text.count ? unsafe text[at] : 0
+        if at >= text.count || (before & mark != 0) != (on == 1) {
+            var byte = on == 1 ? before | mark : before & ~mark
+            let end = text.count
+            let count = unsafe withUnsafeBytes(of: &byte) {
+                unsafe write($0, at: at, of: record, end: end, words[1], .setbit)
+            }
+            if count == nil { return }
+        } else if unsafe !mayOverwrite(words[1]) {
+            return out.error(RedisError.noPermission)
+        }
+        out.integer(before & mark == 0 ? 0 : 1)
+    }
+
+    func getBit() {
+        var isThere = false
+        guard let offset = unsafe bitOffset(words[2]),
+            let text = unsafe lookText(words[1], isThere: &isThere)
+        else { return }
+        let at = offset >> 3
+        let byte = at < text.count ? unsafe text[at] : 0
+        out.integer(Int(byte >> UInt8(7 - offset & 7) & 1))
+    }
+
+    // MARK: Ranges of bits
+
+    /// Parses `start end [BYTE|BIT]` as a range of bits; nil when the error has been written. Redis
+    /// checks the unit last for BITCOUNT, and before `end` for BITPOS.
+    private func bitRange(from place: Int, of text: UnsafeRawBufferPointer, isCount: Bool) -> Range<
+        Int
+    >? {
+        guard var first = unsafe integer(words[place]) else { return nil }
+        let unit = unsafe words.count > place + 2 ? words[place + 2] : nil
+        let isBits = unsafe unit?.isOption("bit") ?? false
+        let isUnit = unsafe isBits || unit?.isOption("byte") ?? true
+        if !isCount, !isUnit {
+            out.error(RedisError.syntax)
+            return nil
+        }
+        let count = Int64(text.count) * (isBits ? 8 : 1)
+        var last = count - 1
+        if words.count > place + 1 {
+            guard let number = unsafe integer(words[place + 1]) else { return nil }
+            last = number
+            if isCount, first < 0, last < 0, first > last { return 0..<0 }
+        }
+        guard isUnit else {
+            out.error(RedisError.syntax)
+            return nil
+        }
+        if first < 0 { first = max(0, count + first) }
+        if last < 0 { last = max(0, count + last) }
+        last = min(last, count - 1)
+        guard first <= last else { return 0..<0 }
+        return isBits ? Int(first)..<Int(last + 1) : Int(first) * 8..<Int(last + 1) * 8
+    }
+
+    func countBits() {
+        var isThere = false
+        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
+        guard isThere else { return out.integer(0) }
+        guard words.count != 3, words.count <= 5 else { return out.error(RedisError.syntax) }
+        var range = 0..<text.count * 8
+        if words.count > 3 {
+            guard let asked = unsafe bitRange(from: 2, of: text, isCount: true) else { return }
+            range = asked
+        }
+        var count = 0
+        var at = range.lowerBound
+        while at < range.upperBound {
+            if at & 7 == 0, range.upperBound - at >= 64 {
+                count += unsafe text.loadUnaligned(fromByteOffset: at >> 3, as: UInt64.self)
+                    .nonzeroBitCount
+                at += 64
+            } else {
+                count += unsafe Int(text[at >> 3] >> UInt8(7 - at & 7) & 1)
+                at += 1
+            }
+        }
+        out.integer(count)
+    }
+
+    func findBit() {
+        guard let bit = unsafe integer(words[2]) else { return }
+        guard bit == 0 || bit == 1 else {
+            return out.error("ERR The bit argument must be 1 or 0.")
+        }
+        var isThere = false
+        guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
+        guard isThere else { return out.integer(bit == 1 ? -1 : 0) }
+        guard words.count <= 6 else { return out.error(RedisError.syntax) }
+        var range = 0..<text.count * 8
+        if words.count > 3 {
+            guard let asked = unsafe bitRange(from: 3, of: text, isCount: false) else { return }
+            range = asked
+        }
+        // Skip whole bytes that do not contain the wanted bit.
+        let dull: UInt8 = bit == 1 ? 0 : 255
+        var at = range.lowerBound
+        while at < range.upperBound {
+            let byte = unsafe text[at >> 3]
+            if at & 7 == 0, byte == dull, range.upperBound - at >= 8 {
+                at += 8
+                continue
+            }
+            if Int64(byte >> UInt8(7 - at & 7) & 1) == bit { return out.integer(at) }
+            at += 1
+        }
+        // Without an explicit end, the string counts as padded with zeros.
+        let goesOn = bit == 0 && words.count < 5 && !range.isEmpty
+        out.integer(goesOn ? range.upperBound : -1)
+    }
+
+    // MARK: BITOP
+
+    /// The most bytes that one BITOP may process. It runs in one turn, while other clients wait.
+    private static var combinedBytesMax: Int { 64 << 20 }
+
+    func combineBits() {
+        let name = unsafe words[1]
+        let isAnd = unsafe name.isOption("and")
+        let isXor = unsafe name.isOption("xor")
+        let isNot = unsafe name.isOption("not")
+        guard unsafe isAnd || isXor || isNot || name.isOption("or") else {
+            return out.error(RedisError.syntax)
+        }
+        guard !isNot || words.count == 4 else {
+            return out.error("ERR BITOP NOT must be called with a single source key.")
+        }
+        var result: [UInt8] = []
+        for place in 3..<words.count {
+            var isThere = false
+            guard let text = unsafe lookText(words[place], isThere: &isThere) else { return }
+            if place == 3 {
+                result = unsafe Array(text)
+                if isNot { unsafe Self.combine(&result, text) { byte, _ in ~byte } }
+                continue
+            }
+            guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
+                return out.error("ERR BITOP combines at most 64 MiB: name fewer keys at once")
+            }
+            result += repeatElement(0, count: max(0, text.count - result.count))
+            if isAnd {
+                unsafe Self.combine(&result, text) { $0 & $1 }
+                let rest = text.count..<result.count
+                result.replaceSubrange(rest, with: repeatElement(0, count: rest.count))
+            } else if isXor {
+                unsafe Self.combine(&result, text) { $0 ^ $1 }
+            } else {
+                unsafe Self.combine(&result, text) { $0 | $1 }
+            }
+        }
+        unsafe storeResult(result, words[2])
+    }
+
+    /// Combines `text` into the first bytes of `result`, eight at a time.
+    @inline(__always)
+    private static func combine(
+        _ result: inout [UInt8], _ text: UnsafeRawBufferPointer, _ by: (UInt64, UInt64) -> UInt64
+    ) {
+        unsafe result.withUnsafeMutableBytes { bytes in
+            let whole = text.count & ~7
+            for at in stride(from: 0, to: whole, by: 8) {
+                let one = unsafe bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+                let other = unsafe text.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+                unsafe bytes.storeBytes(of: by(one, other), toByteOffset: at, as: UInt64.self)
+            }
+            for at in whole..<text.count {
+                unsafe bytes[at] = UInt8(
+                    truncatingIfNeeded: by(UInt64(bytes[at]), UInt64(text[at])))
+            }
+        }
+    }
+
+    /// Stores the result of a command as a string and replies with its length. An empty result
+    /// deletes the key.
+    private func storeResult(_ result: [UInt8], _ key: UnsafeRawBufferPointer) {
+        guard !result.isEmpty else {
+            if unsafe isThere(key),
+                unsafe !write(command(.delete, key), event: .del)
+            {
+                return
+            }
+            return out.integer(0)
+        }
+        unsafe result.withUnsafeBytes { bytes in
+            let command = unsafe command(.put, key, value: Value(.bytes, bytes))
+            if write(command, event: .set) { out.integer(result.count) }
+        }
+    }
+
+    // MARK: BITFIELD
+
+    private struct FieldWork {
+        enum Kind { case get, set, increase }
+
+        var kind: Kind
+        var field: BitField
+        var offset: Int
+        var value: Int64 = 0
+        var overflow: BitField.Overflow
+    }
+
+    private func fieldWork() -> [FieldWork]? {
+        var work: [FieldWork] = []
+        var overflow = BitField.Overflow.wrap
+        var place = 2
+        while place < words.count {
+            let left = words.count - place - 1
+            let name = unsafe words[place]
+            var kind = FieldWork.Kind.get
+            if unsafe name.isOption("overflow"), left >= 1 {
+                let word = unsafe words[place + 1]
+                if unsafe word.isOption("wrap") {
+                    overflow = .wrap
+                } else if unsafe word.isOption("sat") {
+                    overflow = .saturate
+                } else if unsafe word.isOption("fail") {
+                    overflow = .fail
+                } else {
+                    out.error("ERR Invalid OVERFLOW type specified")
+                    return nil
+                }
+                place += 2
+                continue
+            } else if unsafe name.isOption("set"), left >= 3 {
+                kind = .set
+            } else if unsafe name.isOption("incrby"), left >= 3 {
+                kind = .increase
+            } else if unsafe !name.isOption("get") || left < 2 {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            guard let field = unsafe BitField(words[place + 1]) else {
+                out.error(
+                    "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+                )
+                return nil
+            }
+            guard let offset = unsafe bitOffset(words[place + 2], field: field.bits) else {
+                return nil
+            }
+            var one = FieldWork(kind: kind, field: field, offset: offset, overflow: overflow)
+            if kind != .get {
+                guard let value = unsafe integer(words[place + 3]) else { return nil }
+                one.value = value
+            }
+            work.append(one)
+            place += kind == .get ? 3 : 4
+        }
+        if facts.command == .bitfieldRO, work.contains(where: { $0.kind != .get }) {
+            out.error("ERR BITFIELD_RO only supports the GET subcommand")
+            return nil
+        }
+        return work
+    }
+
+    func bitField() {
+        guard let work = fieldWork() else { return }
+        var isRefused = false
+        let record = unsafe string(words[1], isRefused: &isRefused)
+        if isRefused { return }
+        let text = unsafe record.map { unsafe self.text($0) } ?? noBytes
+        let end = text.count
+        // Only the bytes that contain the fields are read and written.
+        let first = work.map { $0.offset >> 3 }.min() ?? 0
+        let last = work.map { ($0.offset + $0.field.bits - 1) >> 3 }.max() ?? 0
+        let lastWritten =
+            work.filter { $0.kind != .get }.map { ($0.offset + $0.field.bits - 1) >> 3 }.max()
+        var window = first < end ? unsafe Array(text[first..<min(end, last + 1)]) : []
+        window += [UInt8](repeating: 0, count: last + 1 - first - window.count)
+        let before = window
+
+        out.array(work.count)
+        for one in work {
+            let at = one.offset - first * 8
+            let old = one.field.read(window, at: at)
+            let new: Int64? =
+                switch one.kind {
+                case .get: old
+                case .set: one.field.fitted(one.value, one.overflow)
+                case .increase: one.field.sum(old, one.value, one.overflow)
+                }
+            guard let new else {
+                out.null()
+                continue
+            }
+            if one.kind != .get { one.field.write(new, to: &window, at: at) }
+            out.integer(one.kind == .increase ? new : old)
+        }
+        guard let lastWritten else { return }
+        guard lastWritten >= end || window != before else {
+            if unsafe !mayOverwrite(words[1]) {
+                refuse(.notOwner)
+            }
+            return
+        }
+        _ = unsafe window.withUnsafeBytes {
+            let changed = unsafe UnsafeRawBufferPointer(rebasing: $0[...(lastWritten - first)])
+            return unsafe write(changed, at: first, of: record, end: end, words[1], .setbit)
+        }
+
+    }
+}

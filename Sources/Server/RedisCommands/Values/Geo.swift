@@ -1,0 +1,401 @@
+import Keyspace
+import Machine
+import Storage
+import Wire
+
+/// Geographic positions, stored as members of a sorted set: GEOADD, GEOSEARCH and others.
+extension Call {
+    /// Longitude and latitude; nil when the error has been written.
+    private func point(at place: Int) -> Geohash.Point? {
+        guard let longitude = unsafe RESPNumber.double(words[place]),
+            let latitude = unsafe RESPNumber.double(words[place + 1])
+        else {
+            out.error(RedisError.notFloat)
+            return nil
+        }
+        let point = Geohash.Point(longitude: longitude, latitude: latitude)
+        guard point.isOnMap else {
+            out.error(
+                "ERR invalid longitude,latitude pair ",
+                Self.decimal(longitude, digits: 6) + "," + Self.decimal(latitude, digits: 6))
+            return nil
+        }
+        return point
+    }
+
+    /// A number with `digits` decimal places.
+    private static func decimal(_ value: Double, digits: Int) -> String {
+        var scale = 1.0
+        for _ in 0..<digits { scale *= 10 }
+        let scaled = (value * scale).rounded(.toNearestOrEven)
+        guard abs(scaled) < 0x1p63 else { return "\(value)" }
+        let all = String(Int64(scaled).magnitude)
+        let padded = String(repeating: "0", count: max(0, digits + 1 - all.count)) + all
+        let sign = scaled < 0 ? "-" : ""
+        return sign + padded.dropLast(digits) + "." + padded.suffix(digits)
+    }
+
+    /// How many meters a unit has; nil when the error has been written.
+    private func unitM(_ word: UnsafeRawBufferPointer) -> Double? {
+        if unsafe word.isOption("m") { return 1 }
+        if unsafe word.isOption("km") { return 1000 }
+        if unsafe word.isOption("ft") { return 0.3048 }
+        if unsafe word.isOption("mi") { return 1609.34 }
+        out.error("ERR unsupported unit provided. please use M, KM, FT, MI")
+        return nil
+    }
+
+    // MARK: Single places
+
+    func addPlaces() {
+        var first = 2
+        var (onlyNew, onlyThere) = (false, false)
+        while first < words.count {
+            let word = unsafe words[first]
+            if unsafe word.isOption("nx") {
+                onlyNew = true
+            } else if unsafe word.isOption("xx") {
+                onlyThere = true
+            } else if unsafe !word.isOption("ch") {
+                break
+            }
+            first += 1
+        }
+        guard (words.count - first) % 3 == 0, !(onlyNew && onlyThere) else {
+            return out.error(RedisError.syntax)
+        }
+        // GEOADD runs as the equivalent ZADD.
+        var added = [Array("zadd".utf8)]
+        for place in 1..<first { unsafe added.append(Array(words[place])) }
+        for place in stride(from: first, to: words.count, by: 3) {
+            guard let point = point(at: place) else { return }
+            added.append(Array("\(UInt64(Geohash.score(of: point)))".utf8))
+            unsafe added.append(Array(words[place + 2]))
+        }
+        PackedCommand(added).withWords { with($0).addScores() }
+    }
+
+    func showPlaces() {
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        out.array(words.count - 2)
+        for place in 2..<max(2, words.count) {
+            let score = unsafe members.score(of: words[place])
+            if facts.command == .geohash {
+                guard let score else {
+                    out.null()
+                    continue
+                }
+                out.bulk(Geohash.text(of: Geohash.point(ofScore: score)))
+            } else if let score {
+                write(Geohash.point(ofScore: score))
+            } else {
+                out.nullArray()
+            }
+        }
+    }
+
+    private func write(_ point: Geohash.Point) {
+        out.array(2)
+        for coordinate in [point.longitude, point.latitude] {
+            unsafe RESPNumber.text(RESPNumber.Long(coordinate)) { text in
+                guard out.version == 3 else { return unsafe out.bulk(text) }
+                out.add(byte: UInt8(ascii: ","))
+                unsafe out.add(text)
+                out.endLine()
+            }
+        }
+    }
+
+    func placesDistance() {
+        var meters = 1.0
+        if words.count == 5 {
+            guard let unit = unsafe unitM(words[4]) else { return }
+            meters = unit
+        } else if words.count > 5 {
+            return out.error(RedisError.syntax)
+        }
+        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        guard let one = unsafe members.score(of: words[2]),
+            let other = unsafe members.score(of: words[3])
+        else { return out.null() }
+        let distance = Geohash.point(ofScore: one).distance(to: Geohash.point(ofScore: other))
+        out.bulk(Self.decimal(distance / meters, digits: 4))
+    }
+
+    // MARK: Searching
+
+    fileprivate struct PlaceSearch {
+        var center: Geohash.Point? = nil
+        var extent: GeoShape.Extent? = nil
+        var unitM = 1.0
+        var fromMember = false
+        var fromPoint = false
+        var withDistance = false
+        var withHash = false
+        var withPoint = false
+        var isAscending: Bool? = nil
+        var count = 0
+        var isAny = false
+        /// The position of the destination key among the words.
+        var target: Int? = nil
+        var storesDistance = false
+    }
+
+    @safe private struct FoundPlace {
+        var name: UnsafeRawBufferPointer
+        var score: Double
+        var point: Geohash.Point
+        var distanceM: Double
+    }
+
+    func searchPlaces() {
+        let source = unsafe words[facts.command == .geosearchstore ? 2 : 1]
+        guard let members = unsafe lookSource(source, .sortedSet) else { return }
+        // Another shard may have lent a plain set, which other commands accept as a sorted set.
+        guard members.kind == .sortedSet else { return out.error(RedisError.wrongType) }
+        guard let search = placeSearch(members) else { return }
+        var found: [FoundPlace] = []
+        if let center = search.center, let extent = search.extent {
+            let shape = GeoShape(center: center, extent: extent)
+            found = placesFound(members, shape, search.isAny ? search.count : .max)
+        }
+        let isSorted = search.isAscending != nil || search.count > 0 && !search.isAny
+        if isSorted {
+            let isAscending = search.isAscending ?? true
+            found.sort {
+                isAscending ? $0.distanceM < $1.distanceM : $0.distanceM > $1.distanceM
+            }
+        }
+        if search.count > 0, found.count > search.count {
+            found.removeLast(found.count - search.count)
+        }
+        let bytes = found.reduce(0) { unsafe $0 + $1.name.count }
+        guard ensureRoomToCopy(bytes) else { return }
+        guard let target = search.target else {
+            return write(found, search)
+        }
+        scratch.members.begin(.sortedSet, seed: Randomness.word())
+        for place in found.indices {
+            let one = found[place]
+            let score = search.storesDistance ? one.distanceM / search.unitM : one.score
+            unsafe scratch.members.put(one.name, score: score)
+        }
+        let event: KeyEvent = facts.command == .geosearchstore ? .geosearchstore : .georadiusstore
+        var walk = MembersWalk()
+        _ = unsafe storeMembers(&walk, words[target], event)
+    }
+
+    /// Estimates the microseconds of a search by the places near its area.
+    func effortOfSearch() -> Int {
+        let source = unsafe words[facts.command == .geosearchstore ? 2 : 1]
+        guard let members = unsafe peekMembers(source, context.table), members.kind == .sortedSet,
+            let search = placeSearch(members),
+            let center = search.center, let extent = search.extent
+        else { return 1 }
+        var near = 0
+        for scores in GeoShape(center: center, extent: extent).scores {
+            near += members.count(before: scores.upperBound, orAt: false)
+            near -= members.count(before: scores.lowerBound, orAt: false)
+        }
+        let isPlain = search.target == nil && !search.withDistance && !search.withPoint
+        let found = search.count > 0 ? min(near, search.count) : near
+        return near + found * ((isPlain ? 0 : 5) + members.bytes / members.count / 256) + 1
+    }
+
+    private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
+        var found: [FoundPlace] = []
+        for scores in shape.scores where found.count < most {
+            let first = members.count(before: scores.lowerBound, orAt: false)
+            let last = members.count(before: scores.upperBound, orAt: false)
+            guard first < last else { continue }
+            members.each(first..<last) { member in
+                guard found.count < most else { return }
+                let point = Geohash.point(ofScore: member.score)
+                guard let distance = shape.distance(to: point) else { return }
+                unsafe found.append(
+                    FoundPlace(
+                        name: member.name, score: member.score, point: point, distanceM: distance))
+            }
+        }
+        return found
+    }
+
+    private func write(_ found: [FoundPlace], _ search: PlaceSearch) {
+        let more = [search.withDistance, search.withHash, search.withPoint].count { $0 }
+        out.array(found.count)
+        for place in found.indices {
+            let one = found[place]
+            if more > 0 { out.array(1 + more) }
+            unsafe out.bulk(one.name)
+            if search.withDistance {
+                out.bulk(Self.decimal(one.distanceM / search.unitM, digits: 4))
+            }
+            if search.withHash { out.integer(Int64(one.score)) }
+            if search.withPoint { write(one.point) }
+        }
+    }
+
+    // MARK: Options
+
+    /// Parses `radius unit`. False: the error has been written.
+    private func radius(at place: Int, _ search: inout PlaceSearch) -> Bool {
+        guard let radius = unsafe RESPNumber.double(words[place]) else {
+            out.error("ERR need numeric radius")
+            return false
+        }
+        guard radius >= 0 else {
+            out.error("ERR radius cannot be negative")
+            return false
+        }
+        guard let unit = unsafe unitM(words[place + 1]) else { return false }
+        search.unitM = unit
+        search.extent = .circle(radiusM: radius * unit)
+        return true
+    }
+
+    private func box(at place: Int, _ search: inout PlaceSearch) -> Bool {
+        guard let width = unsafe RESPNumber.double(words[place]) else {
+            out.error("ERR need numeric width")
+            return false
+        }
+        guard let height = unsafe RESPNumber.double(words[place + 1]) else {
+            out.error("ERR need numeric height")
+            return false
+        }
+        guard width >= 0, height >= 0 else {
+            out.error("ERR height or width cannot be negative")
+            return false
+        }
+        guard let unit = unsafe unitM(words[place + 2]) else { return false }
+        search.unitM = unit
+        search.extent = .box(widthM: width * unit, heightM: height * unit)
+        return true
+    }
+
+    /// Centers the search on a member. False: the member does not exist, and the error has been
+    /// written.
+    private func center(
+        _ name: UnsafeRawBufferPointer, _ members: Members, _ search: inout PlaceSearch
+    ) -> Bool {
+        // The options are validated even if the key does not exist.
+        if members.isEmpty { return true }
+        guard let score = unsafe members.score(of: name) else {
+            out.error("ERR could not decode requested zset member")
+            return false
+        }
+        search.center = Geohash.point(ofScore: score)
+        return true
+    }
+
+    private func placeSearch(_ members: Members) -> PlaceSearch? {
+        var search = PlaceSearch()
+        var place: Int
+        var mayStore = false
+        switch facts.command {
+        case .georadius, .georadiusRO:
+            guard let center = point(at: 2),
+                radius(at: 4, &search)
+            else { return nil }
+            search.center = center
+            place = 6
+            mayStore = facts.command == .georadius
+        case .georadiusbymember, .georadiusbymemberRO:
+            if !members.isEmpty {
+                guard unsafe center(words[2], members, &search),
+                    radius(at: 3, &search)
+                else { return nil }
+            }
+            place = 5
+            mayStore = facts.command == .georadiusbymember
+        case .geosearchstore:
+            search.target = 1
+            place = 3
+        default: place = 2
+        }
+        let isSearch = facts.command == .geosearch || facts.command == .geosearchstore
+        while place < words.count {
+            let option = unsafe words[place]
+            let left = words.count - place - 1
+            if unsafe option.isOption("withdist") {
+                search.withDistance = true
+            } else if unsafe option.isOption("withhash") {
+                search.withHash = true
+            } else if unsafe option.isOption("withcoord") {
+                search.withPoint = true
+            } else if unsafe option.isOption("any") {
+                search.isAny = true
+            } else if unsafe option.isOption("asc") {
+                search.isAscending = true
+            } else if unsafe option.isOption("desc") {
+                search.isAscending = false
+            } else if left >= 1, unsafe option.isOption("count") {
+                guard let count = unsafe integer(words[place + 1]) else { return nil }
+                guard count > 0 else {
+                    out.error("ERR COUNT must be > 0")
+                    return nil
+                }
+                search.count = Int(count)
+                place += 1
+            } else if mayStore, left >= 1,
+                unsafe option.isOption("store") || option.isOption("storedist")
+            {
+                search.target = place + 1
+                search.storesDistance = unsafe option.isOption("storedist")
+                place += 1
+            } else if facts.command == .geosearchstore, unsafe option.isOption("storedist") {
+                search.storesDistance = true
+            } else if isSearch, left >= 1, !search.fromPoint, unsafe option.isOption("frommember") {
+                guard unsafe center(words[place + 1], members, &search) else { return nil }
+                search.fromMember = true
+                place += 1
+            } else if isSearch, left >= 2, !search.fromMember, unsafe option.isOption("fromlonlat")
+            {
+                guard let center = point(at: place + 1) else { return nil }
+                search.center = center
+                search.fromPoint = true
+                place += 2
+            } else if isSearch, left >= 2, !search.isBox, unsafe option.isOption("byradius") {
+                guard radius(at: place + 1, &search) else { return nil }
+                place += 2
+            } else if isSearch, left >= 3, !search.isCircle, unsafe option.isOption("bybox") {
+                guard box(at: place + 1, &search) else { return nil }
+                place += 3
+            } else {
+                out.error(RedisError.syntax)
+                return nil
+            }
+            place += 1
+        }
+        return isWhole(search, facts.command, isSearch) ? search : nil
+    }
+
+    /// Whether the options are compatible; if not, the error has been written.
+    private func isWhole(_ search: PlaceSearch, _ command: RESPCommand, _ isSearch: Bool) -> Bool {
+        if search.target != nil, search.withDistance || search.withHash || search.withPoint {
+            out.error(
+                isSearch
+                    ? "ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+                    : "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+            )
+            return false
+        }
+        if isSearch, !search.fromMember, !search.fromPoint {
+            out.begin(error: "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for ")
+        } else if isSearch, search.extent == nil {
+            out.begin(error: "ERR exactly one of BYRADIUS and BYBOX can be specified for ")
+        } else if search.isAny, search.count == 0 {
+            out.error("ERR the ANY argument requires COUNT argument")
+            return false
+        } else {
+            return true
+        }
+        unsafe out.addPrintable(words[0])
+        out.endLine()
+        return false
+    }
+}
+
+extension Call.PlaceSearch {
+    fileprivate var isBox: Bool { if case .box = extent { true } else { false } }
+    fileprivate var isCircle: Bool { if case .circle = extent { true } else { false } }
+}

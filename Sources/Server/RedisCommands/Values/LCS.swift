@@ -1,0 +1,128 @@
+import Keyspace
+import Wire
+
+/// LCS: the longest text that two strings have in common, with gaps allowed.
+extension Call {
+    /// The most cells in the LCS table, which has one for each pair of bytes. This many block the
+    /// shard for about 10 ms.
+    private static var commonCellsMax: Int { 4 << 20 }
+
+    func longestCommonSubsequence() {
+        var texts: [[UInt8]] = []
+        for place in 1...2 {
+            var isThere = false
+            let text = unsafe lookText(
+                words[place], isThere: &isThere,
+                wrongType: "ERR The specified keys must contain string values")
+            guard let text = unsafe text else { return }
+            unsafe texts.append(Array(text))
+        }
+        var (onlyCount, withPlaces, withCounts) = (false, false, false)
+        var countMin: Int64 = 0
+        var place = 3
+        while place < words.count {
+            let option = unsafe words[place]
+            if unsafe option.isOption("idx") {
+                withPlaces = true
+            } else if unsafe option.isOption("len") {
+                onlyCount = true
+            } else if unsafe option.isOption("withmatchlen") {
+                withCounts = true
+            } else if place + 1 < words.count, unsafe option.isOption("minmatchlen") {
+                guard let number = unsafe integer(words[place + 1]) else { return }
+                countMin = max(0, number)
+                place += 1
+            } else {
+                return out.error(RedisError.syntax)
+            }
+            place += 1
+        }
+        if onlyCount, withPlaces {
+            return out.error(
+                "ERR If you want both the length and indexes, please just use IDX.")
+        }
+        let (one, other) = (texts[0], texts[1])
+        guard (one.count + 1) * (other.count + 1) <= Self.commonCellsMax else {
+            return out.error(
+                "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
+        }
+        let common = CommonText(one, other)
+        if onlyCount { return out.integer(common.count) }
+        let (text, matches) = common.matches()
+        guard withPlaces else { return unsafe text.withUnsafeBytes { unsafe out.bulk($0) } }
+        let shown = matches.filter { $0.count >= countMin }
+        out.map(2)
+        out.bulk("matches")
+        out.array(shown.count)
+        for match in shown {
+            out.array(withCounts ? 3 : 2)
+            for start in [match.one, match.other] {
+                out.array(2)
+                out.integer(start)
+                out.integer(start + match.count - 1)
+            }
+            if withCounts { out.integer(match.count) }
+        }
+        out.bulk("len")
+        out.integer(common.count)
+    }
+}
+
+/// The longest common subsequence of two texts, by the usual table: for each pair of prefixes, the
+/// length of their common subsequence.
+private struct CommonText {
+    struct Match {
+        var one: Int
+        var other: Int
+        var count: Int
+    }
+
+    let one: [UInt8]
+    let other: [UInt8]
+    private var table: [UInt32]
+    private let width: Int
+
+    init(_ one: [UInt8], _ other: [UInt8]) {
+        self.one = one
+        self.other = other
+        width = other.count + 1
+        table = Array(repeating: 0, count: (one.count + 1) * width)
+        for i in 0..<one.count {
+            for j in 0..<other.count {
+                let at = (i + 1) * width + j + 1
+                table[at] =
+                    one[i] == other[j]
+                    ? table[at - width - 1] + 1 : max(table[at - width], table[at - 1])
+            }
+        }
+    }
+
+    var count: Int { Int(table[table.count - 1]) }
+
+    /// The common text and the positions of its contiguous matches, from the last to the first.
+    func matches() -> ([UInt8], [Match]) {
+        var text: [UInt8] = []
+        var matches: [Match] = []
+        var open: Match? = nil
+        var (i, j) = (one.count, other.count)
+        while i > 0, j > 0 {
+            if one[i - 1] == other[j - 1] {
+                i -= 1
+                j -= 1
+                text.append(one[i])
+                if let before = open, before.one == i + 1, before.other == j + 1 {
+                    open = Match(one: i, other: j, count: before.count + 1)
+                } else {
+                    if let before = open { matches.append(before) }
+                    open = Match(one: i, other: j, count: 1)
+                }
+                continue
+            }
+            if let before = open { matches.append(before) }
+            open = nil
+            if table[(i - 1) * width + j] > table[i * width + j - 1] { i -= 1 } else { j -= 1 }
+        }
+        if let before = open { matches.append(before) }
+        return (text.reversed(), matches)
+    }
+}

@@ -1,0 +1,264 @@
+import Cluster
+import Engine
+import Glibc
+import Journal
+public import Machine
+public import Options
+
+/// Enters a cluster at startup. The node rejoins its known members, joins the configured member, or
+/// runs alone until another node joins it.
+public struct ClusterBootstrap {
+    /// The time limit for sending the last changes and stopping the engine.
+    public static let stopMs: UInt64 = 7000
+
+    /// After `enter`, the options that cannot change have the cluster's values.
+    public private(set) var configuration: Configuration
+    /// The rules in the cluster's file. CONFIG SET may have overridden some, so those are checked
+    /// after loading.
+    public private(set) var savedRules: [String] = []
+    /// The file of a cluster's last survivor, which runs as a single node.
+    public private(set) var alone: ClusterFile?
+    private let nodeID: String
+    private let bound: SocketAddress
+    private let directory: String
+    private let log: Logger
+    private let engine: EngineSource
+    /// The fingerprint of the node's Pusher app as a rule, if it has one.
+    private let pusherRules: [String]
+    /// Why the `--token-keys` at a path or URL cannot be read; nil if they can.
+    private let whyUnreadable: (String) -> String?
+    /// Kept for the cluster's thread, because deriving the keys is slow.
+    private var keys: ClusterKeys?
+    /// The cluster's file with the flags of this start. A start that fails must not save them.
+    private var unsaved: ClusterFile?
+
+    public init(
+        _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
+        log: Logger, pusherApp: String?, whyUnreadable: @escaping (String) -> String?
+    ) throws(SystemError) {
+        do throws(EngineFailure) {
+            engine = try EngineSource(
+                configuration.engine, isCommandLine: configuration.isEngineOnCommandLine)
+        } catch {
+            throw SystemError("--engine", EINVAL, hint: "\(error)")
+        }
+        self.configuration = configuration
+        self.nodeID = nodeID
+        self.bound = bound
+        self.directory = directory
+        self.log = log
+        pusherRules = pusherApp.map { [Self.pusherRuleStart + $0] } ?? []
+        self.whyUnreadable = whyUnreadable
+    }
+
+    /// Returns the node's cluster. A node without one first joins the configured cluster, if any.
+    public mutating func enter() throws(SystemError) -> ClusterFile? {
+        var known = try ClusterFile.read(directory)
+        if let refusal = known?.refusal, !refusal.isEmpty {
+            throw SystemError("open \(directory)", ESTALE, hint: refusal)
+        }
+        let isAlone = known?.isAlone == true
+        if let saved = known?.rules,
+            case let rules = configuration.rules(restartingWith: saved, isAlone: isAlone),
+            rules != saved
+        {
+            known?.rules = rules
+            unsaved = known
+        }
+        // The last survivor ignores its former join address.
+        if isAlone { alone = known }
+        let cluster = isAlone ? nil : try rejoinOrJoin(known)
+        savedRules = cluster.map { SharedOption.rules(ofCluster: $0.rules) } ?? known?.rules ?? []
+        let fixed = SharedOption.allCases.filter { !$0.canChange }
+        if let conflict = configuration.takeOver(savedRules, of: fixed) {
+            throw SystemError("open \(directory)", EINVAL, hint: conflict)
+        }
+        return cluster
+    }
+
+    private mutating func rejoinOrJoin(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
+        guard let secret = configuration.clusterSecret else {
+            if let known, known.membership.members.count > 1 {
+                throw SystemError(
+                    "CLUSTER_SECRET", ENOKEY,
+                    hint:
+                        "the node in \(directory) belongs to a cluster: set CLUSTER_SECRET, the "
+                        + "same as on the other nodes")
+            }
+            return nil
+        }
+        if let known {
+            if configuration.jwtSecret.map({ Array($0.exposed.utf8) != known.signingKey }) ?? false
+            {
+                throw SystemError(
+                    "JWT_SECRET", EINVAL,
+                    hint: "the cluster uses a different one: leave it out here")
+            }
+            if let conflict = engineConflict(known.rules) {
+                throw SystemError("open \(directory)", EINVAL, hint: conflict)
+            }
+            // With another secret the node would reach no member, and take them all for dead.
+            let keys = deriveKeys(from: secret)
+            if let path = EngineSupervisor.pathOfConfiguration(
+                in: directory, withOtherKeysThan: keys)
+            {
+                throw SystemError(
+                    "CLUSTER_SECRET", EKEYREJECTED,
+                    hint:
+                        "it has changed since the last start: set the previous one. To change it, "
+                        + "stop all nodes and delete \(path) on each")
+            }
+            return known
+        }
+        guard let member = configuration.join else { return nil }
+        let journals = directory + "/" + FileNames.journals
+        if unsafe access(journals, F_OK) == 0 {
+            throw SystemError(
+                "join \(member)", ENOTEMPTY,
+                hint:
+                    "\(directory) already has records: start with an empty --dir, or export them "
+                    + "and import them afterwards")
+        }
+        do throws(EngineFailure) {
+            try engine.check(directory: directory)
+        } catch {
+            throw SystemError("join \(member)", ENOENT, hint: "\(error)")
+        }
+        let keys = deriveKeys(from: secret)
+        let joining = Joining(
+            member: member, objection: objection, keys: keys, directory: directory, log: log,
+            engine: engine, engineListen: engineListen)
+        let name = JoinMessages.uniqueName()
+        return try joining.join { local in
+            let host = advertisedHost(local)
+            return Membership.Member(
+                origin: 0, nodeID: nodeID, address: address(host),
+                engineAddress: Self.text(host, enginePort), engineName: name)
+        }
+    }
+
+    private mutating func deriveKeys(from secret: Options.Secret) -> ClusterKeys {
+        let derived = ClusterKeys(secret: secret.exposed)
+        keys = derived
+        return derived
+    }
+
+    /// Starts the cluster's thread, or lets the first node that joins start it. Called once the
+    /// node has accepted all its options.
+    public func open(
+        _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
+        options: @escaping @Sendable () -> Configuration,
+        spreadExceptions: @escaping @Sendable () -> Set<[UInt8]>
+    ) throws(SystemError) {
+        try unsaved?.write(directory)
+        guard let secret = configuration.clusterSecret else { return }
+        let saved = cluster.flatMap { $0.membership[$0.origin] }.flatMap { Address($0.address) }
+        let isOpen = configuration.listen.isUnspecified && configuration.advertise == nil
+        let host = isOpen ? saved?.host ?? advertisedHost(nil) : advertisedHost(nil)
+        var settings = ClusterSettings(
+            directory: directory, nodeID: nodeID, address: address(host),
+            engineListen: engineListen, engineAddress: Self.text(host, enginePort),
+            engine: engine, signingKey: signingKey,
+            rules: { [engineRule, pusherRules] in [engineRule] + pusherRules + options().sharedRules
+            },
+            options: options, spreadExceptions: spreadExceptions,
+            silenceMaxMs: Int64(configuration.silenceMaxMs),
+            heartbeatMs: Int64(configuration.memberHeartbeatMs))
+        settings.join = configuration.join.map { "\($0)" }
+        settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
+        settings.alone = alone
+        exchange.allow { [log, keys, settings] in
+            let keys = keys ?? ClusterKeys(secret: secret.exposed)
+            exchange.keys.withLock { $0 = keys }
+            var thread = ClusterThread(settings, keys, exchange, cluster, log)
+            while thread.run() { thread = ClusterThread(thread.settings, keys, exchange, nil, log) }
+        }
+        if cluster != nil { _ = exchange.start() }
+    }
+
+    // MARK: Rules
+
+    private static let engineRules = ["--engine nats://…", "a NATS server beside each node"]
+
+    /// Only a join checks this rule. So the members can get another app in a rolling restart.
+    private static let pusherRuleStart = "Pusher app "
+
+    private var engineRule: String {
+        if case .shared = engine { Self.engineRules[0] } else { Self.engineRules[1] }
+    }
+
+    private func engineConflict(_ rules: [String]) -> String? {
+        rules.first { Self.engineRules.contains($0) && $0 != engineRule }.map {
+            "the cluster runs with \($0): start this node the same way"
+        }
+    }
+
+    /// Why this node cannot run with a cluster's rules; nil if it can. Checked before joining,
+    /// because a member that never starts makes a majority harder to reach.
+    private func objection(to rules: [String]) -> String? {
+        var taken = configuration
+        let rules = SharedOption.rules(ofCluster: rules)
+        if let conflict = engineConflict(rules) ?? taken.takeOver(rules) { return conflict }
+        guard rules.filter({ $0.hasPrefix(Self.pusherRuleStart) }) == pusherRules else {
+            return "the nodes disagree about Pusher's app: give all of them the same PUSHER_ "
+                + "variables and --pusher-client-events, or none"
+        }
+        guard let source = taken.tokenKeys, let reason = whyUnreadable(source) else {
+            return nil
+        }
+        return "this node cannot read the cluster's --token-keys: \(reason)"
+    }
+
+    // MARK: Addresses
+
+    /// An address with `host` in the place of 0.0.0.0 or `::`, which no other node can connect to.
+    static func reachable(_ address: String, at host: String) -> String {
+        for any in ["0.0.0.0:", "[::]:"] where address.hasPrefix(any) {
+            return text(host, Int(address.dropFirst(any.count)) ?? 0)
+        }
+        return address
+    }
+
+    static func moved(_ address: String, to host: String) -> String {
+        text(host, Int(Address(address)?.port ?? 0))
+    }
+
+    /// Whether this machine still has the address.
+    private static func isLocal(_ host: String) -> Bool {
+        do throws(SystemError) {
+            _ = try Listener.listen(on: .resolve(host: host, port: 0))
+            return true
+        } catch {
+            return false
+        }
+    }
+
+    private var engineListen: String { Self.text(Self.host(of: bound), enginePort) }
+
+    /// The node's port plus 10,000, or a lower port if that sum is out of range.
+    private var enginePort: Int {
+        let port = Int(bound.port)
+        return configuration.enginePort ?? (port + 10_000 <= 65_535 ? port + 10_000 : port - 10_000)
+    }
+
+    private func address(_ host: String) -> String {
+        configuration.advertise.map { "\($0)" } ?? Self.text(host, Int(bound.port))
+    }
+
+    /// A node bound to 0.0.0.0 advertises the local address of its connection to the other node.
+    private func advertisedHost(_ local: SocketAddress?) -> String {
+        if let advertise = configuration.advertise { return advertise.host }
+        if configuration.listen.isUnspecified, let local { return Self.host(of: local) }
+        return Self.host(of: bound)
+    }
+
+    public static func host(of address: SocketAddress) -> String {
+        let text = address.text
+        let host = text[..<(text.lastIndex(of: ":") ?? text.endIndex)]
+        return String(host.filter { $0 != "[" && $0 != "]" })
+    }
+
+    private static func text(_ host: String, _ port: Int) -> String {
+        "\(Address(host: host, port: UInt16(clamping: port)))"
+    }
+}

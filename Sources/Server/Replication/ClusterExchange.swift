@@ -1,0 +1,381 @@
+public import Cluster
+import Engine
+import Glibc
+public import Keyspace
+public import Machine
+public import Synchronization
+
+/// Ordered, non-blocking queues between the shards and the cluster thread.
+///
+/// A standalone node has an empty exchange: each shard checks only one flag per turn.
+@safe public final class ClusterExchange: @unchecked Sendable {
+    public enum FlowNews: Sendable {
+        case packets([FlowPacket], from: Origin)
+        /// See `FlowLinks.Output.broke`.
+        case broke(Origin, generation: UInt64)
+    }
+
+    public enum ForShard: Sendable {
+        /// Start to replicate changes, with stamps of this origin that are greater than `after`.
+        /// `isNew`: the first full copy has not arrived yet, so clients must wait.
+        case share(origin: Origin, after: Stamp, isNew: Bool)
+        /// The first full copy has arrived. New writes get greater stamps than this one, even if
+        /// the clock is slow.
+        case open(after: Stamp)
+        /// Records from other nodes, to be merged.
+        case merge([Entry])
+        /// The shard replies `synced` once all earlier changes are durable.
+        case sync(number: UInt64)
+        /// Requests the next slice of a scan of the shard's records. The first request starts the
+        /// scan.
+        case walk(ClusterWalk)
+        case endWalk(number: UInt64)
+        /// Removes all records of spread tables in these groups, before any later parcel.
+        case drop(GroupSet, ClusterWalk)
+        /// Every node has the deletions up to this stamp, so their tombstones can be dropped.
+        case dropTombstones(upTo: Stamp)
+        /// Accounts that another node created or changed, in their stored encoding. Sent to shard
+        /// 0.
+        case adopt([[UInt8]])
+        case answer(ticket: UInt64, body: [UInt8])
+        case refusal(ticket: UInt64, status: UInt16, why: String)
+        /// A message that was published on another node.
+        case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        /// A message for the listeners of a key, from another shard or node.
+        case message(TopicMessage)
+        /// The shard answers with `passed` or `failed`.
+        case barrier(Barrier, number: UInt64)
+        /// This node is the leader until the next barrier `closed`. Its stamps come after this one.
+        case lease(hasMajority: Bool, after: Stamp)
+        /// Why writes are held up; nil: they are not. It overtakes the other parcels.
+        case block(WriteBlock?)
+        /// What `lease` and `block` are for the leases of groups.
+        case groupLeases(GroupSet, after: Stamp)
+        case groupBlocks(slow: GroupSet, refused: GroupSet)
+        /// There is work for the hooks. Sent to shard 0, by any thread. It overtakes the other parcels.
+        case hooks
+        /// It overtakes the other parcels.
+        case flows(FlowNews)
+        /// See `WriteLease.Output.overtaken`. nil stands for the lease of the tables that are not
+        /// spread.
+        case overtaken(GroupSet?)
+        /// A member was last heard at this time of day, or is heard again.
+        case silent(Origin, sinceMs: Int64)
+        case returned(Origin, atMs: Int64)
+        case receipts(number: UInt64, Receipts)
+        case queryEnded(number: UInt64, Int?)
+        case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
+        /// Another member asks for this node's connections. Sent to shard 0.
+        case listConnections(closing: String?, id: UInt64, asker: Origin)
+        /// Ends a query for connections, with the answers that came in time.
+        case connectionsListed(number: UInt64, [Origin: ConnectionRows])
+        /// The shard answers with `drafted`. `replicas`: how many other members make a majority.
+        case draft(number: UInt64, after: Stamp, replicas: Int)
+        /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
+        /// never be known.
+        case verdict(isAgreed: Bool)
+        /// A member has joined, left, died or returned.
+        case topology
+        /// The map has changed, or who is alive under it.
+        case placement(MapView?)
+        /// The shard answers `foundEmpty` if no node has a record of this table. Sent to shard 0.
+        case checkEmpty(table: [UInt8])
+        /// An audit found this record to differ here, with the stamp `seen`.
+        case mend(Entry, seen: Stamp, drops: Bool)
+        /// The node is a single node again. Nothing waits for the cluster any longer.
+        case alone
+    }
+
+    public enum ForThread: Sendable {
+        /// The shard's committed changes, in order.
+        case changed([Entry])
+        /// Everything up to this stamp is on the disk, and was sent.
+        case synced(number: UInt64, Stamp)
+        case walked(number: UInt64, [Entry], isEnd: Bool)
+        /// A slice of a sweep is done. `isClean`: it has left no record of the swept groups.
+        case swept(number: UInt64, isClean: Bool, isEnd: Bool)
+        /// The shard is at its memory limit while the node gains groups.
+        case noRoom
+        /// `CLUSTER RESHARD`, with the members' new weights.
+        case reshard([Origin: Int])
+        case foundEmpty(table: [UInt8])
+        /// `POST /cluster/join`.
+        case asked(JoinCall, body: [UInt8])
+        case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
+        case message(TopicMessage)
+        case flows([FlowPacket], to: Origin, generation: UInt64)
+        case passed(number: UInt64)
+        case failed(number: UInt64)
+        case wantLease(anew: Bool)
+        case wantGroupLease(Int, anew: Bool)
+        case disk(shard: Int, isFull: Bool)
+        case wantReceipts(ReceiptWait)
+        case askPeers(PeerQuery)
+        case sendMessage(PeerMessage, to: Origin)
+        /// The member with this origin is gone for good.
+        case forget(Origin)
+        /// These members are gone for good, and the remaining ones are not a majority.
+        case regroup(without: [Origin])
+        case audit
+        case wantRound(shard: Int)
+        case drafted(number: UInt64, shard: Int, [Entry])
+        case stop
+    }
+
+    private let shards: [Guarded<[ForShard]>]
+    @usableFromInline let hasParcels: UnsafeMutablePointer<Atomic<Bool>>
+    private let shardWakers: [Waker]
+    private let thread = Guarded<[ForThread]>([])
+    private let isThreadCalled = Atomic(false)
+    /// Wakes the cluster thread.
+    let waker: Waker
+    /// Bytes of records and published messages that wait for the shards.
+    public let mergingBytes = Atomic(0)
+    /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
+    /// by the monotonic clock.
+    public let leaseUntilMs = Atomic<UInt64>(0)
+    private let groupLeasesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
+        capacity: Slot.groups)
+    /// `ClusterClock.offsetMs`.
+    public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
+    /// This node's writes that lost to those of a member which was out of reach.
+    public let lostWrites = Atomic<UInt64>(0)
+    /// Until this monotonic time, a cluster misses a member at the address of this single node.
+    public let expectedUntilMs = Atomic<UInt64>(0)
+    /// Until this monotonic time, the node refuses requests that other members pass to it.
+    public let refusesUntilMs = Atomic<UInt64>(0)
+    /// The highest stamp of this node's own writes. The shards' outboxes raise it.
+    public nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
+        capacity: 1)
+    /// The stamp of the strong log after this node's last proposal.
+    public let agreedStamp = Atomic<UInt64>(0)
+    /// The cluster state that this node reports; nil if the node is alone.
+    public let view: Guarded<ClusterView?>
+    /// What this node lacks of the bytes of files; nil: it knows of no file.
+    let files = Guarded<OwnFiles?>(nil)
+    /// Set when the thread starts.
+    let keys = Guarded<ClusterKeys?>(nil)
+    /// The node must not take part in its cluster, so it stops with the status 1.
+    public let isRemoved = Atomic(false)
+
+    /// The node has joined a cluster and has no data yet, so clients must wait from startup.
+    public let startsNew: Bool
+    /// The node's origin, if it belongs to a cluster from its first request on; otherwise 0.
+    public let startsAs: Origin
+    /// Starts the thread; nil if CLUSTER_SECRET is unset or the thread already runs.
+    private let launch = Guarded<(@Sendable () -> Void)?>(nil)
+    private let isRunning = Atomic(false)
+
+    public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
+        unsafe newestStamp.initialize(to: Atomic(0))
+        for group in 0..<Slot.groups {
+            unsafe (groupLeasesUntilMs + group).initialize(to: Atomic(0))
+        }
+        self.shardWakers = shardWakers
+        startsNew = cluster?.isNew ?? false
+        startsAs = cluster?.origin ?? 0
+        var first = cluster.map { _ in
+            ClusterView(waitsFor: "it has not heard from the other nodes yet")
+        }
+        first?.mapView = cluster?.inventory.map {
+            MapView($0.map, me: cluster?.origin ?? 0, living: [])
+        }
+        view = Guarded(first)
+        shards = shardWakers.map { _ in Guarded([]) }
+        unsafe hasParcels = .allocate(capacity: shardWakers.count)
+        for shard in shardWakers.indices {
+            unsafe (hasParcels + shard).initialize(to: Atomic(false))
+        }
+        waker = try Waker.make()
+        if let mapView = first?.mapView { sendAll(.placement(mapView)) }
+    }
+
+    public var shardCount: Int { shardWakers.count }
+
+    /// What `leaseUntilMs` is for the lease of a group.
+    public func groupLeaseUntilMs(of group: Int) -> UInt64 {
+        unsafe groupLeasesUntilMs[group].load(ordering: .acquiring)
+    }
+
+    func lendLease(of group: Int, untilMs: UInt64) {
+        unsafe groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
+    }
+
+    // MARK: The thread's life
+
+    /// Allows the thread to start. `body` is its main function.
+    func allow(_ body: @escaping @Sendable () -> Void) { launch.withLock { $0 = body } }
+
+    /// Starts the thread unless it runs. False: this node takes no part in a cluster.
+    public func start() -> Bool {
+        launch.withLock { launch in
+            guard let body = launch else { return isRunning.load(ordering: .acquiring) }
+            isRunning.store(true, ordering: .releasing)
+            do throws(SystemError) {
+                _ = try Thread.start(name: "cluster") { [self] in
+                    body()
+                    isRunning.store(false, ordering: .releasing)
+                }
+                launch = nil
+                return true
+            } catch {
+                isRunning.store(false, ordering: .releasing)
+                return false
+            }
+        }
+    }
+
+    /// Ends the thread, and waits for that.
+    public func stop(withinMs: UInt64) {
+        send(.stop)
+        let end = Clock.monotonicMs() + withinMs
+        while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < end { usleep(2000) }
+    }
+
+    // MARK: For shards
+
+    public func send(_ parcel: ForShard, to shard: Int) {
+        invariant(shards.indices.contains(shard), "a parcel for shard \(shard) of \(shardCount)")
+        shards[shard].withLock { $0.append(parcel) }
+        if unsafe !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
+            shardWakers[shard].wake()
+        }
+    }
+
+    /// The bytes that a published message adds to `mergingBytes` for each shard.
+    public static func publishedBytes(_ channel: [UInt8], _ message: [UInt8]) -> Int {
+        channel.count + message.count + 128
+    }
+
+    /// Sends a published message to the subscribers on all shards.
+    public func deliver(_ channel: [UInt8], _ message: [UInt8], isSharded: Bool) {
+        mergingBytes.add(shardCount * Self.publishedBytes(channel, message), ordering: .relaxed)
+        sendAll(.published(channel: channel, message: message, isSharded: isSharded))
+    }
+
+    public func deliver(_ message: TopicMessage, except sender: Int? = nil) {
+        for shard in shardWakers.indices where shard != sender {
+            mergingBytes.add(message.byteCount, ordering: .relaxed)
+            send(.message(message), to: shard)
+        }
+    }
+
+    /// Gives each shard the packets of its flows.
+    public func deliver(_ packets: [FlowPacket], from peer: Origin) {
+        for (shard, own) in Dictionary(grouping: packets, by: { Int($0.shard) % shardCount }) {
+            send(.flows(.packets(own, from: peer)), to: shard)
+        }
+    }
+
+    public func sendAll(_ parcel: ForShard) {
+        for shard in shardWakers.indices { send(parcel, to: shard) }
+    }
+
+    @inlinable
+    public func hasParcels(for shard: Int) -> Bool {
+        unsafe hasParcels[shard].load(ordering: .acquiring)
+    }
+
+    public func take(for shard: Int) -> [ForShard] {
+        _ = unsafe hasParcels[shard].exchange(false, ordering: .acquiringAndReleasing)
+        return shards[shard].withLock { parcels in
+            let taken = parcels
+            parcels = []
+            return taken
+        }
+    }
+
+    // MARK: For the thread
+
+    public func send(_ parcel: ForThread) {
+        queue(parcel)
+        wakeThread()
+    }
+
+    /// The caller has to call `wakeThread` later.
+    public func queue(_ parcel: ForThread) { thread.withLock { $0.append(parcel) } }
+
+    public func wakeThread() {
+        if !isThreadCalled.exchange(true, ordering: .acquiringAndReleasing) { waker.wake() }
+    }
+
+    func takeForThread() -> [ForThread] {
+        if isThreadCalled.load(ordering: .acquiring) {
+            // The shard that set the flag writes to the waker once, so this read returns soon. The
+            // flag is cleared only afterwards. Otherwise one read could consume two writes, and the
+            // next read would block forever.
+            var count: UInt64 = 0
+            _ = unsafe read(waker.descriptor, &count, 8)
+            _ = isThreadCalled.exchange(false, ordering: .acquiringAndReleasing)
+        }
+        return thread.withLock { parcels in
+            let taken = parcels
+            parcels = []
+            return taken
+        }
+    }
+}
+
+/// A scan, in slices, of all records newer than a stamp, optionally limited to one origin.
+public struct ClusterWalk: Sendable {
+    public var number: UInt64
+    public var after: Stamp
+    public var origin: Origin?
+    public var scope = Scope.all
+
+    public enum Scope: Sendable {
+        case all
+        /// The records of spread tables in these groups, and perhaps those of the other tables.
+        case copy(GroupSet, withUnspread: Bool, Placement)
+        /// The records of spread tables in these groups are removed, unless they are newer.
+        case sweep(GroupSet, upTo: Stamp)
+    }
+}
+
+/// The cluster as `/membership`, `/ready` and the metrics show it.
+public struct ClusterView: Sendable {
+    public struct Node: Sendable {
+        public var origin: Origin
+        public var isMe: Bool
+        public var address: String
+        public var nodeID: String
+        public var isAlive: Bool
+        public var lastHeardMs: Int64
+        public var isLeader: Bool
+        /// The member's replication lag, in milliseconds.
+        public var lagMs: Int64
+        public var zone = ""
+    }
+
+    public var nodes: [Node] = []
+    /// nil: every node holds every record.
+    public var mapView: MapView?
+    public var copies = CopyCount()
+    /// This node has caught up with the other members.
+    public var isCaughtUp = false
+    /// This node was away, and is getting the changes that it has missed.
+    var isReturning = false
+    /// The reason why the node has not caught up yet.
+    public var waitsFor: StaticString = ""
+    /// Why the node should get no clients, whether it has caught up or not.
+    public var trouble: StaticString?
+    public var isClockFar = false
+    /// The engines have agreed on nothing for some seconds.
+    public var isLogStalled = false
+    /// The bytes of the copies by which this node has gained groups.
+    public var movedBytes: UInt64 = 0
+    /// How many members report that they are not well.
+    public var behindCount = 0
+    public var lostWrites: UInt64 = 0
+    public var hasEngine = false
+    public var engine = EngineWatch()
+    /// How many local changes the engine has not stored yet.
+    public var unstored = 0
+    public var appends = AppendMetrics()
+    public var audits = AuditCounts()
+    public var merged: UInt64 = 0
+    public var sent: UInt64 = 0
+    public var sentBytes: UInt64 = 0
+    /// How many times this node has become the write leader.
+    public var arrivals: UInt64 = 0
+}

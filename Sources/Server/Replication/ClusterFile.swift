@@ -1,0 +1,175 @@
+public import Cluster
+import Glibc
+public import Keyspace
+public import Machine
+
+/// What a node remembers of its cluster between two runs: one small file in `--dir`, replaced as a
+/// whole.
+///
+/// The file describes only durable state. The records are in the shards' journals.
+public struct ClusterFile: Equatable, Sendable {
+    static let name = "cluster"
+    private static let signature = Array("NTLCLUS1".utf8)
+
+    var clusterID = ""
+    public var origin: Origin = 0
+    /// Signs the tokens of all nodes.
+    public var signingKey: [UInt8] = []
+    var membership = Membership()
+    /// The sequence of the membership document in the engine's stream.
+    var membersSequence: UInt64 = 0
+
+    /// The number of the last run that took part in the cluster.
+    var epoch: UInt32 = 0
+    /// The first full copy of the records has not arrived yet.
+    public internal(set) var isNew = false
+    var owesRelay = false
+    /// The last local change that is on the disk.
+    var last = Mark(0, 0)
+    /// The mark and the stamp up to which the engine has stored all local changes.
+    var stored = Mark(0, 0)
+    var storedSequence: UInt64 = 0
+    var storedStamp = Stamp(rawValue: 0)
+    var cursors: [Origin: Cluster.Cursor] = [:]
+    var claim = Stamp(rawValue: 0)
+    var complete = Stamp(rawValue: 0)
+    public var reserved = Stamp(rawValue: 0)
+    var copied = Stamp(rawValue: 0)
+    var horizon = Stamp(rawValue: 0)
+    /// The last message of the strong log that is on the disk. Later ones have greater stamps.
+    var agreedSequence: UInt64 = 0
+    var agreedStamp = Stamp(rawValue: 0)
+    /// Members were removed by force, and this node may still lack records of the other survivors.
+    public internal(set) var isRegrouping = false
+    /// The cluster's options. Records of CONFIG SET override them.
+    public var rules: [String] = []
+    /// Identifies the directory's lock file, and so shows a copy of the directory. Empty: not known.
+    var lock = ""
+    /// Why this directory must not start again, and the cure; empty if it may.
+    public internal(set) var refusal = ""
+    /// The node is the last survivor and runs as a single node. It keeps the key and the options,
+    /// and tells former members of their removal.
+    var isAlone = false
+    /// The map, and the groups that the disk has.
+    var inventory: Inventory?
+
+    /// The directory may lack the records of some groups.
+    public var hasOnlyPart: Bool { inventory != nil && !isAlone }
+
+    // MARK: Starting again
+
+    /// The state at startup. Cursors are saved after their records, so the disk may hold records
+    /// beyond a cursor, up to the end of each followed epoch.
+    var recovered: Replica.Recovered {
+        var found = Replica.Recovered()
+        found.last = last
+        found.stored = stored
+        found.storedSequence = storedSequence
+        found.cursors = isNew ? [:] : cursors
+        found.point = Replica.SyncPoint(claim: claim, complete: complete, reserved: reserved)
+        found.copied = copied
+        found.horizon = horizon
+        found.isNew = isNew
+        found.owesRelay = owesRelay || isNew && !cursors.isEmpty
+        found.repeats = !isNew && epoch > 1
+        found.inventory = inventory
+        return found
+    }
+
+    // MARK: The file
+
+    private var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(clusterID)
+        packer.put(origin)
+        packer.put(signingKey)
+        packer.put(membership.packed)
+        packer.put(membersSequence)
+        packer.put(epoch)
+        packer.put(isNew)
+        packer.put(owesRelay)
+        packer.put(last)
+        packer.put(stored)
+        packer.put(storedSequence)
+        packer.put(storedStamp)
+        packer.put(UInt32(cursors.count))
+        for (origin, cursor) in cursors.sorted(by: { $0.key < $1.key }) {
+            packer.put(origin)
+            packer.put(cursor)
+        }
+        for stamp in [claim, complete, reserved, copied, horizon] { packer.put(stamp) }
+        packer.put(agreedSequence)
+        packer.put(agreedStamp)
+        packer.put(isRegrouping)
+        packer.put(texts: rules)
+        packer.put(lock)
+        packer.put(refusal)
+        packer.put(isAlone)
+        inventory?.pack(into: &packer)
+        return Self.signature + packer.bytes
+    }
+
+    private init?(packed bytes: [UInt8]) {
+        guard bytes.starts(with: Self.signature) else { return nil }
+        var from = Unpacker(bytes[Self.signature.count...])
+        clusterID = from.takeText()
+        origin = from.take(Origin.self)
+        signingKey = from.takeBytes()
+        guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+        self.membership = membership
+        membersSequence = from.take(UInt64.self)
+        epoch = from.take(UInt32.self)
+        isNew = from.takeFlag()
+        owesRelay = from.takeFlag()
+        last = from.takeMark()
+        stored = from.takeMark()
+        storedSequence = from.take(UInt64.self)
+        storedStamp = from.takeStamp()
+        for _ in 0..<from.takeCount(bytesMin: 41) {
+            let origin = from.take(Origin.self)
+            cursors[origin] = from.takeCursor()
+        }
+        claim = from.takeStamp()
+        complete = from.takeStamp()
+        reserved = from.takeStamp()
+        copied = from.takeStamp()
+        horizon = from.takeStamp()
+        agreedSequence = from.take(UInt64.self)
+        agreedStamp = from.takeStamp()
+        isRegrouping = from.takeFlag()
+        rules = from.takeTexts()
+        lock = from.takeText()
+        refusal = from.takeText()
+        isAlone = from.takeFlag()
+        if from.left > 0 {
+            guard let inventory = Inventory(from: &from) else { return nil }
+            self.inventory = inventory
+        }
+        guard from.isWhole, from.left == 0, origin > 0 else { return nil }
+    }
+
+    init() {}
+
+    /// nil: the node never belonged to a cluster.
+    public static func read(_ directory: String) throws(SystemError) -> ClusterFile? {
+        let path = directory + "/" + name
+        let bytes: [UInt8]
+        do throws(SystemError) { bytes = try FileBytes.read(path, followsLink: false) } catch {
+            guard error.code == ENOENT else { throw error }
+            return nil
+        }
+        guard let file = ClusterFile(packed: bytes) else {
+            throw SystemError(
+                "read \(path)", EBADMSG,
+                hint:
+                    "the file is damaged, of a later version, or of a build before 1.0.0; to join the "
+                    + "cluster anew, start with an empty --dir")
+        }
+        return file
+    }
+
+    /// Replaces the file. It is on the disk when this returns.
+    func write(_ directory: String) throws(SystemError) {
+        try FileBytes.replace(directory + "/" + Self.name, with: packed)
+    }
+}

@@ -1,0 +1,253 @@
+import Cluster
+import Engine
+import Journal
+import Keyspace
+import Machine
+
+/// What the audits of this node have done since its start.
+public struct AuditCounts: Sendable {
+    public var finished: UInt64 = 0
+    /// Copies of records that differed from the majority's.
+    public var differing: UInt64 = 0
+}
+
+struct Auditing {
+    var running: (audit: Audit, id: UInt64, scope: AuditMessage.Scope)?
+    /// When the running audit is given up, or the next one begins.
+    var dueMs: Int64?
+    var counts = AuditCounts()
+}
+
+/// A scan of this node's records that answers one question of an audit.
+final class AuditScan {
+    private static let rowBytesMax = 8 << 20
+
+    let asker: Origin
+    let id: UInt64
+    let scope: AuditMessage.Scope
+    let complete: Stamp
+    private let map: Placement?
+    private var sums: [UInt64] = []
+    private var buckets: Set<UInt16> = []
+    private var rows: [[UInt8]: Audit.Row] = [:]
+    private var rowBytes = 0
+    private var mends: [[UInt8]: [Audit.Mend]] = [:]
+
+    init(
+        _ question: Audit.Question, of asker: Origin, id: UInt64, _ scope: AuditMessage.Scope,
+        map: Placement?, complete: Stamp
+    ) {
+        (self.asker, self.id, self.scope, self.map) = (asker, id, scope, map)
+        self.complete = complete
+        switch question {
+        case .sums: sums = Array(repeating: 0, count: Audit.buckets)
+        case .rows(let wanted): buckets = Set(wanted)
+        case .mend(let wanted): mends = Dictionary(grouping: wanted, by: \.name)
+        }
+    }
+
+    var answer: Audit.Answer? {
+        if !sums.isEmpty { return .sums(sums) }
+        if buckets.isEmpty { return nil }
+        return rowBytes > Self.rowBytesMax ? .tooManyRows : .rows(rows)
+    }
+
+    /// Returns the mends for which this record is wanted.
+    func take(_ entry: Entry) -> [Audit.Mend] {
+        guard let (name, row) = row(of: entry) else { return [] }
+        if !sums.isEmpty, row.stamp <= scope.horizon { sums[Int(row.bucket)] &+= row.sum }
+        if buckets.contains(row.bucket), rowBytes <= Self.rowBytesMax {
+            rows[name] = row
+            rowBytes += name.count + 24
+        }
+        return row.stamp <= scope.horizon && row.sum != 0 ? mends[name] ?? [] : []
+    }
+
+    /// nil for the node's own tables, some of which rightly differ. A record that is about to
+    /// expire counts as deleted.
+    private func row(of entry: Entry) -> (name: [UInt8], row: Audit.Row)? {
+        unsafe entry.value.withUnsafeBytes { bytes in
+            guard let record = unsafe JournalRecord(travelled: bytes) else { return nil }
+            let table = unsafe Array(record.table)
+            if record.space == .shared, table.first == UInt8(ascii: "_") { return nil }
+            var name = Packer()
+            name.put(record.space.rawValue)
+            name.put(table)
+            name.put(unsafe Array(record.key))
+            var (sum, stamp) = (UInt64(0), record.stamp)
+            if !entry.isTombstone, !record.isExpired(at: scope.expiryMs) {
+                let seed = record.stamp.rawValue ^ UInt64(truncatingIfNeeded: record.expiresAt)
+                sum = unsafe name.bytes.withUnsafeBytes { unsafe Self.hash($0, seed) }
+                sum = unsafe Self.hash(record.value, of: record.valueKind, sum) | 1
+                // Each node drops expired fields by itself, and the stamp stays. Such a hash counts
+                // as too new to compare.
+                let endMs =
+                    record.valueKind == .hash ? unsafe Members(record.value).earliestEndMs : 0
+                if endMs != 0, endMs <= scope.expiryMs { stamp = Stamp(rawValue: .max) }
+            }
+            let isSpread = map?.isSpread(record.space, table: table) ?? false
+            let bucket = Audit.bucket(slot: record.slot, isSpread: isSpread)
+            return (name.bytes, Audit.Row(bucket: bucket, stamp: stamp, sum: sum))
+        }
+    }
+
+    /// Only the contents of a collection count. Its layout and its spare room differ between nodes.
+    private static func hash(_ value: UnsafeRawBufferPointer, of kind: ValueKind, _ seed: UInt64)
+        -> UInt64
+    {
+        if kind == .list, unsafe ListForm.isValid(value) {
+            let list = unsafe ListForm(value)
+            var elements: [UInt8] = []
+            list.append(0..<list.used, to: &elements)
+            return unsafe elements.withUnsafeBytes { unsafe hash($0, seed) }
+        }
+        guard kind.hasMembers else { return unsafe hash(value, seed) }
+        let members = unsafe Members(value)
+        var sum = seed
+        members.each(0..<members.count) {
+            let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.endMs)
+            sum &+= unsafe hash($0.value, hash($0.name, seed ^ numbers))
+        }
+        return sum
+    }
+
+    /// The same on every node, unlike the hashes of the keyspace.
+    private static func hash(_ bytes: UnsafeRawBufferPointer, _ seed: UInt64) -> UInt64 {
+        var sum = seed &+ UInt64(bytes.count)
+        func mix(_ word: UInt64) {
+            sum = (sum ^ word) &* 0x9E37_79B9_7F4A_7C15
+            sum ^= sum >> 29
+        }
+        let whole = bytes.count & ~7
+        for place in stride(from: 0, to: whole, by: 8) {
+            mix(unsafe bytes.loadUnaligned(fromByteOffset: place, as: UInt64.self))
+        }
+        for place in whole..<bytes.count { mix(UInt64(unsafe bytes[place])) }
+        return sum
+    }
+}
+
+/// Runs audits, and answers those of other members. The rules are in `Audit`.
+extension ClusterThread {
+    private static let auditEveryMs: Int64 = 3_600_000
+    private static let auditPatienceMs: Int64 = 600_000
+    /// The pause before an audit goes on with what the last one left.
+    private static let auditAgainMs: Int64 = 10_000
+
+    private var auditedMap: Placement? { exchange.view.withLock { $0?.mapView?.map } }
+
+    /// The living member with the lowest origin audits once an hour.
+    func tendAudit() {
+        guard nowMs >= audits.dueMs ?? startedMs + Self.auditEveryMs else { return }
+        if audits.running.take() != nil {
+            log.warn("audit given up", ("hint", "a node did not answer, or groups have moved"))
+        }
+        audits.dueMs = nowMs + Self.auditEveryMs
+        if alive.allSatisfy({ $0 > journal.next.origin }) { beginAudit() }
+    }
+
+    func beginAudit() {
+        guard let replica, catchUp == .done else {
+            return log.warn("no audit", ("hint", "this node has not caught up yet"))
+        }
+        let map = auditedMap
+        let audit = Audit(
+            members: [journal.next.origin] + alive, map: map, horizon: replica.horizon)
+        let scope = AuditMessage.Scope(
+            map: map?.number ?? 0, horizon: replica.horizon,
+            expiryMs: wallMs + Self.auditEveryMs)
+        audits.running = (audit, 0, scope)
+        carryOut(Audit.Step.ask(.sums))
+    }
+
+    private func carryOut(_ step: Audit.Step) {
+        guard let (audit, _, scope) = audits.running else { return }
+        lastTicket += 1
+        let id = UInt64(max(0, wallMs)) << 16 ^ lastTicket
+        switch step {
+        case .ask(let question):
+            audits.running?.id = id
+            audits.dueMs = nowMs + Self.auditPatienceMs
+            for member in audit.members { send(audit: .ask(id: id, scope, question), to: member) }
+        case .done(let mends, let left):
+            audits.running = nil
+            audits.dueMs =
+                nowMs + (left > 0 && !mends.isEmpty ? Self.auditAgainMs : Self.auditEveryMs)
+            audits.counts.finished += 1
+            audits.counts.differing += UInt64(mends.count)
+            for mend in mends.prefix(20) { report(mend) }
+            for (source, some) in Dictionary(grouping: mends, by: \.source) {
+                send(audit: .ask(id: id, scope, .mend(some)), to: source)
+            }
+            log.info(
+                "audit", ("members", audit.members.count), ("differing", mends.count),
+                ("buckets_left", left))
+        }
+    }
+
+    private func report(_ mend: Audit.Mend) {
+        var name = Unpacker(mend.name)
+        _ = name.take(UInt64.self)
+        log.warn(
+            "a copy differs", ("table", name.takeText()), ("key", name.takeText()),
+            ("addr", journal.next.membership[mend.odd]?.address ?? ""),
+            ("hint", "it is replaced by what most replicas have: check that machine's memory"))
+    }
+
+    private func send(audit message: AuditMessage, to member: Origin) {
+        guard member != journal.next.origin else { return take(message, from: member) }
+        link?.publish("a.\(member)", message.packed(from: journal.next.origin))
+    }
+
+    func receiveAudit(_ payload: [UInt8]) {
+        guard let (sender, message) = AuditMessage.unpack(payload),
+            journal.next.membership[sender] != nil
+        else { return }
+        take(message, from: sender)
+    }
+
+    private func take(_ message: AuditMessage, from sender: Origin) {
+        let map = auditedMap
+        switch message {
+        case .ask(let id, let scope, let question):
+            flush()
+            guard scope.map == map?.number ?? 0, catchUp == .done, let head = replica?.copyHead()
+            else { return }
+            let scan = AuditScan(
+                question, of: sender, id: id, scope, map: map, complete: head.complete)
+            // A member's new question ends the scan for its last one.
+            for (number, walk) in walks {
+                guard case .audit(let old) = walk.purpose, old.asker == sender else { continue }
+                exchange.sendAll(.endWalk(number: number))
+                walks[number] = nil
+            }
+            walk(.audit(scan), after: Stamp(rawValue: 0), origin: nil)
+        case .answer(let id, let answer):
+            guard audits.running?.id == id else { return }
+            if let step = audits.running?.audit.take(answer, from: sender) { carryOut(step) }
+        case .record(let entry, let seen, let complete, let number):
+            // Otherwise the record may have been deleted since, and its tombstone dropped here.
+            guard let replica, complete >= replica.horizon, number == map?.number ?? 0,
+                let shard = journal.shard(of: entry)
+            else { return }
+            flush()
+            exchange.send(.mend(entry, seen: seen, drops: sender == journal.next.origin), to: shard)
+        }
+    }
+
+    func scanned(_ entries: [Entry], for scan: AuditScan, isDone: Bool) {
+        // Under another map this node may have swept records that it is asked about.
+        guard scan.scope.map == auditedMap?.number ?? 0 else { return }
+        for entry in entries {
+            for mend in scan.take(entry) where fitsMessage(entry) {
+                send(
+                    audit: .record(
+                        entry, seen: mend.seen, complete: scan.complete, map: scan.scope.map),
+                    to: mend.odd)
+            }
+        }
+        if isDone, let answer = scan.answer {
+            send(audit: .answer(id: scan.id, answer), to: scan.asker)
+        }
+    }
+}

@@ -1,0 +1,184 @@
+import Cluster
+import Engine
+import Glibc
+import Keyspace
+import Machine
+import Synchronization
+
+/// The trial engine of a single node, which a joining node must hear first. It has its own thread.
+final class FoundersTrial: Sendable {
+    /// How long the engine waits for a node that has asked to meet it.
+    private static let patienceMs: UInt64 = 20_000
+
+    let clusterID = JoinMessages.uniqueName()
+    let failure = Guarded<String?>(nil)
+    private let endMs = Atomic<UInt64>(0)
+    private let running = Atomic(false)
+
+    var isRunning: Bool { running.load(ordering: .acquiring) }
+
+    func stop() { endMs.store(0, ordering: .relaxed) }
+
+    /// Starts the engine, or lets it run longer.
+    func run(path: String?, _ settings: ClusterSettings, _ keys: ClusterKeys) {
+        endMs.store(Clock.monotonicMs() + Self.patienceMs, ordering: .relaxed)
+        guard !running.exchange(true, ordering: .acquiring) else { return }
+        do throws(SystemError) {
+            _ = try Thread.start(name: "trial") { [self] in
+                beat(path: path, settings, keys)
+                running.store(false, ordering: .releasing)
+            }
+        } catch {
+            failure.withLock { $0 = "\(error)" }
+            running.store(false, ordering: .releasing)
+        }
+    }
+
+    private func beat(path: String?, _ settings: ClusterSettings, _ keys: ClusterKeys) {
+        do throws(EngineFailure) {
+            let trial = try EngineTrial(
+                path: path, directory: settings.directory, clusterID: clusterID, keys: keys,
+                listen: settings.engineListen, advertise: settings.engineAddress, routes: [])
+            while Clock.monotonicMs() < endMs.load(ordering: .relaxed) {
+                trial.beat(as: 1)
+                _ = trial.listen(timeoutMs: 50)
+            }
+        } catch {
+            failure.withLock { $0 = "\(error)" }
+        }
+    }
+}
+
+/// The state of joins through this node, and of its way back to a single node.
+struct Admissions {
+    let trial = FoundersTrial()
+    /// New members that have sent nothing yet, each with its deadline.
+    var awaited: [Origin: Int64] = [:]
+    /// The settings from before the founding, until this node has heard the second member.
+    var before: ClusterSettings?
+    /// `CLUSTER FORGET id FORCE` has left only this node.
+    var isLastSurvivor = false
+    /// The node is a single node again. A fresh `ClusterThread` replaces this one.
+    var isOver = false
+}
+
+/// How a single node becomes a cluster, and a member becomes a single node.
+extension ClusterThread {
+    static let firstWordMs: Int64 = 30_000
+
+    /// Creates a cluster of two nodes for the first join. No other member exists that must agree.
+    func found(with request: JoinRequest) {
+        do throws(EngineFailure) {
+            try settings.engine.check(directory: settings.directory)
+        } catch {
+            return answer(request, .refused("\(settings.address) cannot: \(error)"))
+        }
+        var founder = settings
+        founder.address = ClusterBootstrap.reachable(settings.address, at: request.call.host)
+        founder.engineAddress = ClusterBootstrap.reachable(
+            settings.engineAddress, at: request.call.host)
+        var me = Membership.Member(
+            origin: 1, nodeID: founder.nodeID, address: founder.address,
+            engineAddress: founder.engineAddress, engineName: JoinMessages.uniqueName())
+        if case .own(let path) = settings.engine {
+            let trial = admissions.trial
+            if let failure = trial.failure.withLock({ $0.take() }) {
+                return answer(request, .refused("\(founder.address) cannot: \(failure)"))
+            }
+            guard request.met.contains(me.engineAddress) else {
+                trial.run(path: path, founder, keys)
+                return answer(request, .meet(clusterID: trial.clusterID, [me]))
+            }
+            trial.stop()
+            if trial.isRunning { return answer(request, .wait("the engines have met")) }
+        }
+        var file = ClusterFile()
+        file.signingKey = settings.signingKey
+        file.rules = settings.rules()
+        if let alone = settings.alone {
+            // The former members must still recognize this node, to learn of their removal.
+            me.origin = alone.origin
+            file.membership = alone.membership
+            file.reserved = alone.reserved
+        }
+        file.origin = me.origin
+        file.membership.members = [me]
+        file.membership.number += 1
+        guard let new = file.membership.add(request.member, at: wallMs) else {
+            return answer(request, .refused("the cluster has reached its limit of 255 nodes"))
+        }
+        let id = JoinMessages.uniqueName()
+        file.clusterID =
+            settings.alone.map { ClusterID($0.clusterID).next(for: file.membership, tag: id) } ?? id
+        EngineSupervisor.wipe(directory: settings.directory)
+        admissions.before = settings
+        settings = founder
+        settings.alone = nil
+        journal = ReplicaJournal(file, shards: exchange.shardCount)
+        catchUp = .done
+        takePart()
+        admit(new, request)
+    }
+
+    /// Called at the end of a turn, because the turn must not go on once the node is alone.
+    func tendAdmissions() {
+        if admissions.isLastSurvivor { return goOnAlone() }
+        guard replica != nil else { return }
+        for (origin, dueMs) in admissions.awaited {
+            guard heard[origin] == nil, let member = journal.next.membership[origin] else {
+                admissions.awaited[origin] = nil
+                admissions.before = nil
+                continue
+            }
+            guard nowMs >= dueMs else { continue }
+            admissions.awaited[origin] = nil
+            log.warn(
+                "join undone", ("addr", member.address),
+                ("hint", "its NATS server at \(member.engineAddress) never answered"))
+            if let before = admissions.before { return undoFounding(before) }
+            forgotten.append(origin)
+        }
+    }
+
+    private func undoFounding(_ before: ClusterSettings) {
+        if let alone = before.alone {
+            guard save(alone) else { return }
+        } else {
+            _ = unsafe unlink(settings.directory + "/" + ClusterFile.name)
+        }
+        settings = before
+        becomeSingle()
+    }
+
+    private func goOnAlone() {
+        admissions.isLastSurvivor = false
+        var file = journal.next
+        for origin in others { file.membership.remove(origin, at: wallMs) }
+        file.clusterID = ClusterID(file.clusterID).next(for: file.membership, tag: "\(file.origin)")
+        file.cursors = [:]
+        file.isAlone = true
+        file.inventory = nil
+        flush()
+        guard save(file) else { return }
+        settings.alone = file
+        becomeSingle()
+        log.warn("members removed by force", ("left", 1))
+    }
+
+    private func becomeSingle() {
+        for case .membership(_, let request?) in asked.values {
+            answer(request, .wait("the cluster has ended"))
+        }
+        stopEngine()
+        EngineSupervisor.wipe(directory: settings.directory)
+        reportProblems(nil)
+        exchange.view.withLock { $0 = nil }
+        if journal.next.isNew || isClosed { exchange.sendAll(.open(after: journal.next.reserved)) }
+        if moves.mapView != nil { exchange.sendAll(.placement(nil)) }
+        exchange.sendAll(.alone)
+        standing = nil
+        exchange.sendAll(.topology)
+        admissions.isOver = true
+        log.info("single node")
+    }
+}

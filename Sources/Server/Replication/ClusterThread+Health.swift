@@ -1,0 +1,185 @@
+import Cluster
+import Keyspace
+import Machine
+import Synchronization
+
+/// The state of this node and of the other members, apart from who is alive.
+struct MemberHealth {
+    /// The shards whose disk takes no writes.
+    var fullShards: Set<Int> = []
+    var behindSinceMs: Int64?
+    var own = Health.well
+    var ballot = Ballot(isFit: false)
+    var sendDueMs: Int64 = 0
+    var others: [Origin: Health] = [:]
+    /// What the shards and the log were last told.
+    var block: WriteBlock?
+    /// The members whose changes wait because of their stamps.
+    var heldBack: Set<Origin> = []
+    /// From this time on, the node's clock has been compared with another member's.
+    var clockCheckedMs = Int64.max
+    var hadMajority = true
+    var hasNamedAbsent = false
+    var lostCount: UInt64 = 0
+    var lostDueMs: Int64 = 0
+}
+
+/// Keeps the time, exchanges reports of health, and warns the operator.
+extension ClusterThread {
+    private static let behindMs: Int64 = 5000
+    private static let lostEveryMs: Int64 = 10_000
+
+    // MARK: Clocks
+
+    /// The time in the newest stamp that this node has given or seen.
+    var stampMs: Int64 {
+        let own = Stamp(rawValue: unsafe exchange.newestStamp.pointee.load(ordering: .relaxed))
+        return max(wallMs, own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
+    }
+
+    /// Called at the beginning of a turn.
+    func readClocks() {
+        nowMs = Int64(Clock.monotonicMs())
+        let (systemMs, wasFar) = (Int64(Clock.wallMs()), clock.isFar)
+        // Without other members, there is no better time than the system's.
+        if replica == nil { clock = ClusterClock(systemMs: systemMs, at: nowMs) }
+        wallMs = clock.tick(
+            systemMs: systemMs, stampMs: stampMs, at: nowMs, silenceMs: settings.silenceMaxMs)
+        exchange.clockOffsetMs.store(clock.offsetMs, ordering: .relaxed)
+        guard clock.isFar != wasFar else { return }
+        guard clock.isFar else { return log.info("clock agrees with the other members") }
+        log.warn(
+            "clock far from the other members",
+            (
+                "hint",
+                "this node refuses writes until its clock is correct. If it is correct now, it "
+                    + "was wrong earlier: join again with an empty --dir"
+            ))
+    }
+
+    /// Whether following this stamp would take the node's clock far ahead.
+    func isFarAhead(ms: Int64) -> Bool { ms - stampMs > HybridClock.driftMaxMs }
+
+    /// Whether other members may follow this node's stamps.
+    var hasTrustedClock: Bool { nowMs >= health.clockCheckedMs && !clock.isFar }
+
+    /// Such a batch waits until its time has come.
+    func isFarAhead(_ batch: Batch) -> Bool {
+        isFarAhead(ms: batch.entries.reduce(batch.claim) { max($0, $1.stamp) }.milliseconds)
+    }
+
+    /// Whether a live batch has to wait. Warns of the first one.
+    func holdsBack(_ batch: Batch) -> Bool {
+        guard isFarAhead(batch) else {
+            health.heldBack.remove(batch.origin)
+            return false
+        }
+        if health.heldBack.insert(batch.origin).inserted {
+            log.warn(
+                "changes from the future are held back",
+                ("addr", journal.next.membership[batch.origin]?.address ?? ""),
+                ("hint", "a clock is or was wrong: correct it, then wait or replace that node"))
+        }
+        return true
+    }
+
+    // MARK: Reports
+
+    private var ownHealth: Health {
+        if !health.fullShards.isEmpty { return .diskFull }
+        if clock.isFar { return .clock }
+        if lease.isOverdue(at: nowMs) || groupLeases.isOverdue(at: nowMs) { return .overdue }
+        return health.behindSinceMs.map { nowMs - $0 >= Self.behindMs } == true ? .behind : .well
+    }
+
+    func sendHealth() {
+        guard let replica else { return }
+        let isBehind =
+            isCrowded || !health.heldBack.isDisjoint(with: alive)
+            || (!isClosed && !replica.isCaughtUp(with: alive))
+        health.behindSinceMs = isBehind ? health.behindSinceMs ?? nowMs : nil
+        let own = ownHealth
+        guard own != health.own || nowMs >= health.sendDueMs else { return }
+        if own != .well, health.own == .well { refuseFlows() }
+        (health.own, health.sendDueMs) = (own, nowMs + settings.heartbeatMs)
+        health.ballot = ballot
+        let clocks = ClusterClock.Reading(
+            systemMs: Int64(Clock.wallMs()), usedMs: wallMs, stampMs: stampMs)
+        for origin in others {
+            let said = own == .well && fitness.missed.contains(origin) ? .catchingUp : own
+            send(.health(said, clocks, health.ballot), to: origin)
+        }
+    }
+
+    func note(_ reported: Health, of origin: Origin) {
+        if reported == .well { fitness.well.insert(origin) } else { fitness.well.remove(origin) }
+        // Every member that returns catches up, so that is worth no warning.
+        let shown = reported == .catchingUp ? .well : reported
+        guard health.others.updateValue(shown, forKey: origin) ?? .well != shown else { return }
+        let address = ("addr", journal.next.membership[origin]?.address ?? "")
+        let why: String
+        switch reported {
+        case .well, .catchingUp: return log.info("member", address, ("status", "well"))
+        case .behind: why = "it applies changes too slowly, or cannot get them"
+        case .diskFull: why = "its disk refuses writes"
+        case .clock: why = "its clock is wrong"
+        case .overdue: why = "it does not hand over the write lease: is a script running there?"
+        }
+        log.warn("member falls behind", address, ("why", why))
+    }
+
+    // MARK: Warnings
+
+    /// A member has died or returned. The shards learn for how long it was out of reach.
+    func noteChange(of member: Membership.Member, isAlive: Bool) {
+        let sinceMs = heard[member.origin]?.atMs ?? wallMs
+        exchange.sendAll(
+            isAlive
+                ? .returned(member.origin, atMs: wallMs) : .silent(member.origin, sinceMs: sinceMs)
+        )
+        if isAlive { return log.info("member", ("addr", member.address), ("status", "alive")) }
+        health.others[member.origin] = nil
+        warnOfDeath(member)
+    }
+
+    private func warnOfDeath(_ member: Membership.Member) {
+        log.warn(
+            "member dead", ("addr", member.address),
+            ("hint", "start it, or remove it with CLUSTER FORGET \(member.nodeID)"))
+    }
+
+    /// `hasHeardAll`: the members have had the time to answer since this node's start.
+    func warn(hasHeardAll: Bool) {
+        if hasHeardAll, !health.hasNamedAbsent { warnOfAbsentMembers() }
+        warnOfLosses()
+    }
+
+    private func warnOfAbsentMembers() {
+        health.hasNamedAbsent = true
+        for origin in others where heard[origin] == nil && !alive.contains(origin) {
+            exchange.sendAll(.silent(origin, sinceMs: wallMs - (nowMs - startedMs)))
+            if let member = journal.next.membership[origin] { warnOfDeath(member) }
+        }
+    }
+
+    private func warnOfLosses() {
+        if hasMajority != health.hadMajority, hasMajority ? !awaitsContact : true {
+            health.hadMajority = hasMajority
+            let counts = ("members", "\(living.count + 1) of \(others.count + 1)")
+            if hasMajority {
+                log.info("majority again", counts)
+            } else {
+                let writes = needsMajority ? "read-modify-writes, " : ""
+                log.warn(
+                    "no majority", counts,
+                    ("hint", "\(writes)strong tables and account changes are refused"))
+            }
+        }
+        let lost = exchange.lostWrites.load(ordering: .relaxed)
+        guard lost > health.lostCount, nowMs >= health.lostDueMs else { return }
+        log.warn(
+            "writes lost to later writes", ("count", Int(lost - health.lostCount)),
+            ("hint", "another node changed the same keys while it was unreachable"))
+        (health.lostCount, health.lostDueMs) = (lost, nowMs + Self.lostEveryMs)
+    }
+}

@@ -1,0 +1,383 @@
+import Cluster
+import Engine
+import Keyspace
+import Machine
+import Options
+import Synchronization
+
+/// Who belongs to the cluster, and who may join it.
+///
+/// The members are one document in the engine's log. It is changed only with the sequence of its
+/// last state, so two nodes that join at the same moment never get the same number.
+extension ClusterThread {
+    /// The strong log gets a message every second while its engines have a majority.
+    private static let stalledMs: Int64 = 5000
+    private static let hellosMax = 64
+    private static let helloMs: Int64 = 30_000
+    /// How long a new member waits for its replicas. A dead member can block them for ever.
+    static let replicasPatienceMs: Int64 = 60_000
+
+    // MARK: The handshake
+
+    func receiveJoin(_ call: JoinCall, _ body: [UInt8]) {
+        let (shard, ticket) = (call.shard, call.ticket)
+        func refuse(_ status: UInt16, _ why: String) {
+            exchange.send(.refusal(ticket: ticket, status: status, why: why), to: shard)
+        }
+        func reply(_ text: [UInt8], for purpose: String, _ nonce: [UInt8]) {
+            let sealed = keys.seal([Batch.format] + text, for: JoinMessages.purpose(purpose, nonce))
+            exchange.send(.answer(ticket: ticket, body: JoinMessages.body(sealed)), to: shard)
+        }
+        guard let sealed = JoinMessages.sealed(in: body) else {
+            return refuse(400, "The body looks like {\"sealed\":\"…\"}")
+        }
+        if let hello = keys.open(sealed, for: "join hello") {
+            let nonce = Randomness.bytes(JoinMessages.nonceBytes)
+            hellos.removeAll { nowMs - $0.sinceMs > Self.helloMs }
+            if hellos.count >= Self.hellosMax { hellos.removeFirst() }
+            hellos.append((nonce, nowMs))
+            return reply(nonce, for: "hello", Array(hello.dropFirst()))
+        }
+        if let nonce = keys.open(sealed, for: "engine health") {
+            let isHealthy = watch.isHealthy && isConnected
+            return reply([isHealthy ? 1 : 0], for: "health \(journal.next.clusterID)", nonce)
+        }
+        if let text = keys.open(sealed, for: "roll call"),
+            let question = RollCall(packed: Array(text.dropFirst(JoinMessages.nonceBytes)))
+        {
+            guard let answer = answer(question, at: call.host) else {
+                return refuse(409, "This node belongs to no cluster")
+            }
+            return reply(answer.packed, for: "roll call", Array(text[..<JoinMessages.nonceBytes]))
+        }
+        if let nonce = keys.open(sealed, for: "rules") {
+            return reply(JoinMessages.packed(rules: settings.rules()), for: "rules", nonce)
+        }
+        guard let text = keys.open(sealed, for: "join request"),
+            var request = JoinRequest(packed: text),
+            let place = hellos.firstIndex(where: { $0.nonce == request.nonce })
+        else {
+            return refuse(403, "CLUSTER_SECRET is different here")
+        }
+        hellos.remove(at: place)
+        request.call = call
+        let drift = abs(request.nowMs - wallMs)
+        guard drift <= JoinMessages.clockDriftMaxMs else {
+            return answer(
+                request,
+                .refused(
+                    "the clocks of the two machines differ by \(drift / 1000) s: synchronize them"))
+        }
+        // The options are not named, because the URL of `--token-keys` may hold a password.
+        guard settings.rules().allSatisfy(request.rules.contains) else {
+            return answer(
+                request, .wait("the cluster's options have changed, or this node needs an update"))
+        }
+        join(request)
+    }
+
+    func answer(_ request: JoinRequest, _ answer: JoinAnswer) {
+        let sealed = keys.seal(answer.packed, for: JoinMessages.purpose("answer", request.nonce))
+        exchange.send(
+            .answer(ticket: request.call.ticket, body: JoinMessages.body(sealed)),
+            to: request.call.shard)
+    }
+
+    // MARK: Joining
+
+    private func join(_ request: JoinRequest) {
+        if calls.startMs != nil {
+            return answer(request, .wait("\(settings.address) waits for the other nodes"))
+        }
+        if replica == nil, journal.next.origin > 0 {
+            return answer(request, .refused("\(settings.address) was removed from its cluster"))
+        }
+        guard replica != nil else { return found(with: request) }
+        // The answer to an earlier attempt may have been lost.
+        for member in journal.next.membership.members
+        where member.engineName == request.member.engineName {
+            return admit(member, request)
+        }
+        guard hasMajority else {
+            return answer(request, .wait(whyMembersCannotChange(for: request)))
+        }
+        guard isConnected, providedFor > 0 || journal.next.membersSequence > 0 else {
+            return answer(request, .wait("NATS has no leader yet"))
+        }
+        guard regrouping == nil, !journal.next.isRegrouping else {
+            return answer(
+                request, .wait("the cluster is recovering from CLUSTER FORGET with FORCE"))
+        }
+        var membership = journal.next.membership
+        // Remove a dead engine before the new one joins. If both counted and the new one failed,
+        // the group could lose its majority for good.
+        let former = membership.members.first { $0.address == request.member.address }
+        if let former, members.isAlive(former.origin, at: nowMs) {
+            return answer(request, .wait("a live node has the address \(former.address)"))
+        }
+        if let former {
+            let loss = copyCount.loss(without: [former.origin])
+            if let lost = loss.text {
+                let why =
+                    "the node at \(former.address) may have the last copy of \(lost): start it "
+                    + "with its own --dir, or send CLUSTER FORGET \(former.nodeID) FORCE to "
+                    + "accept the loss"
+                return answer(request, loss.isFinal ? .refused(why) : .wait(why))
+            }
+            if !loss.isCounted {
+                return answer(
+                    request, .wait("the nodes are counting their files; update any that runs 1.0.0")
+                )
+            }
+        }
+        let alive = membership.members.filter { members.isAlive($0.origin, at: nowMs) }
+        if supervisor != nil, !alive.allSatisfy({ request.met.contains($0.engineAddress) }) {
+            return answer(request, .meet(clusterID: journal.next.clusterID, alive))
+        }
+        if former != nil || (supervisor != nil && !removals.isEmpty) {
+            if let former {
+                membership.remove(former.origin, at: wallMs)
+                append(membership, for: nil)
+            }
+            return answer(request, .wait("the cluster is still removing a former node"))
+        }
+        guard membership.add(request.member, at: wallMs) != nil else {
+            return answer(request, .refused("the cluster has reached its limit of 255 nodes"))
+        }
+        append(membership, for: request)
+    }
+
+    func admit(_ member: Membership.Member, _ request: JoinRequest) {
+        var file = ClusterFile()
+        file.clusterID = journal.next.clusterID
+        file.origin = member.origin
+        file.signingKey = journal.next.signingKey
+        file.membership = journal.next.membership
+        file.membersSequence = journal.next.membersSequence
+        heard[member.origin] = nil
+        admissions.awaited[member.origin] = nowMs + Self.firstWordMs
+        log.info("member joins", ("addr", member.address), ("origin", Int(member.origin)))
+        answer(request, .joined(file))
+    }
+
+    // MARK: The document
+
+    func readMembers() {
+        link?.read(
+            "s.members", after: journal.next.membersSequence, ticket: ticket(for: .members))
+    }
+
+    func append(_ membership: Membership, for request: JoinRequest?) {
+        link?.append(
+            "s.members", membership.packed, expecting: journal.next.membersSequence,
+            ticket: ticket(for: .membership(membership, request)))
+    }
+
+    func haveRead(_ last: Stored?, isWhole: Bool) {
+        if let last, let membership = Membership(packed: last.payload) {
+            return adopt(membership, last.sequence)
+        }
+        // If no membership document exists yet, the member with the lowest origin writes the first
+        // one.
+        let file = journal.next
+        if isWhole, file.membersSequence == 0, providedFor > 0,
+            file.membership.origins.min() == file.origin
+        {
+            append(file.membership, for: nil)
+        }
+    }
+
+    func changed(_ membership: Membership, _ request: JoinRequest?, _ result: Appended) {
+        switch result {
+        case .stored(let sequence):
+            adopt(membership, sequence)
+            guard let request else { return }
+            if let new = membership.members.last { admit(new, request) }
+        case .refused, .unknown:
+            readMembers()
+            if let request { answer(request, .wait(whyMembersCannotChange(for: request))) }
+        }
+    }
+
+    private func whyMembersCannotChange(for request: JoinRequest) -> String {
+        if hasMajority {
+            return "NATS is electing a leader, or another node is joining"
+        }
+        let dead = Set(others).subtracting(living).sorted().compactMap {
+            journal.next.membership[$0]
+        }
+        let force = "send CLUSTER FORGET \(dead.first?.nodeID ?? "id") FORCE to \(settings.address)"
+        // The member whose address the new node has will not start again.
+        let away = dead.map(\.address).filter { $0 != request.member.address }
+        if away.isEmpty { return "a join needs a majority: to replace the dead node, \(force)" }
+        return "a join needs a majority: start \(away.joined(separator: ", ")) again; if the "
+            + "unreachable nodes are gone for good, \(force)"
+    }
+
+    /// Removes a member that is gone for good. Called repeatedly, because the engine may have no
+    /// leader yet.
+    func forgetMembers() {
+        var membership = journal.next.membership
+        forgotten.removeAll { membership[$0] == nil || members.isAlive($0, at: nowMs) }
+        guard isConnected, let origin = forgotten.first else { return }
+        membership.remove(origin, at: wallMs)
+        append(membership, for: nil)
+    }
+
+    /// The engine of a removed member counts for majorities until it is removed, too.
+    func removeEngines() {
+        // Without a leader the call would hold up this thread for seconds.
+        guard isConnected, !leader.isEmpty, !removals.contains(leader), let supervisor,
+            let name = removals.first
+        else { return }
+        do throws(EngineFailure) {
+            try supervisor.remove(nodeName: name)
+            removals.removeFirst()
+        } catch {
+            log.debug("engine not removed", ("name", name), ("error", error.description))
+        }
+    }
+
+    /// Applies a newer version of the membership document.
+    func adopt(_ membership: Membership, _ sequence: UInt64) {
+        guard replica != nil, sequence > journal.next.membersSequence else { return }
+        guard membership[journal.next.origin] != nil else { return leave(.removed) }
+        let gone = journal.next.membership.members.filter { membership[$0.origin] == nil }
+        removals += gone.map(\.engineName)
+        let before = Set(journal.next.membership.origins)
+        let now = Set(membership.origins)
+        journal.next.membersSequence = sequence
+        journal.next.membership = withKnownAddresses(membership)
+        for origin in now.subtracting(before).sorted() {
+            ownReplica.add(origin)
+            members.add(origin, at: nowMs)
+            log.info("member", ("addr", membership[origin]?.address ?? ""), ("status", "joined"))
+        }
+        for origin in before.subtracting(now).sorted() {
+            ownReplica.forget(origin, &journal)
+            members.remove(origin)
+            alive.remove(origin)
+            receipts[origin] = nil
+            moves.forget(origin)
+            log.info("member", ("origin", Int(origin)), ("status", "removed"))
+        }
+        supervisor?.change(routes: routes)
+        if now != before { (provideDueMs, provideSoonUntilMs) = (0, nowMs + 3000) }
+    }
+
+    /// Gives the streams one replica per member, up to five. Normally the first live member does
+    /// this.
+    func provideStreams() {
+        let count = journal.next.membership.members.count
+        guard isConnected, providedFor != count, nowMs >= provideDueMs,
+            journal.next.membership.origins.first(where: { members.isAlive($0, at: nowMs) })
+                == journal.next.origin || nowMs - startedMs > 5000
+        else { return }
+        provideDueMs = nowMs + 1000
+        link?.provide(streamsFor: count, ticket: ticket(for: .provision(members: count)))
+    }
+
+    /// An operator stops the next member as soon as a new one is ready. So the new engine must
+    /// count for the streams' majorities by then.
+    func checkReplicas() {
+        guard awaitsReplicasUntilMs > 0 else { return }
+        // The time for the first copy of the records does not count.
+        if isClosed { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
+        guard nowMs < awaitsReplicasUntilMs else {
+            awaitsReplicasUntilMs = 0
+            return log.warn(
+                "this node's NATS server has not copied the replication log",
+                ("hint", "start or forget the dead nodes before you stop another one"))
+        }
+        // A cluster of two cannot survive a loss, and members beyond `replicasMax` hold no replica.
+        let count = journal.next.membership.members.count
+        guard let supervisor, (3...EngineLink.replicasMax).contains(count) else {
+            awaitsReplicasUntilMs = 0
+            return
+        }
+        guard isConnected else { return }
+        for case .replicaCheck in asked.values { return }
+        link?.checkReplicas(on: supervisor.nodeName, of: count, ticket: ticket(for: .replicaCheck))
+    }
+
+    // MARK: The published view
+
+    func publishView() {
+        guard journal.next.origin > 0 else { return }
+        var view = ClusterView()
+        for member in journal.next.membership.members {
+            let isMe = member.origin == journal.next.origin
+            let isAlive = members.isAlive(member.origin, at: nowMs)
+            if !isMe, isAlive != alive.contains(member.origin) {
+                if isAlive { alive.insert(member.origin) } else { alive.remove(member.origin) }
+                noteChange(of: member, isAlive: isAlive)
+            }
+            let last = heard[member.origin]
+            view.nodes.append(
+                ClusterView.Node(
+                    origin: member.origin, isMe: isMe,
+                    address: isMe ? settings.address : member.address,
+                    nodeID: member.nodeID, isAlive: isAlive,
+                    lastHeardMs: isMe ? wallMs : last?.atMs ?? 0,
+                    isLeader: !leader.isEmpty && member.engineName == leader,
+                    lagMs: isMe
+                        ? 0
+                        : last.map {
+                            $0.complete.rawValue == 0
+                                ? 0 : max(0, wallMs - $0.complete.milliseconds)
+                        } ?? 0,
+                    zone: moves.announced[member.origin]?.zone ?? ""))
+        }
+        // Wait for a message from every member. After a timeout, silent members count as dead.
+        // Each slow turn extends `doubtUntilMs`, so a busy machine needs a fixed deadline too.
+        let hasHeardAll =
+            alive.count + 1 >= journal.next.membership.members.count
+            || nowMs >= min(doubtUntilMs, startedMs + 2 * Self.doubtMs)
+        if replica != nil { warn(hasHeardAll: hasHeardAll) }
+        updateHeard()
+        if ballot != health.ballot { health.sendDueMs = 0 }
+        sendHealth()
+        if replica != nil, !fitness.wasAway, hasHeardAll { catchUp = .done }
+        view.isCaughtUp = catchUp == .done && nowMs >= awaitsReplicasUntilMs
+        view.isReturning = fitness.isReturning
+        if isClosed {
+            view.waitsFor = "the first copy of all records"
+        } else if catchUp != .done {
+            view.waitsFor = "changes from the other nodes"
+        } else {
+            view.waitsFor = "the replication log in NATS"
+        }
+        if catchUp == .done, fitness.wasAway, health.fullShards.isEmpty {
+            view.trouble = "The node is catching up with its cluster: changes from the other nodes"
+        }
+        if hasHeardAll, isMinority(with: alive) {
+            view.trouble = "The node can reach fewer than half of the nodes"
+        }
+        if let block = health.block, block.refusesAll { view.trouble = block.sentence }
+        view.isClockFar = clock.isFar
+        view.behindCount = (health.others.values + [health.own]).count { $0 != .well }
+        view.lostWrites = exchange.lostWrites.load(ordering: .relaxed)
+        view.hasEngine = isConnected
+        view.engine = watch
+        view.unstored = replica?.outbox.count ?? 0
+        view.merged = journal.mergedCount
+        view.appends = appends
+        view.audits = audits.counts
+        view.sent = sentCount
+        view.sentBytes = sentBytes
+        view.arrivals = arrivalCount
+        publishMapView()
+        view.mapView = moves.mapView
+        view.copies = copyCount
+        view.movedBytes = moves.copiedBytes
+        view.isLogStalled = nowMs - max(startedMs, strong.lastMessageMs) > Self.stalledMs
+        let before = exchange.view.withLock { $0?.nodes ?? [] }
+        reportProblems(view)
+        exchange.view.withLock { $0 = view }
+        if !before.elementsEqual(
+            view.nodes, by: { ($0.origin, $0.isAlive) == ($1.origin, $1.isAlive) })
+        {
+            exchange.sendAll(.topology)
+        }
+    }
+}

@@ -1,0 +1,152 @@
+public import Cluster
+public import Keyspace
+
+/// A question to other members, on behalf of a shard.
+public struct PeerQuery: Sendable {
+    public enum Subject: Sendable {
+        /// Waits until this node has the writes of the stamp's origin, up to the stamp.
+        case writes(upTo: Stamp)
+        /// Waits until this node has all writes that the living members have made so far.
+        case allWrites
+        /// Adds up the subscribers of a key in the shared space.
+        case subscribers(table: [UInt8], key: [UInt8])
+        /// Succeeds if every member has these versions on its disk.
+        case versions([Entry])
+        /// Waits until the map has this rule `spread` for a shared table.
+        case spread(table: [UInt8], Bool)
+        /// Lists the connections of one member or of all that live, or closes one.
+        case connections(of: Origin?, closing: String?)
+        /// Lists the problems of all members that live.
+        case problems
+    }
+
+    /// Short, because syncs and moves of the lease wait for the answer.
+    public static let versionsTimeoutMs: Int64 = 500
+
+    var subject: Subject
+    var shard: Int
+    public var number: UInt64
+
+    var beganMs: Int64 = 0
+    var repeatMs: Int64 = 0
+    var counts: [Origin: Int] = [:]
+    var connections: [Origin: ConnectionRows] = [:]
+    /// The end of each origin's chain of changes, as reported at some time after the question.
+    var marks: [Origin: Mark] = [:]
+
+    public init(subject: Subject, shard: Int, number: UInt64) {
+        self.subject = subject
+        self.shard = shard
+        self.number = number
+    }
+}
+
+extension ClusterThread {
+    private static let queryMs: Int64 = 5000
+    /// Above this many pending inquiries the timeout is short, so that forged tokens cannot
+    /// crowd out real ones.
+    private static let crowdedCount = 2048
+    private static let crowdedMs: Int64 = 100
+    private static let repeatQueryMs: Int64 = 200
+    /// A person waits for the list of connections. Making one takes a member milliseconds, so the
+    /// question is repeated only once.
+    private static let connectionsMs: Int64 = 2000
+
+    func begin(_ query: PeerQuery) {
+        var query = query
+        query.beganMs = nowMs
+        // The id is random, so that a late answer from before a restart cannot match.
+        queries[UInt64.random(in: 0 ... .max)] = query
+    }
+
+    func tendQueries() {
+        for (id, query) in queries {
+            let waitMs = queries.count > Self.crowdedCount ? Self.crowdedMs : Self.queryMs
+            var isLate = nowMs >= query.beganMs + waitMs
+            let question: PeerMessage
+            var silent: [Origin] = []
+            var repeatMs = Self.repeatQueryMs
+            let result: Int?
+            switch query.subject {
+            case .writes(let stamp) where stamp.origin == 0:
+                question = .askEnd(id: id)
+                result = journal.next.agreedStamp >= stamp ? 0 : nil
+            case .writes(let stamp):
+                question = .askEnd(id: id)
+                let mark = query.marks[stamp.origin]
+                if mark == nil { silent = [stamp.origin] }
+                result = replica?.has(stamp, before: mark) == true ? 0 : nil
+            case .allWrites:
+                question = .askEnd(id: id)
+                silent = living.filter { query.marks[$0] == nil }
+                let hasAll = living.allSatisfy { origin in
+                    let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
+                    return replica?.has(latest, before: query.marks[origin]) == true
+                }
+                result = hasAll ? 0 : nil
+            case .spread(let table, let rule):
+                question = .askEnd(id: id)
+                result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
+            case .subscribers(let table, let key):
+                question = .askSubscribers(id: id, table: table, key: key)
+                silent = living.filter { query.counts[$0] == nil }
+                let isOver = silent.isEmpty || isLate
+                result = isOver ? query.counts.values.reduce(0, +) : nil
+            case .versions(let versions):
+                let map = replica?.map?.number ?? 0
+                question = .askVersions(id: id, versions, map: map)
+                silent = replicas(of: versions).filter { query.counts[$0] == nil }
+                isLate =
+                    nowMs - query.beganMs >= PeerQuery.versionsTimeoutMs
+                    || !responsive.isSuperset(of: silent)
+                    || replica?.confirmsSplices(underMap: map) == false
+                result = silent.isEmpty ? 0 : nil
+            case .connections, .problems:
+                var member: Origin?
+                if case .connections(let only, let closing) = query.subject {
+                    member = only
+                    question = .askConnections(id: id, closing: closing)
+                } else {
+                    question = .askProblems(id: id)
+                }
+                silent = living.filter { $0 == member ?? $0 && query.connections[$0] == nil }
+                if silent.isEmpty || nowMs - query.beganMs >= Self.connectionsMs {
+                    queries[id] = nil
+                    exchange.send(
+                        .connectionsListed(number: query.number, query.connections), to: query.shard
+                    )
+                    continue
+                }
+                (result, repeatMs) = (nil, Self.connectionsMs / 2)
+            }
+            if result != nil || isLate {
+                queries[id] = nil
+                setBarrier(.merged) {
+                    $0.exchange.send(.queryEnded(number: query.number, result), to: query.shard)
+                }
+            } else if nowMs >= query.repeatMs {
+                queries[id]?.repeatMs = nowMs + repeatMs
+                for origin in silent { send(question, to: origin) }
+            }
+        }
+    }
+
+    /// The other members that keep any of these records.
+    private func replicas(of entries: [Entry]) -> [Origin] {
+        guard let map = replica?.map else { return others }
+        var groups: GroupSet = []
+        for entry in entries {
+            guard let group = map.group(of: entry) else { return others }
+            groups.insert(group: group)
+        }
+        return others.filter { origin in groups.contains { map.groups[$0].roles[origin] != nil } }
+    }
+
+    func sendEnd(_ id: UInt64, to asker: Origin) {
+        setBarrier(.sent) { thread in
+            // While the replica resends its writes from earlier runs, its chain is incomplete.
+            guard let replica = thread.replica, !replica.isRepeating else { return }
+            thread.send(.end(id: id, replica.end), to: asker)
+        }
+    }
+}

@@ -1,0 +1,83 @@
+import Cluster
+import Keyspace
+import Machine
+
+/// The cluster's entries in the node's list of problems.
+extension ClusterThread {
+    /// A member confirms changes within three seconds. deploy/alerts.yaml has the same bound.
+    private static let lagMsMax: Int64 = 30_000
+    /// A node that starts has no engine and hears nobody at first. It is not ready meanwhile.
+    private static let startingMs: Int64 = 10_000
+
+    /// `newest` is nil once the node runs alone.
+    func reportProblems(_ newest: ClusterView?) {
+        if let newest, newest.trouble != nil || !newest.isCaughtUp { problems.checkSoon() }
+        let isStarting = newest?.isCaughtUp == false && nowMs < startedMs + Self.startingMs
+        let view = isStarting ? nil : newest
+        problems.set(
+            .engineAway, view?.hasEngine == false ? "The node cannot reach NATS." : nil)
+        let lost = view?.mapView?.orphans.count ?? 0
+        problems.set(
+            .groupsUnreachable,
+            lost == 0 ? nil : "No live node holds \(lost) of 128 groups. Their keys get 503.")
+        let isRestless = view != nil && moves.pace.keepsChanging(at: nowMs)
+        problems.set(.mapKeepsChanging, isRestless ? "The cluster map keeps changing." : nil)
+        let nodes = view?.nodes ?? []
+        let dead = nodes.filter { !$0.isAlive && !$0.isMe }
+        report(.memberDead, dead, "unreachable")
+        // Nobody has a dead member's latest changes for certain, so all others seem to lag then.
+        let behind = nodes.filter { dead.isEmpty && $0.lagMs > Self.lagMsMax }
+        let full = nodes.filter { health.others[$0.origin] == .diskFull }
+        if full.isEmpty {
+            report(.memberBehind, behind, "over 30 s behind")
+        } else {
+            report(.memberBehind, full, "unable to write to disk")
+        }
+        reportCopies(view?.copies)
+    }
+
+    private func reportCopies(_ copies: CopyCount?) {
+        var isWatching = moves.counted.progress != nil
+        if copies != moves.counted.copies {
+            let (groups, files) = (copies?.shortGroups.count ?? 0, copies?.shortFiles ?? 0)
+            let refusing = copies?.refusingGroups.count ?? 0
+            if copies?.awaitsFirstCopy != true {
+                // Without a map no command makes a copy, and the silent member is the problem.
+                problems.set(
+                    .copiesMissing,
+                    groups == 0 || copies?.map == nil
+                        ? nil
+                        : "\(groups) of 128 groups have too few copies, and \(refusing) refuse read-modify-writes."
+                )
+            } else if moves.counted.copies?.awaitsFirstCopy != true {
+                // Every join begins so.
+                let message = "A new node has not finished its first copy of the records."
+                problems.begin(.copiesMissing, message, afterMs: Problem.stallMs)
+            }
+            problems.set(
+                .filesMissing,
+                groups > 0 || files == 0 ? nil : "Files with too few copies: \(files).")
+            isWatching = copies?.isMoveWatched(by: journal.next.origin) ?? false
+        }
+        let pieces = exchange.files.withLock { $0?.fetchedPieces ?? 0 }
+        let progress: [UInt64]? =
+            isWatching ? [copies?.map?.number ?? 0, moves.copiedBytes, pieces] : nil
+        if progress != moves.counted.progress {
+            let message = "A move of groups has made no progress for 30 s."
+            problems.set(.moveStalled, isWatching ? message : nil, afterMs: Problem.stallMs)
+        }
+        moves.counted = (copies, progress)
+    }
+
+    private func report(_ problem: Problem, _ nodes: [ClusterView.Node], _ state: String) {
+        guard !nodes.isEmpty else { return problems.end(problem) }
+        let names = nodes.map(\.address).joined(separator: ", ")
+        problems.begin(problem, "\(names) \(nodes.count == 1 ? "is" : "are") \(state).")
+    }
+
+    func sendProblems(_ id: UInt64, to asker: Origin) {
+        let all = problems.all
+        let text = Array(Problems.rows(all, node: settings.address).utf8)
+        send(.connections(id: id, ConnectionRows(count: all.count, text: text)), to: asker)
+    }
+}

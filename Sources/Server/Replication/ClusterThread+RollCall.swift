@@ -1,0 +1,285 @@
+import Cluster
+import Engine
+import Glibc
+import Keyspace
+import Machine
+import Options
+import Synchronization
+
+/// This node's calls to the other members' own ports.
+struct RollCalls {
+    struct Reply: Sendable {
+        var address: String
+        var answer: RollCall?
+        /// The local address of the connection.
+        var host: String?
+        /// How far the answerer's clock is ahead.
+        var aheadMs: Int64 = 0
+    }
+
+    /// The calls block, so each has a thread. They leave their replies here.
+    final class Replies: Sendable { let list = Guarded<[Reply]>([]) }
+
+    let replies = Replies()
+    var pending: Set<String> = []
+    var dueMs: Int64 = 0
+    /// Set until the node takes part: the deadline of its first calls.
+    var startMs: Int64?
+    var needsConfirmation = false
+    /// Whether the clock of each member that has answered is far from this one.
+    var farClocks: [Origin: Bool] = [:]
+    /// Addresses that members have named in calls, and that the membership document lacks.
+    var moved: [Origin: Membership.Member] = [:]
+}
+
+/// Finds out whether this node is still the member that its directory says, and where the other
+/// members are now. See `RollCall`.
+extension ClusterThread {
+    private static let callEveryMs: Int64 = 2000
+    private static let callTimeoutMs = 2000
+    private static let firstCallsMs: Int64 = 3000
+
+    /// Called when the thread of a member starts.
+    func beginRollCall() {
+        let file = journal.next
+        // A node that has just joined has no past.
+        guard file.epoch > 0 else { return takePart() }
+        standing = .starting
+        calls.startMs = nowMs + Self.firstCallsMs
+        calls.needsConfirmation = !file.lock.isEmpty && file.lock != lockIdentity
+        tendRollCall()
+    }
+
+    func takePart() {
+        calls.startMs = nil
+        journal.next.lock = lockIdentity
+        standing = nil
+        begin()
+    }
+
+    private var lockIdentity: String { fileBirth(settings.directory + "/lock") ?? "" }
+
+    func tendRollCall() {
+        if replica?.isCopy == true { return leave(.copy) }
+        let replies = calls.replies.list.withLock { list in
+            defer { list = [] }
+            return list
+        }
+        for reply in replies { take(reply) }
+        guard replica != nil || calls.startMs != nil else { return }
+        if isClosed, heard.isEmpty, nowMs - startedMs > 2 * Self.firstWordMs {
+            log.error(
+                "the join did not finish",
+                (
+                    "hint",
+                    "start another node; if none lists this one, join again with an empty --dir"
+                ))
+            return quit()
+        }
+        if nowMs >= calls.dueMs {
+            calls.dueMs = nowMs + Self.callEveryMs
+            let silent = journal.next.membership.members
+                .filter { !members.isAlive($0.origin, at: nowMs) }.map(\.address)
+            if !silent.isEmpty { (silent + [settings.join].compactMap { $0 }).forEach(call) }
+            var membership = journal.next.membership
+            if isConnected, let me = ownCall?.sender, membership.move(me) {
+                membership.number += 1
+                append(membership, for: nil)
+            }
+        }
+        if let startMs = calls.startMs, calls.pending.isEmpty || nowMs >= startMs { decideStart() }
+    }
+
+    private func decideStart() {
+        // One wrong clock among the others must not stop this node.
+        let farCount = calls.farClocks.values.count { $0 }
+        if 2 * farCount > calls.farClocks.count { return waitForClock(isOwnWrong: farCount > 1) }
+        guard calls.needsConfirmation else { return takePart() }
+        guard standing != .unconfirmed else { return }
+        standing = .unconfirmed
+        let other = others.first.flatMap { journal.next.membership[$0] }
+        log.warn(
+            "directory was copied or moved",
+            (
+                "hint",
+                "the node refuses writes until another node confirms it: start one, or send "
+                    + "CLUSTER FORGET \(other?.nodeID ?? "id") FORCE if all others are gone for "
+                    + "good"
+            ))
+    }
+
+    /// The node does not take part with a doubtful clock, because its stamps would keep that time.
+    private func waitForClock(isOwnWrong: Bool) {
+        let event = "clock far from the other members"
+        if isOwnWrong {
+            log.error(event, ("hint", "correct this machine's clock, and restart the node"))
+            return quit()
+        }
+        guard standing != .clock else { return }
+        standing = .clock
+        let origin = calls.farClocks.first(where: \.value)?.key ?? 0
+        log.warn(
+            event, ("addr", journal.next.membership[origin]?.address ?? ""),
+            ("hint", "one of the two clocks is wrong: correct it, or start a third node"))
+    }
+
+    // MARK: Calling
+
+    /// What this node says of itself; nil if it never belonged to a cluster.
+    private var ownCall: RollCall? {
+        let file = settings.alone ?? journal.next
+        guard var me = file.membership[file.origin] else { return nil }
+        (me.address, me.engineAddress) = (settings.address, settings.engineAddress)
+        return RollCall(
+            clusterID: file.clusterID, number: file.membership.number, sender: me,
+            progress: .init(epoch: file.epoch, claim: file.claim), wallMs: wallMs)
+    }
+
+    private func call(_ address: String) {
+        guard let question = ownCall?.packed, let member = Address(address),
+            !calls.pending.contains(address)
+        else { return }
+        let port = MemberPort(member: member, keys: keys, timeoutMs: Self.callTimeoutMs)
+        do throws(SystemError) {
+            _ = try Thread.start(name: "roll-call") { [replies = calls.replies, exchange] in
+                let said = port.ask("roll call", saying: question, answeredFor: "roll call")
+                var reply = RollCalls.Reply(address: address)
+                reply.answer = said.flatMap { RollCall(packed: $0.answer) }
+                reply.host = said?.local.map(ClusterBootstrap.host)
+                reply.aheadMs = (reply.answer?.wallMs ?? 0) - Int64(Clock.wallMs())
+                replies.list.withLock { $0.append(reply) }
+                exchange.wakeThread()
+            }
+            calls.pending.insert(address)
+        } catch {
+            log.warn("member not called", ("addr", address), ("error", "\(error)"))
+        }
+    }
+
+    private func take(_ reply: RollCalls.Reply) {
+        calls.pending.remove(reply.address)
+        guard replica != nil || calls.startMs != nil, let answer = reply.answer, let ownCall else {
+            return
+        }
+        let verdict = ownCall.judge(
+            answer, members: journal.next.membership.origins, isRegrouping: regrouping != nil)
+        switch verdict {
+        case .unrelated: break
+        case .copy: leave(.copy, member: reply.address)
+        case .removed: leave(.removed, member: reply.address)
+        case .confirmed:
+            calls.needsConfirmation = false
+            calls.farClocks[answer.sender.origin] =
+                abs(reply.aheadMs) > JoinMessages.clockDriftMaxMs
+            learnAddresses(from: answer, ownHost: reply.host)
+        }
+    }
+
+    // MARK: Answering
+
+    /// The answer to another node's call, which reached this node at `host`.
+    func answer(_ call: RollCall, at host: String) -> RollCall? {
+        guard standing != .removed else { return nil }
+        if ownCall == nil { noteExpected(by: call.sender) }
+        learnAddresses(from: call, ownHost: host)
+        var answer = ownCall
+        answer?.seen = seen(of: call.sender)
+        return answer
+    }
+
+    /// A cluster misses a member at this address, but this node runs alone: it has probably lost
+    /// its directory. It is not ready while the calls go on, so a load balancer leaves it out.
+    private func noteExpected(by member: Membership.Member) {
+        let untilMs = UInt64(nowMs + 3 * Self.callEveryMs)
+        guard exchange.expectedUntilMs.exchange(untilMs, ordering: .relaxed) < nowMs else { return }
+        log.warn(
+            "a cluster expects a member here",
+            (
+                "hint",
+                "to join it: needletail \(settings.address) \(member.address) --dir EMPTY; "
+                    + "to keep a restored backup, stop the other nodes and empty their --dir instead"
+            ))
+    }
+
+    private func seen(of member: Membership.Member) -> RollCall.Progress? {
+        guard journal.next.membership[member.origin]?.isSame(as: member) == true else { return nil }
+        let cursor = journal.next.cursors[member.origin] ?? Cluster.Cursor()
+        return RollCall.Progress(epoch: cursor.reached.epoch, claim: cursor.claim)
+    }
+
+    // MARK: Addresses
+
+    private func learnAddresses(from call: RollCall, ownHost: String?) {
+        guard call.clusterID == journal.next.clusterID, call.sender.origin != journal.next.origin,
+            seen(of: call.sender)?.exceeds(call.progress) == false
+        else { return }
+        if settings.seeksHost, let ownHost, !ownHost.isEmpty {
+            settings.seeksHost = false
+            settings.address = ClusterBootstrap.moved(settings.address, to: ownHost)
+            settings.engineAddress = ClusterBootstrap.moved(settings.engineAddress, to: ownHost)
+        }
+        if journal.next.membership.move(call.sender) {
+            calls.moved[call.sender.origin] = call.sender
+            log.info("member", ("addr", call.sender.address), ("status", "moved"))
+        }
+        supervisor?.change(routes: routes, advertise: settings.engineAddress)
+    }
+
+    /// The document with the addresses that it still lacks. A former address would end a route.
+    func withKnownAddresses(_ document: Membership) -> Membership {
+        var membership = document
+        for (origin, member) in calls.moved where !membership.move(member) {
+            calls.moved[origin] = nil
+        }
+        return membership
+    }
+
+    // MARK: Leaving
+
+    enum Departure: String {
+        case copy = "this directory is an outdated copy of a node's data"
+        case removed = "removed from the cluster"
+    }
+
+    /// Stops this node for good, because no member would accept its writes.
+    func leave(_ why: Departure, member: String? = nil) {
+        let living = others.first { members.isAlive($0, at: nowMs) } ?? others.first
+        let address = member ?? living.flatMap { journal.next.membership[$0]?.address } ?? "MEMBER"
+        let cure =
+            "to join again, start the node with an empty --dir and another node's address: "
+            + "needletail \(settings.address) \(address) --dir EMPTY"
+        log.error("\(why.rawValue)", ("hint", cure))
+        var file = journal.written
+        file.refusal = "\(why.rawValue); \(cure)"
+        save(file)
+        quit()
+    }
+
+    /// Ends the process with the status 1.
+    func quit() {
+        standing = .removed
+        calls.startMs = nil
+        exchange.isRemoved.store(true, ordering: .sequentiallyConsistent)
+        kill(getpid(), SIGTERM)
+        stopEngine()
+    }
+
+    func stopEngine() {
+        replica = nil
+        link = nil
+        isConnected = false
+        supervisor?.stop()
+        supervisor = nil
+    }
+
+    @discardableResult
+    func save(_ file: ClusterFile) -> Bool {
+        do throws(SystemError) {
+            try journal.write(file, settings.directory)
+            return true
+        } catch {
+            log.error("cluster file", ("error", "\(error)"))
+            return false
+        }
+    }
+}

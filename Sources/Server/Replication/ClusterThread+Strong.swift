@@ -1,0 +1,236 @@
+import Machine
+public import Cluster
+import Engine
+import Keyspace
+import Synchronization
+
+/// The thread's state of the log in which all members agree on strong writes.
+public struct StrongLog {
+    /// The shards keep the requests. The group's only operation is a round, and its answer names
+    /// the shards whose drafts are in the proposal.
+    typealias Group = StrongGroup<Void, [Int]>
+
+    /// One round of strong requests. Each shard runs its requests in a draft, on the records as of
+    /// `sequence`.
+    struct Round {
+        var number: UInt64
+        var sequence: UInt64
+        var drafts: [(shard: Int, entries: [Entry])] = []
+    }
+
+    static let subject = "s.strong"
+    /// Room for the largest value plus some small ones. This size fits in one engine message.
+    public static let proposalBytesMax = Keyspace.sharedValueBytesMax + (1 << 20)
+
+    var group = Group(0, epoch: 0)
+    var turns = AppendOrder()
+    var round: Round?
+    /// The shards with requests that are not in a draft yet.
+    var wanting: Set<Int> = []
+    /// The sequence at which this node began to wait for its turn to append; nil: it is not
+    /// waiting.
+    var waitingSince: UInt64?
+    var claimedAt: UInt64?
+    var lastMessageMs: Int64 = 0
+    /// The last sequence of the log that each member has on its disk.
+    var synced: [Origin: UInt64] = [:]
+
+    public static func bytes(of entries: [Entry]) -> Int {
+        entries.reduce(0) { $0 + $1.value.count + 32 }
+    }
+}
+
+/// Strong writes: the shards draft them, the engine's log orders them, and every node merges them
+/// from there. See docs/internals/decisions/0029.
+extension ClusterThread {
+    /// An idle log gets an empty proposal this often. The proposal allows tombstones to be dropped,
+    /// and shows a member whether it has missed the last message.
+    private static let idleMs: Int64 = 1000
+    fileprivate static let trimEveryBytes = 32 << 20
+    /// Above this size, a live but lagging member no longer prevents trimming the log.
+    private static let untrimmedBytesMax = 1 << 30
+
+    func beginStrong() {
+        strong = StrongLog(group: .init(journal.next.origin, epoch: journal.next.epoch))
+        strong.wanting = Set(0..<exchange.shardCount)
+    }
+
+    // MARK: Proposing
+
+    func tendStrong() {
+        guard replica?.isNew == false, isConnected else { return }
+        // The members wait for different times, so that usually one of them appends.
+        let rank = journal.next.membership.members.firstIndex { $0.origin == journal.next.origin }
+        let isIdle = nowMs - strong.lastMessageMs >= Self.idleMs + 200 * Int64(rank ?? 0)
+        if strong.waitingSince == nil, isIdle || !strong.wanting.isEmpty || moves.wantsRound {
+            strong.waitingSince = journal.sequence
+            strong.group.submit((), ticket: 0)
+        }
+        var group = strong.group
+        let outputs = group.tick(at: nowMs, journal) { _ in decide() }
+        strong.group = group
+        carryOut(strong: outputs)
+    }
+
+    /// Combines the shards' drafts into one proposal. nil: the drafts for the current records are
+    /// not ready yet.
+    private func decide() -> StrongLog.Group.Decision? {
+        guard let round = strong.round, round.sequence == journal.sequence else {
+            beginRound()
+            return nil
+        }
+        guard round.drafts.count == exchange.shardCount else { return nil }
+        strong.round = nil
+        var entries: [Entry] = []
+        var shards: [Int] = []
+        var room = StrongLog.proposalBytesMax
+        for (shard, draft) in round.drafts.shuffled() {
+            let bytes = StrongLog.bytes(of: draft)
+            guard bytes <= room else {
+                strong.wanting.insert(shard)
+                continue
+            }
+            room -= bytes
+            entries += draft
+            shards.append(shard)
+        }
+        if let map = mapToPropose() { entries.append(Entry(map)) }
+        // The last entry carries only a stamp. All later strong writes have greater stamps.
+        var clock = HybridClock(
+            origin: journal.next.origin,
+            last: entries.reduce(journal.next.agreedStamp) { max($0, $1.stamp) })
+        entries.append(Entry(key: [], value: [], stamp: clock.next(at: wallMs)))
+        return .init(entries: entries, answers: [shards])
+    }
+
+    private func beginRound() {
+        // Without a majority, start no round. Clients can then get a definite error: nothing was
+        // changed.
+        guard let since = strong.waitingSince, hasMajority, hasTrustedClock,
+            regrouping == nil, !journal.next.isRegrouping,
+            strong.round.map({ $0.drafts.count == exchange.shardCount }) ?? true
+        else { return }
+        let isTurn = strong.turns.isTurn(of: journal.next.origin, since: since, at: nowMs)
+        if !isTurn || since < journal.sequence, strong.claimedAt != journal.sequence {
+            strong.claimedAt = journal.sequence
+            for origin in others { send(.awaitsTurn(since: since), to: origin) }
+        }
+        guard isTurn else { return }
+        flush()
+        lastTicket += 1
+        strong.round = StrongLog.Round(number: lastTicket, sequence: journal.sequence)
+        exchange.sendAll(
+            .draft(
+                number: lastTicket, after: journal.next.agreedStamp,
+                replicas: min(others.count + 1, EngineLink.replicasMax) / 2))
+    }
+
+    func drafted(_ number: UInt64, _ entries: [Entry], by shard: Int) {
+        guard strong.round?.number == number else { return }
+        strong.wanting.remove(shard)
+        strong.round?.drafts.append((shard, entries))
+    }
+
+    func carryOut(strong outputs: [StrongLog.Group.Output]) {
+        adoptMaps()
+        for output in outputs {
+            switch output {
+            case .append(let proposal, let expected):
+                link?.append(
+                    StrongLog.subject, proposal.packed, expecting: expected,
+                    ticket: ticket(for: .strong))
+            case .read: readStrong()
+            case .askCopy: if let origin = living.randomElement() { askCopy(of: origin) }
+            case .answer(_, let outcome):
+                invariant(strong.waitingSince != nil, "a strong round was answered twice")
+                strong.waitingSince = nil
+                strong.lastMessageMs = nowMs
+                flush()
+                guard case .answered(let shards) = outcome else {
+                    exchange.sendAll(.verdict(isAgreed: false))
+                    continue
+                }
+                exchange.agreedStamp.store(journal.next.agreedStamp.rawValue, ordering: .releasing)
+                for shard in shards { exchange.send(.verdict(isAgreed: true), to: shard) }
+            }
+        }
+    }
+
+    // MARK: Following
+
+    private var takesProposals: Bool { replica?.isNew == false && !isCrowded }
+
+    func follow(_ message: Stored) {
+        guard takesProposals, let proposal = Proposal(packed: message.payload) else { return }
+        strong.lastMessageMs = nowMs
+        strong.turns.appended(by: proposal.id.origin, sequence: message.sequence)
+        carryOut(
+            strong: strong.group.take(proposal, message.sequence, after: message.previous, &journal)
+        )
+    }
+
+    private func readStrong() {
+        // Keep only one read in flight. Under load, every live message would start another.
+        guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
+        else { return }
+        link?.read(StrongLog.subject, after: journal.sequence, ticket: ticket(for: .proposals))
+    }
+
+    func haveRead(proposals messages: [Stored], isWhole: Bool) {
+        let proposals = messages.compactMap { message in
+            Proposal(packed: message.payload).map {
+                (sequence: message.sequence, previous: message.previous, proposal: $0)
+            }
+        }
+        guard takesProposals, !proposals.isEmpty else { return }
+        let before = journal.sequence
+        if proposals[0].previous > before { ownReplica.noteTrimmed(upTo: proposals[0].previous) }
+        carryOut(strong: strong.group.read(proposals, &journal))
+        if !isWhole, journal.sequence > before { readStrong() }
+    }
+
+    /// Called once a second. Reads the log if no message has arrived lately, which works without a
+    /// majority. Trims the log if it has grown large.
+    func maintainStrong() {
+        if takesProposals, nowMs - strong.lastMessageMs > 2 * Self.idleMs { readStrong() }
+        let own = journal.written.agreedSequence
+        for origin in others { send(.synced(sequence: own), to: origin) }
+        let waitsForAll = journal.untrimmedBytes < Self.untrimmedBytesMax
+        guard journal.untrimmedBytes >= Self.trimEveryBytes,
+            var sequence = Trim.before(
+                synced: [own] + living.map { strong.synced[$0] ?? 0 }, members: others.count + 1,
+                waitsForAll: waitsForAll)
+        else { return }
+        if let map = replica?.map {
+            var synced = strong.synced.filter { living.contains($0.key) }
+            synced[journal.next.origin] = own
+            sequence = min(sequence, map.trimmable(synced: synced, waitsForAll: waitsForAll))
+        }
+        guard sequence >= journal.trimmableSequence else { return }
+        journal.untrimmedBytes = 0
+        log.info("strong log trimmed", ("before", Int(sequence)))
+        link?.trim(StrongLog.subject, before: sequence, ticket: ticket(for: .tidying))
+    }
+}
+
+extension ReplicaJournal: GroupRecords {
+    var sequence: UInt64 { next.agreedSequence }
+
+    mutating func apply(_ proposal: Proposal, sequence: UInt64) {
+        for entry in proposal.entries.dropLast() {
+            if let map = entry.map { maps.append(map) } else { merge(agreed: entry) }
+        }
+        if untrimmedBytes < ClusterThread.trimEveryBytes { trimmableSequence = sequence }
+        // The engine stores a subject and headers with each message.
+        untrimmedBytes += StrongLog.bytes(of: proposal.entries) + 200
+        replace(with: GroupCopy(sequence: sequence, entries: proposal.entries.suffix(1)))
+    }
+
+    /// Takes only the log's sequence and stamp from the copy. The records came with the full copy
+    /// of all tables.
+    mutating func replace(with copy: GroupCopy) {
+        invariant(copy.sequence > next.agreedSequence, "the strong log was applied twice")
+        next.agreedSequence = copy.sequence
+        for entry in copy.entries { next.agreedStamp = max(next.agreedStamp, entry.stamp) }
+    }
+}

@@ -1,0 +1,602 @@
+import Cluster
+import Engine
+import Glibc
+import Keyspace
+import Machine
+import Options
+import Synchronization
+
+/// What the cluster's thread is given before it starts.
+struct ClusterSettings: Sendable {
+    var directory: String
+    var nodeID: String
+    /// The advertised address, `host:port`.
+    var address: String
+    /// The engine's listen address and its advertised address.
+    var engineListen: String
+    var engineAddress: String
+    var engine: EngineSource
+    var signingKey: [UInt8]
+    /// The options that a joining node adopts.
+    var rules: @Sendable () -> [String]
+    /// The node's options, with the changes of CONFIG SET.
+    var options: @Sendable () -> Configuration
+    /// The tables whose rule `spread` is not the default.
+    var spreadExceptions: @Sendable () -> Set<[UInt8]>
+    /// A member that is silent for this long is considered dead.
+    var silenceMaxMs: Int64 = 1500
+    var heartbeatMs: Int64
+    /// The member's address from the command line.
+    var join: String?
+    /// The node listens on all addresses, and the machine no longer has the one that it advertised.
+    var seeksHost = false
+    /// The file of a cluster's last survivor, while it runs as a single node.
+    var alone: ClusterFile?
+}
+
+/// The extra thread of a cluster node. It owns the replica, the engine and the engine link.
+///
+/// It sends the shards' changes to other nodes and passes remote changes to the shards. Only
+/// requests for keys that this node does not hold pass through it.
+final class ClusterThread {
+    var settings: ClusterSettings
+    let exchange: ClusterExchange
+    let log: Logger
+    let keys: ClusterKeys
+
+    var journal: ReplicaJournal
+    /// nil while the node is still alone and another node is asking to join it.
+    var replica: Replica?
+    /// `replica`, for code that runs only while the node is a member.
+    var ownReplica: Replica {
+        _read {
+            invariant(replica != nil, "a node that is no member read its replica")
+            yield replica!
+        }
+        _modify {
+            invariant(replica != nil, "a node that is no member changed its replica")
+            yield &replica!
+        }
+    }
+    var members: Cluster.Members
+    var supervisor: EngineSupervisor?
+    var link: EngineLink?
+    var isConnected = false
+
+    /// A pending request to the engine, keyed by the ticket of its reply.
+    enum Asked {
+        case batch
+        case end
+        case chain(Origin)
+        case members
+        case membership(Membership, JoinRequest?)
+        case provision(members: Int)
+        case replicaCheck
+        case tidying
+        case strong
+        case proposals
+    }
+    var asked: [UInt64: Asked] = [:]
+    var lastTicket: UInt64 = 0
+    /// The monotonic time of this turn, for all timers.
+    var nowMs: Int64 = 0
+    /// The time of day, for stamps and for what other nodes read.
+    var wallMs: Int64 = 0
+    var clock = ClusterClock(systemMs: 0, at: 0)
+    /// Why this node may not act as a member: it is starting, is an unconfirmed copy, or was removed.
+    var standing: WriteBlock?
+    var health = MemberHealth()
+    var fitness = Fitness()
+
+    // A sync of all shards that is in progress.
+    struct Syncing {
+        var number: UInt64
+        var point: Replica.SyncPoint
+        var file: ClusterFile
+        var left: Int
+        var clock = Stamp(rawValue: .max)
+        /// The first copy was complete when this sync began.
+        var opens: Bool
+    }
+    var syncing: Syncing?
+    var lastSync: UInt64 = 0
+    var nextSyncMs: Int64 = 0
+    /// All local changes up to `stamp` are in the chain at or before `position`.
+    var covered: (position: UInt64, stamp: Stamp)?
+    /// Clients of this node must wait for the first full copy.
+    var isClosed = false
+    /// This node's progress in catching up with the changes that other members had when it started.
+    enum CatchUp { case receiving, done }
+    var catchUp = CatchUp.receiving
+    /// Until this time, a new member is not ready unless its engine has copied the streams.
+    var awaitsReplicasUntilMs: Int64 = 0
+
+    /// Local changes from before this epoch must be read from the shards and sent again.
+    private var isRepeatDue = false
+    /// New changes do not enter the outbox. They will be read from the shards later.
+    private var isHoldingBack = false
+    /// The outbox was dropped, and the scan that reads those changes again has not ended.
+    var hasDroppedOutbox = false
+    /// The size limit for changes that wait for the engine.
+    private static let outboxBytesMax = 64 << 20
+
+    // Scans of this node's records, and the copy that it takes from another member.
+    var walks: [UInt64: Walking] = [:]
+    var copying: Copying?
+    var oldGaps: [Origin: (mark: Mark, sinceMs: Int64)] = [:]
+    var inbox = ""
+
+    // The state of the write lease and of acknowledgements.
+    var lease = WriteLease(0, silenceMs: 0, firstTicket: 0, at: 0)
+    var groupLeases = GroupLeases(0, silenceMs: 0, firstTicket: 0)
+    /// The barriers that wait for writes of tables that have begun to be spread, and for requests of
+    /// groups that this node leaves.
+    var drainingCount = 0
+    var leavingCount = 0
+    var takesMinorityWrites = false
+    var relayingSinceMs: Int64?
+    /// The members whose last changes this node has not seen since its start.
+    var unread: Set<Origin> = []
+    var arrivalCount: UInt64 = 0
+    /// When this turn began, by the monotonic clock.
+    var turnMs = Clock.monotonicMs()
+    /// Until this time, silent members count as alive.
+    var doubtUntilMs: Int64 = 0
+    /// No member's message has arrived since `beginDoubt`.
+    var awaitsContact = false
+    var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]
+    /// How far each member has applied this node's chain.
+    var receipts: [Origin: Mark] = [:]
+    /// A mark is nil until the chain has all writes that its client waits for.
+    var receiptWaits: [(wait: ReceiptWait, mark: Mark?, endMs: Int64)] = []
+    var checkDueMs: Int64 = 0
+    var queries: [UInt64: PeerQuery] = [:]
+
+    var strong = StrongLog()
+    var flows = FlowLinks(0, silenceMs: 0, firstNumber: 0)
+    var moves = Moves()
+
+    // Changes of membership.
+    var regrouping: Regrouping?
+    var calls = RollCalls()
+    var admissions = Admissions()
+    /// Members named by `CLUSTER FORGET` that are still in the membership document.
+    var forgotten: [Origin] = []
+    /// Names of engines that are to be removed.
+    var removals: [String] = []
+    var hellos: [(nonce: [UInt8], sinceMs: Int64)] = []
+    var providedFor = 0
+    var provideDueMs: Int64 = 0
+    /// A new member's engine is about to start, so a failed change of the streams is soon repeated.
+    var provideSoonUntilMs: Int64 = 0
+    var tendDueMs: Int64 = 0
+    var viewDueMs: Int64 = 0
+    var leader = ""
+    var watch = EngineWatch()
+    let survey = EngineSurvey()
+    private var tidyDueMs: Int64 = 0
+    var alive: Set<Origin> = []
+    var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
+    var startedMs: Int64 = 0
+    var sentCount: UInt64 = 0
+    var sentBytes: UInt64 = 0
+    var appends = AppendMetrics()
+    var audits = Auditing()
+    /// During shutdown, the deadline for the last changes to reach the engine.
+    private var endMs: Int64?
+
+    static let syncEveryMs: Int64 = 1000
+    /// The pause between two attempts while a start or a join waits for them.
+    static let soonMs: Int64 = 20
+    private static let lingerMs: Int64 = 2000
+    private static let tidyEveryMs: Int64 = 60_000
+    /// Remote messages are skipped while more bytes than this wait to be merged. The node later
+    /// detects the gap and reads them from the engine.
+    static let mergingBytesMax = 64 << 20
+
+    init(
+        _ settings: ClusterSettings, _ keys: ClusterKeys, _ exchange: ClusterExchange,
+        _ file: ClusterFile?, _ log: Logger
+    ) {
+        self.settings = settings
+        self.exchange = exchange
+        self.log = log
+        self.keys = keys
+        journal = ReplicaJournal(file ?? ClusterFile(), shards: exchange.shardCount)
+        members = Cluster.Members(file?.origin ?? 0, silenceMaxMs: settings.silenceMaxMs)
+        moves.mapView = exchange.view.withLock { $0?.mapView }
+    }
+
+    /// Serves until `stop`. True: the node has become a single node, and needs a fresh object.
+    func run() -> Bool {
+        readClocks()
+        startedMs = nowMs
+        takesMinorityWrites = settings.options().minorityWrites
+        health.block = .starting
+        if journal.next.origin > 0 { beginRollCall() }
+        while !hasEnded, !admissions.isOver {
+            var events: [EngineEvent] = []
+            if let link {
+                events = link.wait(
+                    timeoutMs: waitMs, alsoReadable: exchange.waker.descriptor)
+            } else {
+                var descriptor = pollfd(
+                    fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
+                _ = unsafe poll(&descriptor, 1, journal.next.origin > 0 ? 100 : 1000)
+            }
+            readClocks()
+            noticeStall()
+            for parcel in exchange.takeForThread() { take(parcel) }
+            for event in events { take(event) }
+            turn()
+            tendRollCall()
+            tendAdmissions()
+        }
+        end()
+        return endMs == nil
+    }
+
+    private var hasEnded: Bool {
+        guard let endMs else { return false }
+        return nowMs >= endMs || !isConnected || replica?.outbox.isEmpty != false
+    }
+
+    private var waitMs: Int {
+        guard let replica else { return 1000 }
+        let isIdle = replica.outbox.isEmpty && asked.isEmpty && receiptWaits.isEmpty
+        let isHurried =
+            awaitsReplicasUntilMs > 0 || nowMs < max(provideSoonUntilMs, fitness.patientUntilMs)
+        return isIdle && copying == nil && !isHurried ? 100 : Int(Self.soonMs)
+    }
+
+    func ticket(for what: Asked) -> UInt64 {
+        lastTicket += 1
+        asked[lastTicket] = what
+        return lastTicket
+    }
+
+    // MARK: Beginning and ending
+
+    /// Starts taking part in the cluster recorded in the journal.
+    func begin() {
+        let file = journal.next
+        lease = WriteLease(
+            file.origin, silenceMs: settings.silenceMaxMs,
+            firstTicket: UInt64(max(0, wallMs)) << 10, at: nowMs)
+        groupLeases = GroupLeases(
+            file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10
+        )
+        isClosed = file.isNew
+        if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
+        enter()
+    }
+
+    /// Begins an epoch and starts the engine.
+    func enter() {
+        let file = journal.next
+        guard beginEpoch() else { return }
+        beginStrong()
+        beginFlows()
+        members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
+        for origin in file.membership.origins { members.add(origin, at: nil) }
+        unread = Set(others)
+        fitness.round = nil
+        if catchUp != .done { fallBehind() }
+        beginDoubt()
+        exchange.sendAll(.share(origin: file.origin, after: file.reserved, isNew: isClosed))
+        startEngine()
+        log.info(
+            "cluster", ("id", file.clusterID), ("origin", Int(file.origin)),
+            ("members", file.membership.members.map(\.address).joined(separator: ",")))
+    }
+
+    /// False: the node stops. The next start would take its directory for an outdated copy, if the
+    /// members had seen an epoch that is not on its disk.
+    private func beginEpoch() -> Bool {
+        journal.next.epoch += 1
+        do throws(SystemError) {
+            try journal.writeEpoch(settings.directory)
+        } catch {
+            log.error("cluster file", ("error", "\(error)"))
+            quit()
+            return false
+        }
+        let file = journal.next
+        let found = file.recovered
+        replica = Replica(
+            file.origin, epoch: file.epoch, members: file.membership.origins, from: found)
+        replica?.heartbeatMs = settings.heartbeatMs
+        covered = nil
+        syncing = nil
+        copying = nil
+        isRepeatDue = found.repeats
+        return true
+    }
+
+    /// Drops the outbox when the engine accepts no appends, for example without a majority. The
+    /// changes are on the shards' disks, and a new epoch rereads them once the engine is back.
+    private func letGoOfOutbox() {
+        for (number, walk) in walks {
+            if case .copy = walk.purpose { continue }
+            exchange.send(.endWalk(number: number), to: min(walk.shard, exchange.shardCount - 1))
+            walks[number] = nil
+        }
+        journal.next.last = ownReplica.end
+        guard beginEpoch() else { return }
+        isHoldingBack = true
+        hasDroppedOutbox = true
+        for place in receiptWaits.indices { receiptWaits[place].mark = nil }
+        log.warn(
+            "changes wait for the engine",
+            ("hint", "other nodes get them once a majority is up"))
+    }
+
+    func startEngine() {
+        do throws(EngineFailure) {
+            let file = journal.next
+            let link = try makeLink(file)
+            link.subscribe("l.*")
+            link.subscribe("m.\(file.origin)")
+            link.subscribe("c.*")
+            link.subscribe("n.\(file.origin)")
+            link.subscribe("h.\(file.origin)")
+            link.subscribe("f.\(file.origin)")
+            link.subscribe("r.*")
+            link.subscribe("a.\(file.origin)")
+            inbox = link.newInbox()
+            self.link = link
+        } catch {
+            log.error("engine", ("error", error.what), ("hint", error.hint))
+        }
+    }
+
+    private func makeLink(_ file: ClusterFile) throws(EngineFailure) -> EngineLink {
+        guard let me = file.membership[file.origin] else {
+            throw EngineFailure("this node was removed from its cluster")
+        }
+        switch settings.engine {
+        case .shared(let addresses):
+            return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
+        case .own(let path):
+            let binary = try EngineBinary.find(path, directory: settings.directory)
+            let supervisor = EngineSupervisor(
+                EngineSupervisor.Settings(
+                    binary: binary, directory: settings.directory, nodeName: me.engineName,
+                    clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
+                    advertise: settings.engineAddress, routes: routes))
+            try supervisor.start()
+            self.supervisor = supervisor
+            return EngineLink([supervisor.address], clusterID: file.clusterID)
+        }
+    }
+
+    /// The other members' engines.
+    var routes: [String] {
+        journal.next.membership.members.filter { $0.origin != journal.next.origin }
+            .map(\.engineAddress)
+    }
+
+    /// Shuts the thread down. The shards have already stopped, so all their changes are on the
+    /// disk.
+    private func end() {
+        if replica != nil {
+            for origin in others { send(.farewell, to: origin) }
+            // Let the engine forward the farewell notes before it is stopped.
+            _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
+            usleep(50_000)
+            // Remote changes since the last sync are no longer merged. The engine still stores
+            // them.
+            do throws(SystemError) {
+                try journal.writeEnd(ownReplica.end, settings.directory)
+            } catch {
+                log.error("cluster file", ("error", "\(error)"))
+            }
+        }
+        supervisor?.stop()
+    }
+
+    // MARK: A turn
+
+    private func turn() {
+        if replica != nil { tendRegrouping() }
+        if replica?.outboxBytes ?? 0 > Self.outboxBytesMax { letGoOfOutbox() }
+        if replica != nil {
+            tendStrong()
+            carryOut(ownReplica.tick(at: nowMs, &journal))
+            flush()
+            if isRepeatDue, ownReplica.isFenced {
+                isRepeatDue = false
+                isHoldingBack = false
+                let file = journal.next
+                walk(.repeating, after: file.storedStamp, origin: file.origin)
+            }
+            tendMoves()
+            continueWalks()
+            continueCopy()
+            if syncing == nil, nowMs >= nextSyncMs { beginSync() }
+            provideStreams()
+        }
+        tendFlows()
+        sendHealth()
+        tendLease()
+        tendReceipts()
+        tendQueries()
+        if nowMs >= tendDueMs {
+            tendDueMs = nowMs + 1000
+            tendEngine()
+            removeEngines()
+            forgetMembers()
+            tendAudit()
+            if isConnected, let replica {
+                // A node that was cut off has missed the live messages about members.
+                readMembers()
+                maintainStrong()
+                closeGaps(replica.gaps)
+                for origin in others where !members.isAlive(origin, at: nowMs) {
+                    carryOut(replica.readOn(origin))
+                }
+            }
+            if isConnected, isLeader, nowMs >= tidyDueMs {
+                tidyDueMs = nowMs + Self.tidyEveryMs
+                link?.tidy(ticket: ticket(for: .tidying))
+            }
+        }
+        if nowMs >= viewDueMs {
+            viewDueMs = nowMs + (awaitsReplicasUntilMs > 0 && !isClosed ? Self.soonMs : 100)
+            takesMinorityWrites = settings.options().minorityWrites
+            checkReplicas()
+            publishView()
+        }
+        tendCatchUp()
+    }
+
+    /// Sends the shards the records that they must merge.
+    func flush() {
+        if journal.isEpochNew {
+            do throws(SystemError) {
+                try journal.writeEpochs(settings.directory)
+            } catch {
+                log.error("cluster file", ("error", "\(error)"))
+            }
+        }
+        if journal.hasMerges {
+            for (shard, entries) in journal.takeMerges().enumerated() where !entries.isEmpty {
+                exchange.mergingBytes.add(
+                    entries.reduce(0) { $0 + $1.value.count }, ordering: .relaxed)
+                exchange.send(.merge(entries), to: shard)
+            }
+        }
+        if let horizon = journal.horizon {
+            journal.horizon = nil
+            exchange.sendAll(.dropTombstones(upTo: horizon))
+        }
+    }
+
+    var isCrowded: Bool {
+        exchange.mergingBytes.load(ordering: .relaxed) > Self.mergingBytesMax
+    }
+
+    // MARK: The shards
+
+    private func take(_ parcel: ClusterExchange.ForThread) {
+        switch parcel {
+        case .changed(let entries):
+            if replica == nil || isHoldingBack { return }
+            sentCount += UInt64(entries.count)
+            sentBytes += UInt64(entries.reduce(0) { $0 + $1.value.count })
+            write(entries)
+        case .synced(let number, let stamp): if replica != nil { synced(number, stamp) }
+        case .walked(let number, let entries, let isEnd):
+            if replica != nil { walked(number, entries, isEnd: isEnd) }
+        case .swept(let number, let isClean, let isEnd):
+            if !isClean { walks[number]?.purpose = .sweep(isClean: false) }
+            if replica != nil { walked(number, [], isEnd: isEnd) }
+        case .noRoom: refuseGains()
+        case .reshard(let weights): reshard(weights)
+        case .foundEmpty(let table): moves.emptyMs[table] = nowMs
+        case .asked(let call, let body): receiveJoin(call, body)
+        case .flows(let packets, let peer, let generation):
+            flows.send(packets, to: peer, generation: generation, at: nowMs)
+        case .passed(let number): passed(number)
+        case .failed(let number): barriers[number] = nil
+        case .wantLease(let anew): lease.want(anew: anew, at: nowMs)
+        case .wantGroupLease(let group, let anew): groupLeases.want(group, anew: anew, at: nowMs)
+        case .disk(let shard, isFull: true): health.fullShards.insert(shard)
+        case .disk(let shard, isFull: false):
+            health.fullShards.remove(shard)
+            fallBehind()
+        case .wantReceipts(let wait): begin(wait)
+        case .askPeers(let query): begin(query)
+        case .sendMessage(let note, let origin): send(note, to: origin)
+        case .published(let channel, let message, let isSharded):
+            var packer = Packer()
+            packer.put(Batch.format)
+            packer.put(channel)
+            packer.put(message)
+            packer.put(isSharded)
+            link?.publish("c.\(journal.next.origin)", packer.bytes)
+        case .message(let message): link?.publish("c.\(journal.next.origin)", message.packed)
+        case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
+        case .regroup(let gone): regroup(without: gone)
+        case .audit: beginAudit()
+        case .wantRound(let shard): strong.wanting.insert(shard)
+        case .drafted(let number, let shard, let entries): drafted(number, entries, by: shard)
+        case .stop: endMs = nowMs + Self.lingerMs
+        }
+    }
+
+    /// Appends records that the shards already have to this node's chain of changes.
+    func write(_ entries: [Entry]) {
+        journal.isOwn = true
+        for entry in entries where fitsMessage(entry) { ownReplica.write(entry, &journal) }
+        journal.isOwn = false
+    }
+
+    /// Whether a record fits in an engine message. One that does not would block all later records.
+    /// Only a record from before the first join can be too long.
+    func fitsMessage(_ entry: Entry) -> Bool {
+        if entry.value.count <= Keyspace.sharedValueBytesMax + (1 << 20) { return true }
+        log.error(
+            "record too long for the cluster", ("bytes", entry.value.count),
+            ("hint", "it stays on this node alone: split it into records of at most 14 MiB"))
+        return false
+    }
+
+    // MARK: Syncs
+
+    /// Asks the shards to sync, so that the cluster file can record their progress.
+    func beginSync() {
+        invariant(syncing == nil, "a sync began during another one")
+        guard var replica else { return }
+        defer { self.replica = replica }
+        if let covered, replica.stored.position >= covered.position,
+            replica.stored.epoch == replica.epoch
+        {
+            journal.next.storedStamp = covered.stamp
+            self.covered = nil
+        }
+        nextSyncMs = nowMs + Self.syncEveryMs
+        lastSync += 1
+        var file = journal.next
+        file.last = replica.end
+        syncing = Syncing(
+            number: lastSync, point: replica.beginSync(at: wallMs), file: file,
+            left: exchange.shardCount, opens: isClosed && !replica.isNew)
+        exchange.sendAll(.sync(number: lastSync))
+    }
+
+    private func synced(_ number: UInt64, _ stamp: Stamp) {
+        guard var sync = syncing, sync.number == number else { return }
+        sync.clock = min(sync.clock, stamp)
+        sync.left -= 1
+        syncing = sync
+        guard sync.left == 0 else { return }
+        syncing = nil
+        invariant(sync.file.epoch == ownReplica.epoch, "a sync would store an earlier epoch")
+        // The tombstones of strong tables stay until every member has read the log up to them.
+        sync.point.limit(to: sync.file.agreedStamp)
+        sync.point.reach(sync.clock)
+        if covered == nil, !ownReplica.isRepeating {
+            covered = (ownReplica.end.position, sync.clock)
+        }
+        sync.file.claim = sync.point.claim
+        sync.file.complete = sync.point.complete
+        sync.file.reserved = sync.point.reserved
+        journal.next.claim = sync.point.claim
+        journal.next.complete = sync.point.complete
+        journal.next.reserved = sync.point.reserved
+        journal.next.last = sync.file.last
+        do throws(SystemError) {
+            try journal.write(sync.file, settings.directory)
+            ownReplica.synced(sync.point)
+        } catch {
+            log.error("cluster file", ("error", "\(error)"))
+        }
+        if sync.opens, isClosed {
+            isClosed = false
+            exchange.sendAll(.open(after: ownReplica.newestClaim))
+            viewDueMs = 0
+            log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
+        }
+    }
+}

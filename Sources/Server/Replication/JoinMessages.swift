@@ -1,0 +1,201 @@
+import Cluster
+import Engine
+import Machine
+
+/// The join handshake: three requests with encrypted bodies to a member's own port. They are the
+/// hello, the request for the cluster's rules, and the request to join.
+///
+/// Each side sends a nonce to which the peer's next message is bound, which prevents replay.
+/// Reading or creating a message requires the same CLUSTER_SECRET.
+enum JoinMessages {
+    static let nonceBytes = 16
+    /// The most that the clocks of two nodes may differ. A larger difference would order writes
+    /// wrongly.
+    static let clockDriftMaxMs: Int64 = 60_000
+
+    static func hello(_ nonce: [UInt8], _ keys: ClusterKeys) -> [UInt8] {
+        body(keys.seal([Batch.format] + nonce, for: "join hello"))
+    }
+
+    static func purpose(_ name: String, _ nonce: [UInt8]) -> String { "join \(name) \(hex(nonce))" }
+
+    static func packed(rules: [String]) -> [UInt8] {
+        var packer = Packer()
+        packer.put(texts: rules)
+        return packer.bytes
+    }
+
+    static func rules(in bytes: [UInt8]) -> [String]? {
+        var from = Unpacker(bytes)
+        let rules = from.takeTexts()
+        return from.isWhole ? rules : nil
+    }
+
+    /// A name for a cluster or an engine that no other has.
+    static func uniqueName() -> String { hex(Randomness.bytes(16)) }
+
+    // MARK: Bodies
+
+    static func body(_ sealed: [UInt8]) -> [UInt8] {
+        Array("{\"sealed\":\"\(hex(sealed))\"}".utf8)
+    }
+
+    /// Extracts the sealed bytes; nil if the body is malformed.
+    static func sealed(in body: [UInt8]) -> [UInt8]? {
+        let start = Array("{\"sealed\":\"".utf8)
+        let end = Array("\"}".utf8)
+        guard body.starts(with: start), body.suffix(2) == end[...] else { return nil }
+        let digits = body.dropFirst(start.count).dropLast(end.count)
+        guard digits.count % 2 == 0 else { return nil }
+        var bytes: [UInt8] = []
+        bytes.reserveCapacity(digits.count / 2)
+        var high: UInt8?
+        for digit in digits {
+            guard let value = Character(UnicodeScalar(digit)).hexDigitValue else { return nil }
+            if let first = high {
+                bytes.append(first << 4 | UInt8(value))
+                high = nil
+            } else {
+                high = UInt8(value)
+            }
+        }
+        return bytes
+    }
+
+    private static func hex(_ bytes: [UInt8]) -> String {
+        let digits = Array("0123456789abcdef".utf8)
+        var text: [UInt8] = []
+        text.reserveCapacity(bytes.count * 2)
+        for byte in bytes {
+            text.append(digits[Int(byte >> 4)])
+            text.append(digits[Int(byte & 15)])
+        }
+        return String(decoding: text, as: UTF8.self)
+    }
+}
+
+/// The context of a join request, from the shard that received it.
+public struct JoinCall: Equatable, Sendable {
+    /// The shard and the ticket that get the answer.
+    var shard: Int
+    var ticket: UInt64
+    /// The address under which the other node has reached this one.
+    public var host = ""
+
+    public init(shard: Int = 0, ticket: UInt64 = 0) {
+        self.shard = shard
+        self.ticket = ticket
+    }
+}
+
+/// A joining node's description of itself.
+struct JoinRequest: Equatable {
+    /// The nonce that the member sent in its answer to the hello.
+    var nonce: [UInt8] = []
+    var member: Membership.Member
+    var nowMs: Int64
+    /// The options that all members must share, such as `--table-read owner`.
+    var rules: [String]
+    /// The addresses of the engines that the node has heard through its trial engine.
+    var met: [String] = []
+    /// Filled in by the receiver. It is not part of the message.
+    var call = JoinCall()
+
+    var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        packer.put(nonce)
+        packer.put(nowMs)
+        packer.put(member.nodeID)
+        packer.put(member.address)
+        packer.put(member.engineAddress)
+        packer.put(member.engineName)
+        packer.put(texts: rules)
+        packer.put(texts: met)
+        // The node can work with a map. Version 1.0.0 refuses one that does not say so.
+        packer.put(true)
+        return packer.bytes
+    }
+
+    init(_ member: Membership.Member, rules: [String], nonce: [UInt8], nowMs: Int64) {
+        self.rules = rules
+        self.member = member
+        self.nonce = nonce
+        self.nowMs = nowMs
+    }
+
+    init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        nonce = from.takeBytes()
+        nowMs = from.take(Int64.self)
+        member = Membership.Member(
+            origin: 0, nodeID: from.takeText(), address: from.takeText(),
+            engineAddress: from.takeText(), engineName: from.takeText())
+        rules = from.takeTexts()
+        met = from.takeTexts()
+        guard from.takeFlag(), from.isWhole else { return nil }
+    }
+}
+
+/// A member's answer to a join request.
+enum JoinAnswer: Equatable {
+    /// The file that the new node begins with.
+    case joined(ClusterFile)
+    /// The join is not possible yet, and the node should retry.
+    case wait(String)
+    case refused(String)
+    /// The node must first hear these members' engines, and then ask again.
+    case meet(clusterID: String, [Membership.Member])
+
+    var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(Batch.format)
+        switch self {
+        case .joined(let file):
+            packer.put(UInt8(1))
+            packer.put(file.clusterID)
+            packer.put(file.origin)
+            packer.put(file.signingKey)
+            packer.put(file.membership.packed)
+            packer.put(file.membersSequence)
+        case .wait(let why):
+            packer.put(UInt8(2))
+            packer.put(why)
+        case .refused(let why):
+            packer.put(UInt8(3))
+            packer.put(why)
+        case .meet(let clusterID, let members):
+            packer.put(UInt8(4))
+            packer.put(clusterID)
+            packer.put(UInt32(members.count))
+            for member in members { packer.put(member) }
+        }
+        return packer.bytes
+    }
+
+    init?(packed bytes: [UInt8]) {
+        var from = Unpacker(bytes)
+        guard from.take(UInt8.self) == Batch.format else { return nil }
+        switch from.take(UInt8.self) {
+        case 1:
+            var file = ClusterFile()
+            file.clusterID = from.takeText()
+            file.origin = from.take(Origin.self)
+            file.signingKey = from.takeBytes()
+            guard let membership = Membership(packed: from.takeBytes()) else { return nil }
+            file.membership = membership
+            file.membersSequence = from.take(UInt64.self)
+            file.isNew = true
+            self = .joined(file)
+        case 2: self = .wait(from.takeText())
+        case 3: self = .refused(from.takeText())
+        case 4:
+            let clusterID = from.takeText()
+            let members = (0..<from.takeCount(bytesMin: 17)).map { _ in from.takeMember() }
+            self = .meet(clusterID: clusterID, members)
+        default: return nil
+        }
+        guard from.isWhole else { return nil }
+    }
+}

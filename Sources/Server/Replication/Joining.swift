@@ -1,0 +1,121 @@
+import Cluster
+import Engine
+import Glibc
+import Machine
+import Options
+
+/// The joining node's side of the handshake, which runs before the node serves clients.
+struct Joining {
+    let member: Address
+    /// Why this node cannot run with the cluster's rules; nil if it can.
+    let objection: ([String]) -> String?
+    let keys: ClusterKeys
+    let directory: String
+    let log: Logger
+    let engine: EngineSource
+    let engineListen: String
+
+    /// How long to keep trying while the member is unreachable or its cluster has no leader.
+    private static let patienceMs: UInt64 = 60_000
+    private static let pauseMs: UInt64 = 300
+    private static let trialMs: UInt64 = 5000
+    private static let trialsMax = 3
+
+    /// Joins the cluster and saves its details. `describe` returns this node's advertised details.
+    /// Its address may be the local address of the connection to the member.
+    func join(
+        _ describe: (SocketAddress?) -> Membership.Member
+    ) throws(SystemError) -> ClusterFile {
+        let endMs = Clock.monotonicMs() + Self.patienceMs
+        var why = ""
+        var met: [String] = []
+        var failedTrials = 0
+        var advertise = ""
+        while Clock.monotonicMs() < endMs {
+            let reason: String
+            let answer = ask(met: met) { local in
+                let me = describe(local)
+                advertise = me.engineAddress
+                return me
+            }
+            switch answer {
+            case .meet(let clusterID, let members):
+                let silent = try meet(members, of: clusterID, advertise: advertise)
+                met += members.map(\.engineAddress).filter { !silent.contains($0) }
+                if silent.isEmpty { continue }
+                reason =
+                    "this node's NATS server at \(advertise) cannot reach "
+                    + "\(silent.joined(separator: ", ")): open these ports between the machines"
+                failedTrials += 1
+                guard failedTrials < Self.trialsMax else {
+                    throw SystemError("join \(member)", EHOSTUNREACH, hint: reason)
+                }
+            case .joined(let file):
+                try file.write(directory)
+                return file
+            case .refused(let text): throw SystemError("join \(member)", EACCES, hint: text)
+            case .wait(let text): reason = text
+            }
+            if reason != why { log.info("joining", ("member", "\(member)"), ("waits", reason)) }
+            why = reason
+            if Signals().wait(timeoutMs: Self.pauseMs) != nil {
+                throw SystemError("join \(member)", EINTR, hint: "stopped while it waited: \(why)")
+            }
+        }
+        throw SystemError("join \(member)", ETIMEDOUT, hint: why)
+    }
+
+    /// Runs a trial engine, and returns the addresses of the members' engines that it did not hear.
+    private func meet(
+        _ members: [Membership.Member], of clusterID: String, advertise: String
+    ) throws(SystemError) -> [String] {
+        guard case .own(let path) = engine else { return [] }
+        let trial: EngineTrial
+        do throws(EngineFailure) {
+            trial = try EngineTrial(
+                path: path, directory: directory, clusterID: clusterID, keys: keys,
+                listen: engineListen, advertise: advertise, routes: members.map(\.engineAddress))
+        } catch {
+            throw SystemError("join \(member)", EADDRNOTAVAIL, hint: "\(error)")
+        }
+        var silent = members
+        let endMs = Clock.monotonicMs() + Self.trialMs
+        while !silent.isEmpty, Clock.monotonicMs() < endMs {
+            trial.beat(as: 0)
+            usleep(5000)
+            let heard = trial.listen(timeoutMs: 5)
+            silent.removeAll { heard.contains($0.origin) }
+        }
+        return silent.map(\.engineAddress)
+    }
+
+    private func ask(met: [String], _ describe: (SocketAddress?) -> Membership.Member) -> JoinAnswer
+    {
+        let nonce = Randomness.bytes(JoinMessages.nonceBytes)
+        let port = MemberPort(member: member, keys: keys)
+        let first = port.post(JoinMessages.hello(nonce, keys))
+        guard case .success(let reply, let local) = first else { return first.failure }
+        guard let sealed = JoinMessages.sealed(in: reply),
+            let theirs = keys.open(sealed, for: JoinMessages.purpose("hello", nonce))
+        else { return .refused("CLUSTER_SECRET is different there") }
+        guard let rules = port.ask("rules", answeredFor: "rules").flatMap(JoinMessages.rules) else {
+            return .wait("\(member) does not report its options")
+        }
+        if let why = objection(rules) { return .refused(why) }
+        let answered = Array(theirs.dropFirst())
+        var request = JoinRequest(
+            describe(local), rules: rules, nonce: answered, nowMs: Int64(Clock.wallMs()))
+        request.met = met
+        let second = port.post(JoinMessages.body(keys.seal(request.packed, for: "join request")))
+        guard case .success(let answer, _) = second else { return second.failure }
+        guard let sealed = JoinMessages.sealed(in: answer),
+            let text = keys.open(sealed, for: JoinMessages.purpose("answer", answered)),
+            let answer = JoinAnswer(packed: text)
+        else {
+            return .refused("the other node runs an incompatible version: update one of the two")
+        }
+        guard case .joined(var file) = answer else { return answer }
+        file.rules = rules
+        return .joined(file)
+    }
+}

@@ -1,0 +1,202 @@
+import Engine
+import Glibc
+import Machine
+public import Options
+
+/// Asks a running node over HTTP or HTTPS. The calls block.
+public struct NodeClient {
+    public struct Failure: Error, CustomStringConvertible {
+        public let description: String
+    }
+
+    private static let textBytesMax = 16 << 10
+
+    private let address: Address
+    private let isSecure: Bool
+    private let isFromSettings: Bool
+    private let silenceMsMax: Int
+    private var connectMsMax = 10_000
+    private var hasSealedBodies = false
+
+    public init(_ url: NodeURL, silenceMsMax: Int) {
+        self.silenceMsMax = silenceMsMax
+        (address, isSecure, isFromSettings) = (url.address, url.isSecure, url.isFromSettings)
+    }
+
+    /// For requests between members. They seal their bodies, which therefore need no TLS.
+    init(member: Address, silenceMsMax: Int) {
+        self.init(NodeURL(member, isSecure: false), silenceMsMax: silenceMsMax)
+        (connectMsMax, hasSealedBodies) = (3000, true)
+    }
+
+    /// Returns a token.
+    public func logInAsAdmin(_ password: Secret) throws(Failure) -> String {
+        let escaped = password.exposed.unicodeScalars.map { scalar in
+            guard scalar.value < 0x20 || scalar == "\"" || scalar == "\\" else {
+                return "\(scalar)"
+            }
+            return "\\u" + String(0x10000 + scalar.value, radix: 16).dropFirst()
+        }
+        let reply = try ask("POST", "/auth/admin", body: "{\"secret\":\"\(escaped.joined())\"}")
+        let words = try reply.text().split(separator: "\"")
+        guard let key = words.firstIndex(of: "token"), key + 2 < words.count else {
+            throw Failure(description: "\(address) answered a login without a token")
+        }
+        return String(words[key + 2])
+    }
+
+    /// Returns the body of a reply with status 200, and throws for any other.
+    public func ask(
+        _ method: String, _ path: String, token: String? = nil, body: String = ""
+    ) throws(Failure) -> Body {
+        let (status, reply) = try request(method, path, token: token, body: body)
+        guard status == 200 else {
+            let text = ((try? reply.text()) ?? "").prefix(300).prefix { !$0.isNewline }
+            throw Failure(
+                description: "\(address) answered \(method) \(path) with \(status) \(text)")
+        }
+        return reply
+    }
+
+    /// A token or a body is sent only over TLS or on loopback.
+    public func request(
+        _ method: String, _ path: String, token: String? = nil, body: String = ""
+    ) throws(Failure) -> (status: Int, body: Body) {
+        try request(method, path, token: token, type: "application/json", bytes: body.utf8.count) {
+            _ in
+            Array(body.utf8)
+        }
+    }
+
+    /// `body` gives the next bytes from an offset on.
+    public func request(
+        _ method: String, _ path: String, token: String?, type: String, bytes: Int,
+        _ body: (Int) -> [UInt8]
+    ) throws(Failure) -> (status: Int, body: Body) {
+        let reply = try connect(hasSecret: token != nil || bytes > 0 && !hasSealedBodies)
+        // A reply to HTTP/1.0 is never chunked, and ends with the connection.
+        // A member's reply always has a length, and a proxy between members may refuse HTTP/1.0.
+        let version = hasSealedBodies ? "1.1\r\nConnection: close" : "1.0"
+        var request = "\(method) \(path) HTTP/\(version)\r\nHost: \(address)\r\n"
+        if let token { request += "Authorization: Bearer \(token)\r\n" }
+        if method != "GET" { request += "Content-Type: \(type)\r\nContent-Length: \(bytes)\r\n" }
+        try reply.send(Array((request + "\r\n").utf8))
+        var sent = 0
+        while sent < bytes {
+            let piece = body(sent)
+            guard !piece.isEmpty else {
+                throw Failure(description: "the body of \(path) ends too early")
+            }
+            // A node that refuses a long body stops reading it, and its reply says why.
+            guard (try? reply.send(piece)) != nil else { break }
+            sent += piece.count
+        }
+        var head: [UInt8] = []
+        while !head.suffix(4).elementsEqual("\r\n\r\n".utf8) {
+            guard head.count < Self.textBytesMax, let byte = try reply.read(1).first else {
+                throw Failure(description: "\(address) sent no HTTP reply")
+            }
+            head.append(byte)
+        }
+        reply.head = String(decoding: head, as: UTF8.self).split { $0.isNewline }
+        let status = String(decoding: head.dropFirst("HTTP/1.1 ".count).prefix(3), as: UTF8.self)
+        return (Int(status) ?? 0, reply)
+    }
+
+    private func connect(hasSecret: Bool) throws(Failure) -> Body {
+        let socket: SocketAddress
+        do throws(SystemError) {
+            socket = try SocketAddress.resolve(host: address.host, port: address.port)
+        } catch {
+            throw Failure(description: "\(error)")
+        }
+        guard isSecure || socket.isLoopback || !hasSecret else {
+            throw Failure(
+                description: "\(address) is not on loopback: the admin's credential needs https://")
+        }
+        let fd = socket.openStream()
+        let unanswered = Failure(description: "nobody answers at \(address)")
+        guard fd >= 0 else { throw unanswered }
+        let body = Body(fd, address)
+        var time = timeval(tv_sec: min(connectMsMax, silenceMsMax) / 1000, tv_usec: 0)
+        let size = socklen_t(MemoryLayout<timeval>.size)
+        unsafe setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &time, size)
+        time.tv_sec = silenceMsMax / 1000
+        unsafe setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &time, size)
+        guard socket.connectStream(fd) else { throw unanswered }
+        guard isSecure else { return body }
+        // A connection that stays on this machine needs no proof, as with plain HTTP on loopback.
+        // So these commands also work when the certificate has expired.
+        let staysHere =
+            socket.isLoopback || body.localAddress?.with(port: socket.port).text == socket.text
+        body.tls = EngineTLS(
+            fd, host: address.host, peer: "node", verifies: !(isFromSettings && staysHere))
+        guard body.tls != nil else { throw Failure(description: "OpenSSL cannot be initialized") }
+        return body
+    }
+
+    /// A connection, from which the rest of a reply is read.
+    public final class Body {
+        private let fd: Int32
+        private let address: Address
+        fileprivate var tls: EngineTLS?
+        /// The lines of the reply's head.
+        public fileprivate(set) var head: [Substring] = []
+
+        fileprivate init(_ fd: Int32, _ address: Address) {
+            self.fd = fd
+            self.address = address
+        }
+
+        deinit { close(fd) }
+
+        var localAddress: SocketAddress? { SocketAddress.local(of: fd) }
+
+        /// Returns `count` bytes, or fewer if the connection ends.
+        public func read(_ count: Int) throws(Failure) -> [UInt8] {
+            var bytes = [UInt8](repeating: 0, count: count)
+            var filled = 0
+            while filled < count {
+                let outcome = unsafe bytes[filled...].withUnsafeMutableBytes { room in
+                    let start = unsafe room.baseAddress.unsafelyUnwrapped
+                    return unsafe tls?.read(into: start, room.count)
+                        ?? Self.outcome(recv(fd, start, room.count, 0))
+                }
+                if case .waits = outcome {
+                    throw Failure(description: "\(address) does not respond")
+                }
+                guard case .moved(let got) = outcome else { break }
+                filled += got
+            }
+            bytes.removeLast(count - filled)
+            return bytes
+        }
+
+        public func text() throws(Failure) -> String {
+            String(decoding: try read(NodeClient.textBytesMax), as: UTF8.self)
+        }
+
+        fileprivate func send(_ bytes: [UInt8]) throws(Failure) {
+            var rest = bytes[...]
+            while !rest.isEmpty {
+                let outcome = unsafe rest.withUnsafeBytes { bytes in
+                    let start = unsafe bytes.baseAddress.unsafelyUnwrapped
+                    return unsafe tls?.write(start, bytes.count)
+                        ?? Self.outcome(Glibc.send(fd, start, bytes.count, Int32(MSG_NOSIGNAL)))
+                }
+                switch outcome {
+                case .moved(let count): rest = rest.dropFirst(count)
+                case .waits: throw Failure(description: "\(address) does not respond")
+                case .closed(let why): throw Failure(description: "\(address): \(why)")
+                }
+            }
+        }
+
+        private static func outcome(_ result: Int) -> EngineTLS.Outcome {
+            if result > 0 { return .moved(result) }
+            if result < 0, errno == EINTR { return .moved(0) }
+            return result < 0 && errno == EAGAIN
+                ? .waits(toRead: true) : .closed(why: "the node closed the connection")
+        }
+    }
+}

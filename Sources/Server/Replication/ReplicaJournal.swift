@@ -1,0 +1,158 @@
+import Cluster
+import Journal
+import Keyspace
+import Machine
+
+/// The journal as `Replica` sees it. Records go to the shards, and everything else into the
+/// cluster's file at the next sync.
+struct ReplicaJournal: Records {
+    /// The state that the next sync will save.
+    var next: ClusterFile
+    /// The state that the file has now.
+    private(set) var written: ClusterFile
+    /// The records to merge, for each shard.
+    private(set) var merges: [[Entry]]
+    private(set) var hasMerges = false
+    /// This node has begun to follow a new epoch of a member. The file must record that before any
+    /// record of the epoch is merged.
+    private(set) var isEpochNew = false
+    /// The entries that are written now come from this node's own shards.
+    var isOwn = false
+    var mergedCount: UInt64 = 0
+    var horizon: Stamp?
+    /// The strong log's growth since the last trim, and the threshold for the next trim.
+    var untrimmedBytes = 0
+    var trimmableSequence: UInt64 = 0
+    /// Maps from the strong log that the replica has not adopted yet.
+    var maps: [Placement] = []
+    /// A record was merged that this node may not have to keep.
+    var hasLeftovers = false
+    /// Under a map, the newest stamp that was merged for each lease. See `ClusterThread.taking`.
+    var newestMerged: [Int?: Stamp] = [:]
+
+    init(_ file: ClusterFile, shards: Int) {
+        next = file
+        written = file
+        merges = Array(repeating: [], count: shards)
+    }
+
+    mutating func merge(_ entry: Entry) {
+        guard let shard = shard(of: entry) else { return }
+        merges[shard].append(entry)
+        hasMerges = true
+        mergedCount += 1
+        guard next.inventory != nil else { return }
+        if Self.isUnplacedPart(entry) { hasLeftovers = true }
+        let group = next.inventory?.map.group(of: entry)
+        newestMerged[group] = max(entry.stamp, newestMerged[group] ?? entry.stamp)
+    }
+
+    /// Merges a record of the strong log, which every member reads whole, unless it is for others.
+    mutating func merge(agreed entry: Entry) {
+        guard let map = next.inventory?.map else { return merge(entry) }
+        let keeps = ([map] + maps).map { $0.keeps(entry, at: next.origin) }
+        guard keeps.contains(true) else { return }
+        if keeps.contains(false) { hasLeftovers = true }
+        merge(entry)
+    }
+
+    private static func isUnplacedPart(_ entry: Entry) -> Bool {
+        unsafe entry.key.isEmpty && !entry.isTombstone
+            && entry.value.withUnsafeBytes {
+                unsafe JournalRecord(travelled: $0)?.table.elementsEqual("_logs".utf8) == true
+            }
+    }
+
+    func group(of entry: Entry, under map: Placement) -> Int? { map.group(of: entry) }
+
+    mutating func keep(_ inventory: Inventory) {
+        invariant(inventory.map.number >= next.inventory?.map.number ?? 0, "the map went back")
+        next.inventory = inventory
+    }
+
+    func shard(of entry: Entry) -> Int? {
+        Self.slot(of: entry.value).map {
+            Slot.shard(ofGroup: Slot.group($0), shards: merges.count)
+        }
+    }
+
+    private static func slot(of record: [UInt8]) -> UInt16? {
+        unsafe record.withUnsafeBytes { unsafe JournalRecord(travelled: $0)?.slot }
+    }
+
+    mutating func commit(_ entry: Entry) { if !isOwn { merge(entry) } }
+
+    mutating func keep(_ cursor: Cluster.Cursor, of origin: Origin) {
+        if cursor.reached.epoch > written.cursors[origin]?.begun.epoch ?? 0 { isEpochNew = true }
+        next.cursors[origin] = cursor
+    }
+
+    mutating func dropCursor(of origin: Origin) { next.cursors[origin] = nil }
+    mutating func keepRelay(_ isOwed: Bool) { next.owesRelay = isOwed }
+
+    mutating func keepJoined(complete: Stamp) {
+        next.isNew = false
+        next.copied = complete
+    }
+
+    mutating func keepStored(_ mark: Mark, sequence: UInt64) {
+        next.stored = mark
+        next.storedSequence = sequence
+    }
+
+    mutating func dropTombstones(upTo stamp: Stamp) {
+        next.horizon = stamp
+        horizon = stamp
+    }
+
+    // MARK: The file
+
+    /// Saves the members and their epochs to the file, without other pending changes.
+    mutating func writeEpochs(_ directory: String) throws(SystemError) {
+        var file = written
+        // Save the members too. At the next start, a cursor without a member would look like a
+        // removed member.
+        file.membership = next.membership
+        file.membersSequence = next.membersSequence
+        for (origin, cursor) in next.cursors {
+            file.cursors[origin, default: Cluster.Cursor()].begun = Mark(cursor.reached.epoch, .max)
+        }
+        if next.owesRelay { file.owesRelay = true }
+        try write(file, directory)
+        isEpochNew = false
+    }
+
+    /// Saves this node's new epoch to the file, without other pending changes.
+    mutating func writeEpoch(_ directory: String) throws(SystemError) {
+        var file = written
+        file.epoch = next.epoch
+        if next.owesRelay { file.owesRelay = true }
+        try write(file, directory)
+    }
+
+    /// Records a clean shutdown: all local changes are durable, so this node has lost none.
+    mutating func writeEnd(_ last: Mark, _ directory: String) throws(SystemError) {
+        var file = written
+        file.last = last
+        try write(file, directory)
+    }
+
+    mutating func write(_ file: ClusterFile, _ directory: String) throws(SystemError) {
+        var file = file
+        for origin in file.cursors.keys {
+            let epoch = file.cursors[origin]!.reached.epoch
+            file.cursors[origin]!.begun = Mark(epoch, .max)
+        }
+        guard file != written else { return }
+        try file.write(directory)
+        written = file
+    }
+
+    mutating func takeMerges() -> [[Entry]] {
+        defer {
+            merges = Array(repeating: [], count: merges.count)
+            hasMerges = false
+        }
+        return merges
+    }
+}

@@ -1,0 +1,212 @@
+public import Keyspace
+
+/// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
+/// decides; this type supplies the table's rules and the credential's topics. It is valid for one
+/// turn at most, because it points into the shard's memory and rules can change.
+@safe public struct Access {
+    public let reach: OwnerSet
+    @usableFromInline let asker: Asker
+    @usableFromInline let use: Grants.Use
+    /// `table` and `topics` are set only if access depends on the key. In the table `files`, `table`
+    /// is the user's name.
+    @usableFromInline let table: UnsafeRawBufferPointer
+    @usableFromInline let topics: UnsafeRawBufferPointer
+
+    @inlinable @inline(__always)
+    init(
+        _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use, table: UnsafeRawBufferPointer,
+        topics: UnsafeRawBufferPointer
+    ) {
+        self.reach = reach
+        self.asker = asker
+        self.use = use
+        unsafe self.table = unsafe table
+        unsafe self.topics = unsafe topics
+    }
+
+    @inlinable @inline(__always)
+    public func covers(_ record: Record) -> Bool { unsafe covers(record.key, of: record.owner) }
+
+    @inlinable @inline(__always)
+    public func covers(_ key: UnsafeRawBufferPointer, of owner: RecordOwner) -> Bool {
+        reach.covers(recordOf: owner, for: asker, isNamed: unsafe isNamed(key))
+    }
+
+    /// Whether the client may learn if there is a record under this key.
+    @inlinable @inline(__always)
+    public func admits(_ key: UnsafeRawBufferPointer) -> Bool {
+        reach.admits(isNamed: unsafe isNamed(key))
+    }
+
+    /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
+    /// filters the individual records.
+    public func admits(prefix: UnsafeRawBufferPointer) -> Bool {
+        reach.admits(isNamed: unsafe isNamed(prefix, isPrefix: true))
+    }
+
+    /// The owners whose record a write to this key may change.
+    @inlinable @inline(__always)
+    public func reach(at key: UnsafeRawBufferPointer, deletes: @autoclosure () -> Bool = false)
+        -> OwnerSet
+    {
+        guard reach.contains(.onlyNamed) else { return reach }
+        return unsafe isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
+            ? reach : .nothing
+    }
+
+    @inlinable @inline(__always)
+    func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe Self.isNamed(key, reach, asker, use, table, topics)
+    }
+
+    /// Takes the fields one by one. A method would make every request build its `Access` in memory.
+    @inline(never)
+    @usableFromInline static func isNamed(
+        _ key: UnsafeRawBufferPointer, _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use,
+        _ table: UnsafeRawBufferPointer, _ topics: UnsafeRawBufferPointer
+    ) -> Bool {
+        unsafe Access(reach, asker, use, table: table, topics: topics).isNamed(key, isPrefix: false)
+    }
+
+    private func isNamed(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+        var name = unsafe table
+        if reach.contains(.orPublicChannels) {
+            if unsafe isPrefix || Self.isPublicChannel(key) { return true }
+            guard asker.mayUsePrivateChannels, !asker.rights.contains(.readsNothing) else {
+                return false
+            }
+        }
+        if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
+            if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
+                return false
+            }
+            if asker.grants == 0 { return true }
+            unsafe name = Tables.filesName
+        }
+        return unsafe isPrefix
+            ? Grants.touch(topics, use, table: name, prefix: key)
+            : Grants.name(topics, use, table: name, key: key)
+    }
+
+    /// Members, caches and users have keys with `/` or `#`, which no channel's name has.
+    private static func isPublicChannel(_ key: UnsafeRawBufferPointer) -> Bool {
+        unsafe !key.starts(with: "private-".utf8) && !key.starts(with: "presence-".utf8)
+            && !key.contains { $0 == UInt8(ascii: "/") || $0 == UInt8(ascii: "#") }
+    }
+
+    private func isInFolder(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+        let count = unsafe table.count
+        // A longer name may have been cut, so several users may have it.
+        guard count > 0, count <= OwnerNumbers.nameBytesMax - 3 else { return false }
+        guard key.count > count else { return unsafe isPrefix && table.starts(with: key) }
+        return unsafe key[count] == UInt8(ascii: "/") && key.starts(with: table)
+    }
+}
+
+extension Store {
+    @inlinable @inline(__always)
+    public mutating func rules(of table: TableNumber) -> TableRules {
+        learn(table)
+        return tables[table].rules
+    }
+
+    @inlinable @inline(__always)
+    public mutating func reading(_ table: TableNumber, _ asker: Asker) -> Access {
+        access(rules(of: table).reading(asker), table, asker, .read)
+    }
+
+    @inlinable @inline(__always)
+    public mutating func writing(_ table: TableNumber, _ asker: Asker) -> Access {
+        access(rules(of: table).writing(asker), table, asker, .write)
+    }
+
+    @inlinable @inline(__always)
+    public mutating func shows(_ record: Record, to asker: Asker) -> Bool {
+        reading(record.table, asker).covers(record)
+    }
+
+    @inlinable @inline(__always)
+    mutating func access(
+        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker, _ use: Grants.Use
+    ) -> Access {
+        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let (name, topics) =
+            unsafe reach.contains(.onlyNamed) || asker.isBackend
+            ? nameAndTopics(reach, table, asker) : (none, none)
+        return unsafe Access(reach, asker, use, table: name, topics: topics)
+    }
+
+    /// What an access that depends on the key needs besides: see `Access.table`.
+    @inline(never)
+    @usableFromInline mutating func nameAndTopics(
+        _ reach: OwnerSet, _ table: TableNumber, _ asker: Asker
+    ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer) {
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let isOwnSpace = tables[table].space != .shared
+        var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
+        if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
+            unsafe name = owners.name(of: asker.principal.rawValue)
+        }
+        return unsafe (name, asker.grants == 0 ? nameless : grants.topics(asker.grants))
+    }
+}
+
+extension Store {
+    /// The table of a client's request. A write creates a missing table, if the client may.
+    @inlinable @inline(__always)
+    public mutating func table(_ name: UnsafeRawBufferPointer, for asker: Asker, writes: Bool)
+        -> TableNumber?
+    {
+        if let known = unsafe table(name, adding: false) { return known }
+        guard writes, unsafe mayWrite(inNew: name, asker), registry.allowance.take(for: asker)
+        else { return nil }
+        return unsafe table(name, adding: true)
+    }
+
+    /// Whether the client could write any key of a table that does not exist yet.
+    @inline(never)
+    public mutating func mayWrite(inNew name: UnsafeRawBufferPointer, _ asker: Asker) -> Bool {
+        let reach = registry.inherited.writing(asker)
+        guard reach.contains(.onlyNamed) else { return reach != .nothing }
+        return unsafe Grants.touch(
+            grants.topics(asker.grants), .write, table: name,
+            prefix: UnsafeRawBufferPointer(start: nil, count: 0))
+    }
+
+    /// Why a signed-in client may not read a table or one of its keys.
+    public static func mayNotRead(_ rules: TableRules, _ asker: Asker) -> StaticString {
+        if asker.rights.contains(.readsNothing) { return "The API key lacks the read scope" }
+        if asker.grants != 0, rules.read != .admin, rules.read != .channels {
+            return "The token's read list does not name this"
+        }
+        return switch rules.read {
+        case .granted:
+            "This table needs a token whose read list names the key: see docs/reference/access.md"
+        case .admin: "Only the admin may read this table"
+        case .channels:
+            "Only the admin and backends may read Pusher's channels until the table has a read rule. After that, a private channel needs a token whose read list names it"
+        case .folder: "This is not in your folder, and no read list grants access to it"
+        case .open, .authenticated, .owner:
+            "Another user owns this record, and only owners may read this table"
+        }
+    }
+
+    public static func mayNotWrite(_ rules: TableRules, _ asker: Asker) -> StaticString {
+        if asker.rights.contains(.writesNothing) { return "The API key lacks the write scope" }
+        if rules.write == .folder {
+            return asker.rights.contains(.writesFiles)
+                ? "This is not in your folder, or the token's write list does not name it"
+                : "Only /file and FTP write to the table files, and you may delete only your own files"
+        }
+        if asker.grants != 0, rules.write != .admin {
+            return "The token's write list does not name this key"
+        }
+        if rules.write == .channels {
+            return
+                "Only the admin, backends and tokens whose write list names it may write to a channel"
+        }
+        return rules.write == .granted
+            ? "This table takes writes from tokens whose write list names the key: see docs/reference/access.md"
+            : "Only the admin may write to this table"
+    }
+}

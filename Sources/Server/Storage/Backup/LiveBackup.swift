@@ -1,0 +1,107 @@
+public import Cluster
+import Journal
+public import Machine
+
+/// The backup of a running node: a new snapshot, and the journals up to where that snapshot ended.
+///
+/// The snapshot's worker opens and reads the files, one block ahead of the shard that sends them.
+/// So the shard never waits for the disk, and a slow client costs no memory.
+public final class LiveBackup: @unchecked Sendable {
+    public enum Next: Sendable {
+        /// The shard is woken when there is more.
+        case waiting
+        case block([UInt8], totalBytes: Int, isLast: Bool)
+        case failed(String)
+    }
+
+    private let snapshotter: Snapshotter
+    private let options: [UInt8]
+    private let fileGroups: GroupSet
+    private let waker: Waker
+    private let ready = Guarded(Next.waiting)
+    /// Only the worker touches it. Closing a deleted file waits for the disk, too.
+    private var writer: BackupWriter?
+    /// Keeps the bytes of files on the disk while the backup exists. Only its shard sets it.
+    public var heldFiles: (any Sendable)?
+    /// Files whose bytes no living node has. Only its shard sets it.
+    public var lostFiles = 0
+
+    /// Whether its shard has taken a block.
+    public private(set) var hasBegun = false
+
+    /// nil: another backup is in progress.
+    public init?(
+        _ snapshotter: Snapshotter, rules: [String], filesOf groups: GroupSet = .all,
+        waking waker: Waker
+    ) {
+        fileGroups = groups
+        self.snapshotter = snapshotter
+        options = RestoredOptions.contents(rules)
+        self.waker = waker
+        guard snapshotter.admit(self) else { return nil }
+        noteProgress()
+    }
+
+    /// Fixes the start: the backup has every change that this node has made so far.
+    public func start(at nowMs: UInt64) { snapshotter.requestForBackup(self, at: nowMs) }
+
+    /// Tells the list of problems that the backup moves.
+    public func noteProgress() { snapshotter.noteProgress(of: self) }
+
+    public func fail(_ reason: String) { offer(.failed(reason)) }
+
+    public func next() -> Next {
+        let next = ready.withLock { ready in
+            defer { ready = .waiting }
+            return ready
+        }
+        if case .block = next {
+            hasBegun = true
+            noteProgress()
+        }
+        if case .block(_, _, false) = next { snapshotter.onWorker { [self] in readBlock() } }
+        return next
+    }
+
+    /// Call this once, when the reply is complete or its client has gone.
+    public func end() {
+        if snapshotter.isAdmitted(self) { snapshotter.onWorker { [self] in release() } }
+    }
+
+    // MARK: The worker's side
+
+    func open(_ disk: FileDisk, endingAt ends: [UInt64]) {
+        guard snapshotter.isAdmitted(self) else { return }
+        do throws(JournalFailure) {
+            writer = try BackupWriter(disk, options: options, endingAt: ends) {
+                // See `VersionID.group`.
+                fileGroups.has((Int($0.suffix(2), radix: 16) ?? 0) & 127)
+            }
+            readBlock()
+        } catch {
+            fail("\(error)")
+        }
+    }
+
+    private func readBlock() {
+        guard let writer else { return }
+        do throws(JournalFailure) {
+            let bytes = try writer.next()
+            // The client may ask for the next backup as soon as it has this block.
+            if writer.isAtEnd { release() }
+            offer(.block(bytes, totalBytes: writer.bytes, isLast: writer.isAtEnd))
+        } catch {
+            fail("\(error)")
+        }
+    }
+
+    private func release() {
+        writer = nil
+        snapshotter.dismiss(self)
+    }
+
+    private func offer(_ next: Next) {
+        ready.withLock { if case .failed = $0 {} else { $0 = next } }
+        waker.wake()
+    }
+}

@@ -1,0 +1,169 @@
+public import Cluster
+import Identity
+import Journal
+public import Keyspace
+public import Synchronization
+
+/// This shard's changes that the other nodes of a cluster do not have yet. A short record goes whole,
+/// and a long one as a splice (a partial update) where possible.
+@safe public struct ClusterOutbox {
+    /// A record of this size or more is replicated as splices (partial updates), or whole at most
+    /// once every `lateMs`.
+    @inlinable public static var longBytesMin: Int { 4096 }
+    @inlinable public static var lateMs: UInt64 { 100 }
+    /// From this size on, an append to a log goes as a splice.
+    static var shortLogBytesMax: Int { 1024 }
+    /// A page of a log is written once. Up to this size it goes at once, before the head that names it.
+    static var promptPageBytesMax: Int { 1 << 20 }
+    /// All spliced records must fit in one `askVersions` message.
+    static let splicedMax = 4096
+    /// The limit for changes that wait for the commit point, as they do behind a long transaction.
+    /// Beyond it, a shard remembers only the names of the records that are written.
+    static let unsafeBytesMax = 16 << 20
+
+    /// Whether this shard replicates its records to other nodes.
+    public var isReplicating: Bool
+    /// This node's number in stamps.
+    public var origin: Origin
+    /// The changes that are being recorded come from another node.
+    public var isMerging = false
+    /// The record being merged is another node's eviction, which says nothing of this one's memory.
+    public var isMergingEviction = false
+    /// This turn's changes.
+    public var changes: [Entry] = []
+    /// The bytes of earlier changes that wait for the commit point.
+    public var unsafeBytes = 0
+    /// Records that are due to be sent whole, by the hash of their key.
+    public var late: [UInt64: RecordName] = [:]
+    public var lateDueMs: UInt64 = 0
+    /// Records that were sent as splices since the last flush.
+    public var spliced: [UInt64: RecordName] = [:]
+    /// When each table was last flushed here, until all members have passed that stamp.
+    /// nil stands for all of Redis' databases, also those that this shard does not know yet.
+    public var flushes: [TableNumber?: Stamp] = [:]
+    /// The highest stamp of this node's own writes, on any shard.
+    let newestStamp: UnsafeMutablePointer<Atomic<UInt64>>
+
+    /// `origin` is 0 for a node that is alone.
+    public init(origin: Origin, newestStamp: UnsafeMutablePointer<Atomic<UInt64>>) {
+        self.origin = origin
+        isReplicating = origin > 0
+        unsafe self.newestStamp = newestStamp
+    }
+
+    public var isBacklogged: Bool { unsafeBytes > Self.unsafeBytesMax }
+}
+
+extension Store {
+    @inlinable
+    public var isInCluster: Bool { outbox.isReplicating }
+
+    /// Table clears and users' request counts are local and are not replicated.
+    public static func isForThisNode(_ table: TableNumber) -> Bool {
+        table == ReservedTable.cleared || table == ReservedTable.usage
+    }
+
+    /// Queues a local change for replication. Expiries are skipped: each node detects them itself.
+    public mutating func share(_ change: Change) {
+        // An eviction that makes room for a merged record is a local change.
+        if outbox.isMerging, change.kind != .evicted { return }
+        guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
+        else { return }
+        if change.stamp.origin == outbox.origin {
+            unsafe outbox.newestStamp.pointee.max(change.stamp.rawValue, ordering: .relaxed)
+        }
+        // A deletion is never delayed, because its tombstone may be gone before a later transfer.
+        if change.kind == .updated, outbox.isBacklogged { return shareLate(change) }
+        if change.kind == .updated, change.record.valueCount >= ClusterOutbox.shortLogBytesMax,
+            isLong(change)
+        {
+            return shareLong(change)
+        }
+        if !outbox.late.isEmpty || !outbox.spliced.isEmpty {
+            let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+            outbox.late[hash] = nil
+            outbox.spliced[hash] = nil
+        }
+        let record = journalRecord(of: change)
+        let head = unsafe headTable(of: change.record.key, in: change.table)
+        outbox.changes.append(
+            Entry(
+                key: head, value: record.travelling, stamp: change.stamp,
+                isTombstone: change.kind != .updated))
+    }
+
+    private mutating func isLong(_ change: Change) -> Bool {
+        let count = change.record.valueCount
+        guard count < ClusterOutbox.longBytesMin else {
+            return change.table != ReservedTable.logs || !change.isCreation
+                || count > ClusterOutbox.promptPageBytesMax
+        }
+        return change.record.kind == .log && change.position == keyspace.spliced.position
+            && outbox.spliced.count < ClusterOutbox.splicedMax
+    }
+
+    private mutating func shareLong(_ change: Change) {
+        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+        let isSplice = change.position == keyspace.spliced.position
+        let splice = keyspace.spliced.splice
+        // A member of an earlier version misreads a splice that only changes a string's expiry.
+        if change.record.kind.isString, unsafe splice.inserted.isEmpty { return shareLate(change) }
+        // A record in `late` cannot be sent as a splice, because the members lack its previous
+        // version.
+        guard isSplice, outbox.late[hash] == nil, !change.record.hasExpiringFields,
+            unsafe splice.inserted.count < change.record.valueCount,
+            outbox.spliced.count < ClusterOutbox.splicedMax || outbox.spliced[hash] != nil
+        else { return shareLate(change) }
+        var record = journalRecord(of: change)
+        record.narrow(to: keyspace.spliced)
+        let head = unsafe headTable(of: change.record.key, in: change.table)
+        var entry = Entry(key: head, value: record.travelling, stamp: change.stamp)
+        entry.isSplice = true
+        outbox.changes.append(entry)
+        outbox.spliced[hash] = RecordName(of: change)
+    }
+
+    /// Notes the record's name. A later transfer sends the state that the record has then.
+    private mutating func shareLate(_ change: Change) {
+        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+        if outbox.late.isEmpty, outbox.lateDueMs < nowMs {
+            outbox.lateDueMs = nowMs
+        }
+        outbox.late[hash] = RecordName(of: change)
+        outbox.spliced[hash] = nil
+    }
+
+    /// Encodes a record's current state for replication.
+    public static func entry(
+        of record: Record, _ tables: borrowing Tables, _ owners: OwnerNumbers,
+        _ types: ContentTypes, withValue: Bool = true
+    ) -> Entry {
+        let info = tables[record.table]
+        let owner = owners.identifier(of: record.owner.rawValue)
+        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var journaled = unsafe JournalRecord(
+            walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
+            owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
+            table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
+        if !withValue { unsafe journaled.value = nobody }
+        return Entry(
+            key: [], value: journaled.travelling, stamp: record.stamp,
+            isTombstone: record.isTombstone)
+    }
+
+    public mutating func lastVersion(of name: RecordName) -> Record? {
+        unsafe name.key.withUnsafeBytes { bytes in
+            unsafe keyspace.lastVersion(of: Key(name.table, bytes, keyspace.hashing))
+        }
+    }
+
+    /// Encodes a record for replication, even if it has expired. Otherwise its former value would
+    /// stay on the other nodes.
+    public mutating func entry(of name: RecordName, withValue: Bool = true) -> Entry? {
+        guard let record = lastVersion(of: name) else { return nil }
+        learn(record.table)
+        var entry = Self.entry(of: record, tables, owners, contentTypes, withValue: withValue)
+        entry.key = unsafe headTable(of: record.key, in: record.table)
+        return entry
+    }
+}

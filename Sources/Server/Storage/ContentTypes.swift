@@ -1,0 +1,81 @@
+import Glibc
+public import Keyspace
+import Machine
+
+/// Maps content types to numbers, the same on every shard. Records in memory store the number. Data
+/// that leaves the process contains the text.
+///
+/// A type gets its number on first use and keeps it for the life of the process. A text is never
+/// moved, and its number is handed out only after the text was written. So texts are read without a
+/// lock.
+@safe public final class ContentTypes: @unchecked Sendable {
+    /// A record stores the number in 16 bits.
+    @inlinable public static var countMax: Int { 1 << 16 }
+    @inlinable public static var bytesMax: Int { 255 }
+
+    /// The type of values that were written without one, including those from Redis clients.
+    @inlinable public static var unknown: UInt16 { 0 }
+    @inlinable public static var json: UInt16 { 1 }
+
+    /// These types always have a number, even if clients use up all other numbers.
+    private static let common: [StaticString] = [
+        "application/octet-stream", "application/json", "application/x-www-form-urlencoded",
+        "text/plain", "text/plain; charset=utf-8", "text/plain;charset=UTF-8", "text/html",
+        "text/html; charset=utf-8", "text/css", "text/csv", "text/xml", "text/markdown",
+        "text/javascript", "application/javascript", "application/json; charset=utf-8",
+        "application/xml", "application/pdf", "application/zip", "application/gzip",
+        "application/wasm", "application/msgpack", "application/cbor", "application/protobuf",
+        "application/x-protobuf", "application/yaml", "image/png", "image/jpeg", "image/gif",
+        "image/webp", "image/svg+xml", "image/avif", "audio/mpeg", "audio/ogg", "video/mp4",
+        "video/webm", "font/woff2",
+    ]
+
+    /// New types per user.
+    private let allowance = Allowance(countMax: 256, supply: ContentTypes.countMax)
+    private let names: Guarded<Names>
+    private let texts: UnsafeMutablePointer<UnsafeRawBufferPointer>
+
+    public init(seed: UInt64) {
+        let memory = unsafe calloc(Self.countMax, MemoryLayout<UnsafeRawBufferPointer>.stride)
+        unsafe invariant(memory != nil, "out of memory for content types")
+        unsafe texts = memory!.bindMemory(to: UnsafeRawBufferPointer.self, capacity: Self.countMax)
+        names = Guarded(Names(namesMax: Self.countMax, seed: seed))
+        for text in Self.common {
+            _ = unsafe number(
+                of: UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+        }
+    }
+
+    deinit { unsafe free(texts) }
+
+    /// nil: the text is too long, or there are too many types.
+    public func number(of text: UnsafeRawBufferPointer, for asker: Asker = .admin) -> UInt16? {
+        if unsafe text.isEmpty { return Self.unknown }
+        guard text.count <= Self.bytesMax else { return nil }
+        return names.withLock { names in
+            guard unsafe names.number(of: text) != nil || allowance.take(for: asker) else {
+                return nil
+            }
+            let before = names.count
+            guard let number = unsafe names.number(adding: text) else { return nil }
+            if names.count > before {
+                let copy = UnsafeMutableRawBufferPointer.allocate(
+                    byteCount: text.count, alignment: 1)
+                unsafe copy.copyMemory(from: text)
+                unsafe texts[Int(number)] = UnsafeRawBufferPointer(copy)
+            }
+            return UInt16(number)
+        }
+    }
+
+    /// The bytes stay valid until the process ends.
+    public func text(_ number: UInt16) -> UnsafeRawBufferPointer { unsafe texts[Int(number)] }
+
+    /// The content type as journals and snapshots store it; empty if the type is unknown.
+    @inline(__always)
+    public func stored(_ record: Record) -> UnsafeRawBufferPointer {
+        let number = record.contentType
+        return unsafe number == Self.unknown
+            ? UnsafeRawBufferPointer(start: nil, count: 0) : text(number)
+    }
+}

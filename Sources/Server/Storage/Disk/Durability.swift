@@ -1,0 +1,151 @@
+public import Journal
+public import Machine
+public import Options
+import Synchronization
+
+/// The parts of the node's durability that all shards share.
+@safe public struct Durability: @unchecked Sendable {
+    public let disk: FileDisk
+    public let policy: FsyncPolicy
+    /// A snapshot is due when the journal has grown by this many bytes, and at this interval if the journal
+    /// has grown at all.
+    let snapshotAfterBytes: UInt64
+    let snapshotEveryMs: UInt64
+    /// Threads for all work that waits for the disk.
+    let workers: WorkerPool
+    public let signals: UnsafeMutablePointer<SnapshotSignals>
+    /// Where the worker returns each shard's rows.
+    let rowsInboxes: [CompletionInbox]
+    let dumpInboxes: [CompletionInbox]
+    /// Where SAVE writes.
+    public let dumpPath: String
+    public let dumpDialect: RDBDialect
+    public let lastBackup: LastBackup
+    private let handover: UnsafeMutablePointer<Handover>
+
+    /// What exists once the files of earlier runs are read.
+    @safe private struct Handover: ~Copyable {
+        let isComplete = Atomic<Bool>(false)
+        /// Shards that have taken over their data.
+        let taken = Atomic<Int>(0)
+        /// Written before `isComplete` is set, and read after it.
+        var snapshotter: Snapshotter? = nil
+        var dumper: Dumper? = nil
+    }
+
+    /// Jobs of a snapshot and a dump in the queue: two row buffers for each shard, and the steps at
+    /// the beginning and the end.
+    private static let snapshotJobsMax = 1024
+
+    /// Disk jobs in the queue: each shard has a sync, a new segment, and a few segments to cut.
+    private static let jobsMax = 64 * 1024
+
+    public static func make(
+        _ disk: FileDisk, in directory: String, _ configuration: Configuration, wakers: [Waker]
+    ) throws(SystemError) -> Durability {
+        // One shard's slow sync must not delay another shard's sync, nor the making of a segment. A
+        // sync consists of steps that take a few microseconds, with waits for the disk between
+        // them. If a step has to wait for a shard's turn on a single processor, the disk is idle.
+        // So these threads run promptly.
+        let workers = try WorkerPool.start(
+            name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, turns: .promptly)
+        let signals = UnsafeMutablePointer<SnapshotSignals>.allocate(capacity: 1)
+        unsafe signals.initialize(to: SnapshotSignals())
+        let handover = UnsafeMutablePointer<Handover>.allocate(capacity: 1)
+        unsafe handover.initialize(to: Handover())
+        return unsafe Durability(
+            disk: disk, policy: configuration.fsync,
+            snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
+            snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
+            signals: signals, rowsInboxes: wakers.map(inbox), dumpInboxes: wakers.map(inbox),
+            dumpPath: "\(directory)/\(configuration.dumpName)",
+            dumpDialect: configuration.dumpDialect, lastBackup: LastBackup(directory: directory),
+            handover: handover)
+    }
+
+    private static func inbox(_ waker: Waker) -> CompletionInbox {
+        CompletionInbox(argument: UInt(waker.descriptor)) {
+            Waker(descriptor: Int32($0)).wake()
+        }
+    }
+
+    private init(
+        disk: FileDisk, policy: FsyncPolicy, snapshotAfterBytes: UInt64, snapshotEveryMs: UInt64,
+        workers: WorkerPool, signals: UnsafeMutablePointer<SnapshotSignals>,
+        rowsInboxes: [CompletionInbox], dumpInboxes: [CompletionInbox], dumpPath: String,
+        dumpDialect: RDBDialect, lastBackup: LastBackup, handover: UnsafeMutablePointer<Handover>
+    ) {
+        self.disk = disk
+        self.policy = policy
+        self.snapshotAfterBytes = snapshotAfterBytes
+        self.snapshotEveryMs = snapshotEveryMs
+        self.workers = workers
+        unsafe self.signals = unsafe signals
+        self.rowsInboxes = rowsInboxes
+        self.dumpInboxes = dumpInboxes
+        self.dumpPath = dumpPath
+        self.dumpDialect = dumpDialect
+        self.lastBackup = lastBackup
+        unsafe self.handover = unsafe handover
+    }
+
+    /// Whether the records of every shard are loaded. Once one shard has seen this, every shard
+    /// that receives a message from it sees it, too.
+    public var isLoaded: Bool { unsafe handover.pointee.isComplete.load(ordering: .acquiring) }
+
+    /// Tells all shards that the files of earlier runs are read.
+    public func handOver(
+        _ loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], _ log: Logger
+    ) throws(LoadFailure) {
+        unsafe signals.pointee.journalBytes.store(loaded.journalBytes, ordering: .relaxed)
+        unsafe signals.pointee.bytes.store(loaded.snapshotBytes, ordering: .relaxed)
+        let worker: WorkerPool
+        do throws(SystemError) {
+            worker = try WorkerPool.start(
+                name: "snapshot", threads: 1, queuedJobsMax: Self.snapshotJobsMax,
+                turns: .inBackground)
+        } catch {
+            throw LoadFailure("\(error)")
+        }
+        unsafe handover.pointee.snapshotter = Snapshotter(
+            disk, loaded.manifest, epoch: loaded.epoch, signals: signals, worker: worker,
+            wakers: wakers, log: log)
+        unsafe handover.pointee.dumper = Dumper(
+            to: dumpPath, dumpDialect, startedS: startedS, signals: signals, worker: worker,
+            wakers: wakers,
+            log: log)
+        unsafe handover.pointee.isComplete.store(true, ordering: .releasing)
+    }
+
+    /// Call when a client has got a whole backup.
+    public func recordBackup(_ log: Logger) {
+        snapshotter?.onWorker { [lastBackup] in lastBackup.record(log) }
+    }
+
+    /// Counts a shard that has taken over its data.
+    public func countTakenOver() { unsafe handover.pointee.taken.add(1, ordering: .relaxed) }
+
+    /// Whether all shards have taken over their data. Only then can one shard answer for the whole
+    /// node.
+    public var isReady: Bool {
+        unsafe handover.pointee.taken.load(ordering: .relaxed) == rowsInboxes.count
+    }
+
+    /// nil until everything is loaded.
+    public var snapshotter: Snapshotter? {
+        isLoaded ? unsafe handover.pointee.snapshotter : nil
+    }
+
+    /// nil until everything is loaded.
+    public var dumper: Dumper? { isLoaded ? unsafe handover.pointee.dumper : nil }
+
+    /// How much the journal must grow before a snapshot is due. This is the largest of three sizes: the
+    /// configured one, twice the size of the last snapshot, and the memory of the records, because
+    /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
+    /// time on snapshots.
+    func snapshotDueBytes(recordBytes: Int) -> UInt64 {
+        unsafe max(
+            snapshotAfterBytes, 2 * signals.pointee.bytes.load(ordering: .relaxed),
+            UInt64(recordBytes))
+    }
+}

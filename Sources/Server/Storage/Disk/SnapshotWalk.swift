@@ -1,0 +1,303 @@
+import Identity
+import Journal
+import Keyspace
+import Machine
+import Synchronization
+
+/// One shard's progress through the running snapshot, which scans ("walks") all its records.
+@safe struct SnapshotWalk {
+    enum Stage: UInt8 {
+        case none
+        /// The journal must begin a new segment first.
+        case rotating
+        /// Waits until all shards have begun a segment and the file exists.
+        case waiting
+        case walking
+        /// All rows were handed to the worker. Waits until all shards have come this far.
+        case walked
+        /// No long writer begins here. Waits for the last one in progress to end.
+        case calming
+        /// No long writer is in progress here. Waits until this is true of all shards.
+        case calm
+        /// No transaction begins here. Waits for the last one in progress to end.
+        case settling
+        /// No transaction is in progress here. Waits until this is true of all shards.
+        case settled
+        /// The shard has reported where its journal ends. Waits until all shards have; then
+        /// transactions may begin again.
+        case ended
+        /// Waits until the journal is synced up to `end`.
+        case syncing
+    }
+
+    var stage = Stage.none
+    /// The last snapshot this shard took part in.
+    var number: UInt64 = 0
+    var cursor: UInt64 = 0
+    var isAtEnd = false
+    var end: CommitPosition = 0
+    /// The first segment of the journal that the snapshot does not replace.
+    var segment: UInt32 = 0
+    /// Row buffers that are free, and how many are with the worker.
+    var free: [RowsJob.Place] = unsafe []
+    var rowsOut = 0
+    /// The size of the journal when its growth was last counted.
+    var countedJournalBytes: UInt64 = 0
+    /// When the next periodic snapshot is due.
+    var nextMs = UInt64.max
+
+    /// Whether there is a free row buffer, and either records to copy or rows to hand over.
+    var canContinue: Bool {
+        guard let next = unsafe free.first else { return false }
+        return unsafe !isAtEnd || !next.pointee.rows.isEmpty
+    }
+
+    /// Two row buffers keep both the shard and the worker busy.
+    static let rowsPerShard = 2
+    /// The time per turn for scanning records. That is enough for some hundreds of records; then
+    /// requests are served again.
+    static let sliceNsMax: UInt64 = 100_000
+    /// If the journal is smaller than this, no periodic snapshot and no shutdown snapshot is taken.
+    static let journalBytesMin: UInt64 = 64 << 10
+}
+
+extension Store {
+    /// Does this turn's part of the running snapshot. Called at a moment when nothing else uses the
+    /// keyspace, with the numbers of transactions that write on this shard. Returns when the scan of
+    /// records began; nil: there was none.
+    public mutating func continueSnapshot(longWriters: Int, activeWriters: Int) -> UInt64? {
+        let signals = unsafe durability.signals
+        if shard == 0, nowMs >= snapshot.nextMs { snapshotByTime() }
+        if snapshot.stage == .none {
+            let latest = unsafe signals.pointee.number.load(ordering: .relaxed)
+            guard snapshot.number != latest, unsafe signals.pointee.isRunning else {
+                return nil
+            }
+            snapshot.number = latest
+            snapshot.stage = .rotating
+        }
+        guard let snapshotter = durability.snapshotter, let journal = unsafe journal
+        else { return nil }
+        readRows()
+        // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
+        // any other failure.
+        if snapshot.stage == .rotating,
+            unsafe journal.pointee.journalFailure != nil || journal.pointee.rotate()
+        {
+            unsafe snapshot.segment = journal.pointee.openSequence
+            unsafe snapshotter.begin(
+                shard, start: journal.pointee.writer.appended, segment: snapshot.segment)
+            snapshot.stage = .waiting
+        }
+        if snapshot.stage == .waiting,
+            unsafe signals.pointee.stage.load(ordering: .acquiring) == .walking
+        {
+            beginWalk()
+        }
+        let startNs = snapshot.stage == .walking ? Clock.monotonicNs() : nil
+        if let startNs { continueWalk(snapshotter, since: startNs) }
+        if snapshot.stage.rawValue >= SnapshotWalk.Stage.walked.rawValue {
+            continueEnding(snapshotter, longWriters: longWriters, activeWriters: activeWriters)
+        }
+        if snapshot.stage == .syncing,
+            unsafe journal.pointee.covers(snapshot.end, from: snapshot.segment)
+                || journal.pointee.writer.state == .failed
+        {
+            snapshot.stage = .none
+            snapshotter.synced(journalFailure: unsafe journal.pointee.journalFailure)
+        }
+        return startNs
+    }
+
+    /// Whether a snapshot or a dump is running or due. One cheap question for most turns.
+    public var hasWalk: Bool {
+        let signals = unsafe durability.signals
+        if snapshot.stage != .none || dump.isWalking { return true }
+        return unsafe (shard == 0 && nowMs >= snapshot.nextMs)
+            || snapshot.number != signals.pointee.number.load(ordering: .relaxed)
+            || dump.number != signals.pointee.dump.load(ordering: .relaxed)
+    }
+
+    /// Whether the snapshot needs the node to begin no long writer, or no writer at all.
+    public var snapshotBlocks: (longWriters: Bool, allWriters: Bool) {
+        switch snapshot.stage {
+        case .calming, .calm: (true, false)
+        case .settling, .settled, .ended: (true, true)
+        case .none, .rotating, .waiting, .walking, .walked, .syncing: (false, false)
+        }
+    }
+
+    /// The stages after the scan of the records. They find a moment when no transaction is in
+    /// progress on any shard. The part of the journal that belongs to the snapshot ends there.
+    private mutating func continueEnding(
+        _ snapshotter: Snapshotter, longWriters: Int, activeWriters: Int
+    ) {
+        let stage = unsafe durability.signals.pointee.stage.load(ordering: .acquiring)
+        if snapshot.stage == .walked, stage == .calming {
+            snapshot.stage = .calming
+        }
+        if snapshot.stage == .calming, longWriters == 0 {
+            snapshot.stage = .calm
+            snapshotter.calmed()
+        }
+        if snapshot.stage == .calm,
+            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .settling
+        {
+            snapshot.stage = .settling
+        }
+        if snapshot.stage == .settling, activeWriters == 0 {
+            snapshot.stage = .settled
+            snapshotter.settled()
+        }
+        if snapshot.stage == .settled,
+            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .ending,
+            let journal = unsafe journal
+        {
+            snapshot.stage = .ended
+            unsafe snapshot.end = journal.pointee.writer.appended
+            unsafe journal.pointee.wantSync(
+                upTo: snapshot.end, from: snapshot.segment)
+            snapshotter.ended(shard, end: snapshot.end)
+        }
+        if snapshot.stage == .ended,
+            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .syncing
+        {
+            snapshot.stage = .syncing
+        }
+    }
+
+    /// Whether the next turn should begin without sleeping.
+    public func snapshotContinues(longWriters: Int, activeWriters: Int) -> Bool {
+        if snapshot.stage == .calming { return longWriters == 0 }
+        if snapshot.stage == .settling { return activeWriters == 0 }
+        // After the last record, the scan only waits for the worker to write its rows. The
+        // worker wakes the shard when it returns them.
+        return snapshot.stage == .walking && snapshot.canContinue
+    }
+
+    private mutating func beginWalk() {
+        snapshot.stage = .walking
+        snapshot.cursor = 0
+        snapshot.isAtEnd = false
+        for _ in 0..<SnapshotWalk.rowsPerShard {
+            unsafe snapshot.free.append(
+                RowsJob.make(shard: shard, durability.rowsInboxes[shard]))
+        }
+    }
+
+    private mutating func continueWalk(_ snapshotter: Snapshotter, since start: UInt64) {
+        while snapshot.canContinue {
+            let rows = unsafe snapshot.free[0]
+            if unsafe !rows.pointee.rows.isFull, !snapshot.isAtEnd {
+                snapshot.isAtEnd = unsafe !step(rows.pointee.rows)
+            }
+            // If the worker's queue is full, the rows are handed over in a later turn.
+            if unsafe rows.pointee.rows.isFull || snapshot.isAtEnd,
+                unsafe !handOver(rows, snapshotter)
+            {
+                break
+            }
+            if Clock.monotonicNs() &- start >= SnapshotWalk.sliceNsMax { break }
+        }
+        guard snapshot.isAtEnd, !snapshot.canContinue,
+            snapshot.rowsOut == 0
+        else { return }
+        for place in unsafe snapshot.free.indices {
+            unsafe RowsJob.free(snapshot.free[place])
+        }
+        unsafe snapshot.free.removeAll()
+        snapshot.stage = .walked
+        snapshotter.walked()
+    }
+
+    /// Copies the next records; false when they were the last.
+    private mutating func step(_ rows: SnapshotRows) -> Bool {
+        var cursor = snapshot.cursor
+        let owners = owners
+        let types = contentTypes
+        let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
+        let withCleared = isInCluster
+        let isMore = keyspace.walk(&cursor, withCleared: withCleared) { record in
+            // As `learn` does, which cannot be called while the keyspace is borrowed.
+            if Int(record.table) >= tables.count { registry.update(&tables) }
+            let info = tables[record.table]
+            let owner = owners.identifier(of: record.owner.rawValue)
+            unsafe rows.add(
+                JournalRecord(
+                    walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
+                    owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
+                    table: tables.name(record.table) ?? nobody,
+                    contentType: types.stored(record)))
+        }
+        snapshot.cursor = cursor
+        return isMore
+    }
+
+    private mutating func handOver(_ rows: RowsJob.Place, _ snapshotter: Snapshotter) -> Bool {
+        if unsafe rows.pointee.rows.isEmpty { return true }
+        guard unsafe snapshotter.add(rows) else { return false }
+        unsafe snapshot.free.removeFirst()
+        snapshot.rowsOut += 1
+        return true
+    }
+
+    private mutating func readRows() {
+        let inbox = durability.rowsInboxes[shard]
+        guard !inbox.isEmpty else { return }
+        var next = unsafe inbox.drain()
+        while let job = unsafe next {
+            unsafe next = unsafe job.pointee.next
+            unsafe snapshot.free.append(RowsJob.of(job))
+            snapshot.rowsOut -= 1
+        }
+    }
+
+    // MARK: When
+
+    /// Counts the growth of the journal, and requests a snapshot when it has grown enough since the
+    /// last one.
+    public mutating func noteJournalGrowth() {
+        guard let journal = unsafe journal else { return }
+        let written = unsafe journal.pointee.writer.bytesWritten
+        // During a snapshot the growth of other shards' journals matters, too.
+        let isWatching = isJournalBehind || snapshot.stage != .none
+        guard written != snapshot.countedJournalBytes || isWatching else { return }
+        let total = unsafe durability.signals.pointee.journalBytes
+            .add(written &- snapshot.countedJournalBytes, ordering: .relaxed).newValue
+        snapshot.countedJournalBytes = written
+        // Keys are spread evenly, so each of the other shards has about as many bytes.
+        let recordBytes = keyspace.liveBytes * shardCount
+        let dueBytes = durability.snapshotDueBytes(recordBytes: recordBytes)
+        if total >= dueBytes { requestSnapshot() }
+        isJournalBehind =
+            unsafe total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
+            && durability.signals.pointee.isRunning
+    }
+
+    private mutating func snapshotByTime() {
+        snapshot.nextMs = nowMs + durability.snapshotEveryMs
+        if hasSnapshotWork { requestSnapshot() }
+    }
+
+    /// Whether the journal is large enough for a snapshot to be useful.
+    public var hasSnapshotWork: Bool {
+        mutating get {
+            unsafe durability.signals.pointee.journalBytes.load(ordering: .relaxed)
+                >= SnapshotWalk.journalBytesMin
+        }
+    }
+
+    /// When the next periodic snapshot is due. Only shard 0 checks this time.
+    var nextTimedSnapshotMs: UInt64? {
+        mutating get { shard == 0 && hasSnapshotWork ? snapshot.nextMs : nil }
+    }
+
+    /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
+    public mutating func relieveDisk() {
+        guard let journal = unsafe journal, unsafe journal.pointee.isRetrying,
+            unsafe journal.pointee.trouble == .full, hasSnapshotWork
+        else { return }
+        requestSnapshot()
+    }
+}

@@ -1,0 +1,194 @@
+import Glibc
+public import Journal
+public import Keyspace
+public import Machine
+public import Options
+import Wire
+
+/// Writes records to an RDB file that redis-server can load.
+///
+/// A JSON string is written as its characters, other JSON as its text, bytes as bytes, and a list,
+/// a collection or a stream as such. A client of the Redis protocol sees the same. The file can contain only tables that
+/// are Redis databases.
+public final class DumpExport {
+    private var writer: RDBWriter
+    private let fd: Int32
+    private let temporaryPath: String
+    private let path: String
+    /// The database of the next record.
+    public private(set) var database: UInt64?
+    public private(set) var written = 0
+    /// The streams whose parts are arriving, by database and key: at most one for each shard.
+    private var streams: [UInt64?: [[UInt8]: RDBStream]] = [:]
+
+    private static let bufferBytes = 256 << 10
+
+    /// Begins a temporary file next to `path`.
+    public init(_ path: String, _ dialect: RDBDialect, libraries: [[UInt8]]) throws(SystemError) {
+        self.path = path
+        temporaryPath = path + ".new"
+        fd = unsafe open(temporaryPath, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o600)
+        writer = RDBWriter(at: Int64(Clock.wallMs()) / 1000, dialect: dialect)
+        for text in libraries { writer.library(text) }
+        guard fd >= 0 else {
+            throw SystemError(
+                "open \(temporaryPath)", errno, hint: "give a path that can be written")
+        }
+    }
+
+    deinit { if fd >= 0 { close(fd) } }
+
+    /// Selects the database of the records that follow. `records` tells a reader how many to
+    /// expect.
+    public func select(_ database: UInt64, records: Int) {
+        self.database = database
+        writer.select(database, records: records, expiring: 0)
+    }
+
+    public func add(_ row: DumpRow) throws(SystemError) {
+        let key = unsafe Array(row.key)
+        let expiresAtMs = row.expiresAtMs == 0 ? nil : row.expiresAtMs
+        switch row.kind {
+        case .list:
+            let list = unsafe ListForm(row.value)
+            var place = 0
+            writer.beginList()
+            while place < list.used {
+                let (element, next) = unsafe list.element(at: place)
+                unsafe writer.element(Array(element))
+                place = next
+            }
+            writer.endList(key, expiresAtMs: expiresAtMs)
+        case .hash, .set, .sortedSet:
+            let members = unsafe Members(row.value)
+            let kind: RDBWriter.Collection =
+                row.kind == .hash ? .hash : row.kind == .set ? .set : .sortedSet
+            writer.begin(
+                kind, key, members.count, expiresAtMs: expiresAtMs,
+                earliestEndMs: members.earliestEndMs)
+            members.each(0..<members.count) { member in
+                if row.kind == .hash {
+                    return unsafe writer.field(
+                        Array(member.name), Array(member.value), endMs: member.endMs)
+                }
+                unsafe writer.text(Array(member.name))
+                if row.kind == .sortedSet { writer.score(member.score) }
+            }
+        case .log: return try unsafe addPart(row.value, key, expiresAtMs)
+        case .json: writer.string(key, unsafe Self.text(row.value), expiresAtMs: expiresAtMs)
+        case .bytes: writer.string(key, unsafe Array(row.value), expiresAtMs: expiresAtMs)
+        }
+        written += 1
+        if writer.count >= Self.bufferBytes { try drain() }
+    }
+
+    /// Adds a record of any kind, in one step.
+    public func add(_ record: Record, in keyspace: inout Keyspace) throws(SystemError) {
+        guard record.kind == .log else { return try add(DumpRow(record)) }
+        guard let stream = RDBStream(record, in: &keyspace) else { throw incomplete }
+        try add(stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
+    }
+
+    /// The file needs a stream in one piece, so its parts are gathered.
+    private func addPart(_ value: UnsafeRawBufferPointer, _ key: [UInt8], _ expiresAtMs: Int64?)
+        throws(SystemError)
+    {
+        let (part, label, bytes) = unsafe DumpRows.part(value)
+        switch part {
+        case .broken: throw incomplete
+        case .end, .dropped:
+            let stream = streams[database]?.removeValue(forKey: key)
+            if let stream, part == .end { try add(stream, key, expiresAtMs) }
+        default:
+            unsafe streams[database, default: [:]][key, default: RDBStream()].take(
+                part, label, bytes)
+        }
+    }
+
+    private func add(_ stream: RDBStream, _ key: [UInt8], _ expiresAtMs: Int64?) throws(SystemError)
+    {
+        writer.write(
+            RDBEntry(database: 0, key: key, value: .stream(stream), expiresAtMs: expiresAtMs))
+        written += 1
+        if writer.count >= Self.bufferBytes { try drain() }
+    }
+
+    private var incomplete: SystemError {
+        SystemError("read a stream", ENODATA, hint: "save again once this node has caught up")
+    }
+
+    /// Converts a record's value to its Redis form. nil: a page of a log is not on this node.
+    static func value(of record: Record, in keyspace: inout Keyspace) -> RDBValue? {
+        switch record.kind {
+        case .json: return .string(unsafe text(record.value))
+        case .bytes: return .string(unsafe Array(record.value))
+        case .log: return RDBStream(record, in: &keyspace).map { .stream($0) }
+        case .list:
+            let list = unsafe ListForm(record.value)
+            var elements: [[UInt8]] = []
+            var place = 0
+            while place < list.used {
+                let (element, next) = unsafe list.element(at: place)
+                unsafe elements.append(Array(element))
+                place = next
+            }
+            return .list(elements)
+        case .hash, .set, .sortedSet:
+            let members = unsafe Members(record.value)
+            let all = 0..<members.count
+            if record.kind == .sortedSet {
+                var scored: [RDBScored] = []
+                members.each(all) { unsafe scored.append(RDBScored(Array($0.name), $0.score)) }
+                return .sortedSet(scored)
+            }
+            var parts: [[UInt8]] = []
+            var endsMs: [Int64] = []
+            members.each(all) { member in
+                if members.hasEnds { endsMs.append(member.endMs) }
+                unsafe parts.append(Array(member.name))
+                if record.kind == .hash { unsafe parts.append(Array(member.value)) }
+            }
+            return record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
+        }
+    }
+
+    /// Completes and syncs the file, which then replaces the previous dump.
+    public func end() throws(SystemError) {
+        writer.end()
+        try drain()
+        guard fsync(fd) == 0 else { throw SystemError("sync \(temporaryPath)", errno) }
+        guard unsafe rename(temporaryPath, path) == 0 else {
+            throw SystemError("rename \(temporaryPath)", errno)
+        }
+        try FileBytes.syncFolder(of: path)
+    }
+
+    /// Deletes the temporary file. The previous dump stays.
+    func abandon() { _ = unsafe unlink(temporaryPath) }
+
+    private func drain() throws(SystemError) {
+        guard FileBytes.write(writer.drain(), to: fd) else {
+            throw SystemError("write \(temporaryPath)", errno, hint: "free space on the disk")
+        }
+    }
+
+    private static func text(_ json: UnsafeRawBufferPointer) -> [UInt8] {
+        guard unsafe json.first == UInt8(ascii: "\"") else { return unsafe Array(json) }
+        return unsafe [UInt8](
+            unsafeUninitializedCapacity: JSONString.decodedCountMax(json)
+        ) { room, count in
+            count = unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
+        }
+    }
+}
+
+extension Store {
+    /// nil: a page of a log is not on this node.
+    public mutating func redisValue(of record: Record) -> RDBValue? {
+        DumpExport.value(of: record, in: &keyspace)
+    }
+}
+
+extension Configuration {
+    public var dumpDialect: RDBDialect { dumpReader == .valkey ? .valkey : .redis }
+}

@@ -1,0 +1,180 @@
+import Buffers
+import Cluster
+public import Keyspace
+
+/// A change of a key that may have a hook. The value is not kept.
+public struct HookedChange {
+    /// The new entries of a log, and whether it has closed.
+    public struct Entries {
+        public var after: LogOffset
+        public var end: LogOffset
+        public var count: Int
+        public var closes: Bool
+    }
+
+    public let kind: Change.Kind
+    public let table: TableNumber
+    public let key: [UInt8]
+    public let owner: RecordOwner
+    public let version: UInt64
+    public let stamp: Stamp
+    public let revision: UInt64
+    public let expiry: Stamp?
+    /// Hooks learn of it once this position is committed.
+    public let position: CommitPosition
+    /// A scan has found it.
+    public var isFound = false
+    public var entries: Entries?
+
+    init(_ change: Change, position: CommitPosition) {
+        (kind, table, version, stamp) = (change.kind, change.table, change.version, change.stamp)
+        (key, owner) = unsafe (Array(change.record.key), change.record.owner)
+        revision = kind == .updated ? change.record.revision : stamp.rawValue
+        expiry = change.record.expiry
+        self.position = position
+    }
+}
+
+/// The store's outlet for hooks. It is in use only on a node that sends them.
+public struct HookedChanges {
+    /// The memory of a change, besides the bytes of its key.
+    private static let changeBytes = 192
+
+    public internal(set) var filter: HookFilter?
+    public private(set) var changes: ArraySlice<HookedChange> = []
+    /// The memory of the changes. The node counts it as client memory.
+    public private(set) var bytes = 0
+    public var hasOverflowed = false
+    /// The node has been told that there are changes, and has not taken them all.
+    public var isAnnounced = false
+
+    /// A long transaction holds changes back. Beyond `bytesMax`, a scan has to find them again.
+    mutating func append(_ change: HookedChange, bytesMax: Int) {
+        if bytes > bytesMax, !change.isFound { (changes, bytes, hasOverflowed) = ([], 0, true) }
+        changes.append(change)
+        bytes += Self.changeBytes + change.key.count
+    }
+
+    public mutating func removeFirst() {
+        bytes -= Self.changeBytes + changes.removeFirst().key.count
+        if changes.isEmpty { changes = [] }
+    }
+}
+
+extension Store {
+    /// Begins to note the changes that pass the filter; nil ends that.
+    public mutating func noteHooked(by filter: HookFilter?) {
+        guard filter !== hooked.filter else { return }
+        hooked = HookedChanges(filter: filter, isAnnounced: hooked.isAnnounced)
+        watchers = filter == nil ? watchers.subtracting(.hooks) : watchers.union(.hooks)
+    }
+
+    @inline(never)
+    mutating func queueForHooks(_ change: Change) {
+        if change.table < ReservedTable.count {
+            // The node learns in other ways of all else that happens to a hook.
+            guard change.table == ReservedTable.hooks, change.kind == .expired else { return }
+        } else if unsafe change.endsPresence || !mayHaveHook(change.table, change.record.key) {
+            return
+        }
+        var noted = HookedChange(change, position: keyspace.position)
+        if change.kind == .updated, change.record.kind == .log {
+            let before = keyspace.log(before: change)
+            noted.entries = entries(
+                of: Log(change.record), after: before.end, wasClosed: before.wasClosed
+            ) {
+                $0 > before.end
+            }
+            if noted.entries == nil { return }
+        }
+        append(noted)
+    }
+
+    /// Goes on with a scan of this shard's records and tombstones, and notes those that `isOwed`.
+    /// That is asked first without the record's group. False: the scan is at its end.
+    public mutating func findHooked(
+        _ cursor: inout UInt64, isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
+    ) -> Bool {
+        var found: [Record] = []
+        let isMore = keyspace.walk(&cursor) { record in
+            if record.table >= ReservedTable.count, isOwed(record.stamp, record.expiry, nil) {
+                found.append(record)
+            }
+        }
+        for record in found where unsafe mayHaveHook(record.table, record.key) {
+            let group = unsafe group(of: record.key, in: record.table)
+            guard isOwed(record.stamp, record.expiry, group) else { continue }
+            let kind: Change.Kind =
+                record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
+            let change = Change(
+                kind: kind, table: record.table, version: record.version, stamp: record.stamp,
+                position: 0, record: record)
+            var noted = HookedChange(change, position: keyspace.position)
+            noted.isFound = true
+            if kind == .updated, record.kind == .log {
+                noted.entries = entries(of: Log(record), after: .zero, wasClosed: false) {
+                    isOwed($0.stamp, nil, group)
+                }
+                if noted.entries == nil { continue }
+            }
+            append(noted)
+        }
+        return isMore
+    }
+
+    /// A stamp before every change and every expiry that the node has not taken from this shard.
+    public mutating func hookedFloor() -> Stamp {
+        var floor = keyspace.step(at: wallMs)
+        if let dueMs = keyspace.nextTendMs {
+            floor = min(floor, Stamp(milliseconds: dueMs - 1, counter: 0, origin: 0))
+        }
+        if hooked.hasOverflowed { return Stamp(rawValue: 0) }
+        return hooked.changes.reduce(floor) {
+            min($0, Stamp(rawValue: max(1, ($1.expiry ?? $1.stamp).rawValue) - 1))
+        }
+    }
+
+    /// The packed topic lists of a credential; nil if it has none.
+    public mutating func topicLists(of asker: Asker) -> [UInt8]? {
+        asker.grants == 0 ? nil : unsafe Array(grants.topics(asker.grants))
+    }
+
+    private mutating func mayHaveHook(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+        guard space(of: table) == .shared else { return false }
+        let name = unsafe tableName(table)
+        guard let filter = hooked.filter, unsafe filter.hasTopic(name, key, where: { _ in true })
+        else { return false }
+        guard let groups = filter.groups else { return true }
+        return unsafe groups.has(group(of: key, in: table))
+    }
+
+    /// The entries at the end of a log that `isNew`. nil: a hook has nothing to send. `after` is
+    /// used if the entry before them is trimmed, or on a page that has not reached this node.
+    private mutating func entries(
+        of log: Log, after: LogOffset, wasClosed: Bool, isNew: (LogOffset) -> Bool
+    ) -> HookedChange.Entries? {
+        var found = HookedChange.Entries(
+            after: after, end: log.end, count: 0, closes: log.isClosed && !wasClosed)
+        var cursor = seek(log, .end)
+        cursor.holesLeft = LogCursor.holesPerStep
+        while let entry = previous(&cursor) {
+            guard isNew(entry.offset) else {
+                found.after = entry.offset
+                break
+            }
+            found.count += 1
+        }
+        if cursor.state == .missing, isNew(log.end) { found.count += 1 }
+        if found.count == 0 { found.after = log.end }
+        return found.count > 0 || found.closes ? found : nil
+    }
+
+    private mutating func append(_ change: HookedChange) {
+        let bytesMax = replyMemory.client.backlogBytesMax
+        hooked.append(change, bytesMax: bytesMax)
+        guard !hooked.isAnnounced else { return }
+        hooked.isAnnounced = true
+        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe changedKeys.append(.hooked, none, in: change.table, of: change.owner)
+    }
+}

@@ -1,0 +1,376 @@
+import Glibc
+public import Identity
+public import Journal
+public import Keyspace
+public import Machine
+public import Options
+
+/// What a shard gets after the files of earlier runs were read: its records and its journal.
+@safe @frozen public struct LoadedShard: ~Copyable {
+    public var keyspace: Keyspace
+    public var writer: JournalWriter
+    /// All accounts of the node. Only shard 0 gets them.
+    public var accounts: [Account]
+
+    public typealias Place = UnsafeMutablePointer<LoadedShard>
+}
+
+/// Reads the files of earlier runs, and makes a keyspace and a journal for each shard.
+///
+/// Meanwhile the shards already reply that the node is loading. One thread per shard builds that
+/// shard's keyspace. All shards take over at the same time.
+public struct Loading: Sendable {
+    /// Reads the stored settings of a table; nil: they are invalid.
+    public typealias SettingsParser = @Sendable ([UInt8]) -> TableSettings?
+
+    private let disk: FileDisk
+    private let directory: String
+    private let shardCount: Int
+    private var keyspace: Keyspace.Settings
+    public let registry: TableRegistry
+    public let owners: OwnerNumbers
+    public let contentTypes: ContentTypes
+    private let parseSettings: SettingsParser
+    private let log: Logger
+    /// nil: signals are not blocked.
+    public var signals: Signals?
+    /// The names of the tables to load; nil: all.
+    public var onlyTables: [[UInt8]]?
+
+    public init(
+        _ disk: FileDisk, in directory: String, shardCount: Int = 1, keyspace: Keyspace.Settings,
+        registry: TableRegistry = TableRegistry(seed: 0), owners: OwnerNumbers = .make(),
+        contentTypes: ContentTypes = ContentTypes(seed: 0),
+        parseSettings: @escaping SettingsParser, log: Logger
+    ) {
+        self.disk = disk
+        self.directory = directory
+        self.shardCount = shardCount
+        self.keyspace = keyspace
+        self.registry = registry
+        self.owners = owners
+        self.contentTypes = contentTypes
+        self.parseSettings = parseSettings
+        self.log = log
+    }
+
+    /// How often progress is logged.
+    private static let progressEveryMs: UInt64 = 1_000
+    /// How often signals are checked.
+    private static let signalsEveryMs = 20
+
+    /// Reads everything and begins a new run. Nothing is acknowledged before this returns.
+    /// This run's stamps are later than `stampMin`, which an earlier run may have issued.
+    public func load(policy: FsyncPolicy, stampMin: Stamp) throws(LoadFailure) -> Loaded {
+        let startMs = Clock.monotonicMs()
+        let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
+        let verdicts = try examine(recovery)
+        try journal { () throws(JournalFailure) in try recovery.settle(disk, verdicts) }
+        for cut in verdicts.joined().flatMap(\.cuts) {
+            log.warn(
+                "torn end cut", ("file", cut.file), ("offset", cut.offset),
+                ("bytes", cut.bytes))
+        }
+        var loaders = unsafe try read(recovery, verdicts)
+        // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
+        // second pass does not evict what they protect.
+        var second = self
+        for rule in unsafe loaders.flatMap({ unsafe $0.pointee.found.rules }) {
+            if rule == SharedOption.eviction.rule("lru") { second.keyspace.eviction = .lru }
+            if rule == SharedOption.eviction.rule("none") { second.keyspace.eviction = .none }
+        }
+        let evicts = second.keyspace.eviction == .lru
+        if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveLost(ifEvicting: evicts) }) {
+            while let loader = unsafe loaders.popLast() {
+                unsafe loader.pointee.keyspace.releaseQuota()
+                unsafe loader.deinitialize(count: 1)
+                unsafe loader.deallocate()
+            }
+            unsafe loaders = try second.read(recovery, verdicts)
+        }
+        let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
+        var accounts: [Account] = []
+        var found = StoredValues()
+        var records: UInt64 = 0
+        var excess = 0
+        for number in unsafe loaders.indices {
+            let loader = unsafe loaders[number]
+            unsafe loader.pointee.keyspace.restore(stamp)
+            unsafe accounts += loader.pointee.accounts
+            unsafe records += UInt64(
+                loader.pointee.keyspace.count
+                    - loader.pointee.keyspace.count(of: ReservedTable.logs))
+            unsafe excess += loader.pointee.keyspace.excessBytes
+            found.add(unsafe loader.pointee.found)
+        }
+        if excess > 0, !evicts {
+            log.warn(
+                "the records take more than --max-memory", ("excess_bytes", excess),
+                (
+                    "hint",
+                    "writes are refused: delete records, start with a higher --max-memory, or "
+                        + "send CONFIG SET eviction lru"
+                ))
+        }
+        let (writers, manifest, epoch) = unsafe try beginRun(recovery, verdicts, policy)
+        var loaded: [LoadedShard.Place] = unsafe []
+        for number in unsafe loaders.indices {
+            let loader = unsafe loaders[number]
+            let place = LoadedShard.Place.allocate(capacity: 1)
+            let parts = unsafe loader.move()
+            unsafe loader.deallocate()
+            unsafe place.initialize(
+                to: LoadedShard(
+                    keyspace: parts.keyspace, writer: writers[number].move(),
+                    accounts: number == 0 ? accounts : []))
+            unsafe writers[number].deallocate()
+            unsafe loaded.append(place)
+        }
+        let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
+        if !recovery.isEmpty {
+            log.info(
+                "loaded", ("records", records), ("log_bytes", journalBytes),
+                ("ms", Clock.monotonicMs() - startMs))
+        }
+        return unsafe Loaded(
+            shards: loaded, manifest: manifest, epoch: epoch, journalBytes: UInt64(journalBytes),
+            snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found)
+    }
+
+    /// The loaded state with which the node starts.
+    @safe public struct Loaded {
+        public let shards: [LoadedShard.Place]
+        let manifest: Manifest
+        let epoch: Epoch
+        /// Bytes in journals that no snapshot covers.
+        let journalBytes: UInt64
+        let snapshotBytes: UInt64
+        public let found: StoredValues
+    }
+
+    /// Reads everything and changes no file: a torn end is skipped, but not cut.
+    public func readOnly() throws(LoadFailure) -> [ShardLoader.Place] {
+        let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
+        return unsafe try read(recovery, try examine(recovery))
+    }
+
+    private func journal<Answer>(
+        _ body: () throws(JournalFailure) -> Answer
+    ) throws(LoadFailure) -> Answer {
+        do throws(JournalFailure) {
+            return try body()
+        } catch {
+            throw LoadFailure(error, in: directory)
+        }
+    }
+
+    // MARK: Reading
+
+    /// Reads each journal to its end. All are read in parallel, because the latest ones may be
+    /// long.
+    private func examine(_ recovery: Recovery) throws(LoadFailure) -> [[JournalSource.Verdict]] {
+        let logs = recovery.epochs.flatMap(\.self)
+        let results = Results<JournalSource.Verdict>(count: logs.count)
+        try onThreads(logs.count, "examine") { number in
+            do throws(JournalFailure) {
+                results.set(number, try logs[number].examine(disk))
+            } catch {
+                results.fail(LoadFailure(error, in: directory))
+            }
+        }
+        var found = try results.all()[...]
+        return recovery.epochs.map { logs in
+            let part = Array(found.prefix(logs.count))
+            found = found.dropFirst(logs.count)
+            return part
+        }
+    }
+
+    private func read(
+        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
+    ) throws(LoadFailure) -> [ShardLoader.Place] {
+        var loaders: [ShardLoader.Place] = unsafe []
+        for number in 0..<shardCount {
+            do throws(ReservationRefused) {
+                let place = ShardLoader.Place.allocate(capacity: 1)
+                unsafe place.initialize(
+                    to: ShardLoader(
+                        number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
+                        owners: owners, contentTypes: contentTypes, parseSettings: parseSettings))
+                unsafe loaders.append(place)
+            } catch {
+                throw LoadFailure("\(error)")
+            }
+        }
+        let undone = recovery.undone(verdicts)
+        let unfinished = undone.reduce(0) { $0 + $1.count }
+        if unfinished > 0 {
+            log.info("unfinished transactions ignored", ("count", unfinished))
+        }
+        let results = Results<Void>(count: shardCount)
+        let nowMs = Int64(Clock.wallMs())
+        let places = unsafe loaders.map { UInt(bitPattern: $0) }
+        try onThreads(shardCount, "load") { number in
+            let loader = unsafe ShardLoader.Place(bitPattern: places[number]).unsafelyUnwrapped
+            let expected = recovery.recordsExpected(for: number, of: shardCount)
+            unsafe loader.pointee.keyspace.beginLoading(expecting: expected)
+            do throws(JournalFailure) {
+                try recovery.read(
+                    disk, for: number, of: shardCount, verdicts: verdicts, undone: undone,
+                    withSlots: false,
+                    passedOver: { unsafe loader.pointee.passOver($0, at: nowMs) }
+                ) { record in
+                    let name = unsafe record.table
+                    if let onlyTables,
+                        !onlyTables.contains(where: { unsafe name.elementsEqual($0) })
+                    {
+                        return
+                    }
+                    unsafe loader.pointee.take(record, at: nowMs)
+                }
+            } catch {
+                return results.fail(LoadFailure(error, in: directory))
+            }
+            unsafe loader.pointee.finish(at: nowMs)
+            if let failure = unsafe loader.pointee.failure { return results.fail(failure) }
+            results.set(number, ())
+        }
+        _ = try results.all()
+        let clearings = unsafe loaders.flatMap { unsafe $0.pointee.clearings }
+        if !clearings.isEmpty {
+            try onThreads(shardCount, "clear") { number in
+                let loader = unsafe ShardLoader.Place(bitPattern: places[number]).unsafelyUnwrapped
+                for clearing in clearings { unsafe loader.pointee.resume(clearing) }
+            }
+        }
+        return unsafe loaders
+    }
+
+    /// Runs one thread for each number and waits for all of them. Logs the progress every second. A
+    /// signal ends the process at once: nothing was acknowledged yet, so nothing can be lost.
+    private func onThreads(
+        _ count: Int, _ name: String, _ body: @escaping @Sendable (Int) -> Void
+    ) throws(LoadFailure) {
+        let left = Countdown(count)
+        for number in 0..<count {
+            do throws(SystemError) {
+                _ = try Thread.start(name: "\(name)-\(number)") {
+                    body(number)
+                    left.countDown()
+                }
+            } catch {
+                throw LoadFailure("\(error)")
+            }
+        }
+        let startMs = Clock.monotonicMs()
+        var reportedMs = startMs
+        while !left.isOver(within: Self.signalsEveryMs) {
+            if signals?.wait(timeoutMs: 0) != nil {
+                log.info("stopped while loading")
+                exit(0)
+            }
+            let now = Clock.monotonicMs()
+            guard now - reportedMs >= Self.progressEveryMs else { continue }
+            reportedMs = now
+            log.info("loading", ("step", name), ("seconds", (now - startMs) / 1000))
+        }
+    }
+
+    // MARK: The new run
+
+    /// Creates the first segment of each shard's journal, and writes the manifest that names them.
+    private func beginRun(
+        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]], _ policy: FsyncPolicy
+    ) throws(LoadFailure) -> ([UnsafeMutablePointer<JournalWriter>], Manifest, Epoch) {
+        let node =
+            recovery.node ?? NodeID(high: Randomness.word(), low: Randomness.word())
+        let epoch = Epoch(
+            node: node, number: recovery.nextEpoch, salt: Randomness.word(), shards: shardCount)
+        do throws(DiskFailure) {
+            try disk.makeDirectory(FileNames.journals)
+            try disk.syncDirectory("")
+            var writers: [UnsafeMutablePointer<JournalWriter>] = unsafe []
+            for number in 0..<shardCount {
+                let missing = JournalWriter.firstSegment(epoch, shard: number)
+                let first = try missing.make(disk, zeroed: policy.zeroesSegments)
+                let place = UnsafeMutablePointer<JournalWriter>.allocate(capacity: 1)
+                unsafe place.initialize(to: JournalWriter(first))
+                unsafe writers.append(place)
+            }
+            let manifest = recovery.manifest(verdicts, beginning: epoch)
+            try manifest.write(disk)
+            recovery.trim(disk, verdicts, manifest)
+            return unsafe (writers, manifest, epoch)
+        } catch {
+            throw LoadFailure(error, in: directory)
+        }
+    }
+}
+
+/// The results of several threads, or their first failure.
+private final class Results<Value: Sendable>: Sendable {
+    private let state: Guarded<([Value?], LoadFailure?)>
+
+    init(count: Int) { state = Guarded((Array(repeating: nil, count: count), nil)) }
+
+    func set(_ number: Int, _ value: Value) { state.withLock { $0.0[number] = value } }
+
+    func fail(_ failure: LoadFailure) {
+        state.withLock { $0.1 = $0.1 ?? failure }
+    }
+
+    func all() throws(LoadFailure) -> [Value] {
+        let (values, failure) = state.withLock { ($0.0, $0.1) }
+        if let failure { throw failure }
+        return values.compactMap(\.self)
+    }
+}
+
+/// Counts the threads that still work. The waiting thread sleeps: on a single processor, polling
+/// would take time from the others.
+@safe
+private final class Countdown: @unchecked Sendable {
+    private let lock: UnsafeMutablePointer<pthread_mutex_t>
+    private let isZero: UnsafeMutablePointer<pthread_cond_t>
+    private var left: Int
+
+    init(_ count: Int) {
+        left = count
+        unsafe lock = .allocate(capacity: 1)
+        unsafe isZero = .allocate(capacity: 1)
+        unsafe pthread_mutex_init(lock, nil)
+        var steady = pthread_condattr_t()
+        unsafe pthread_condattr_init(&steady)
+        unsafe pthread_condattr_setclock(&steady, CLOCK_MONOTONIC)
+        unsafe pthread_cond_init(isZero, &steady)
+        unsafe pthread_condattr_destroy(&steady)
+    }
+
+    deinit {
+        unsafe pthread_cond_destroy(isZero)
+        unsafe pthread_mutex_destroy(lock)
+        unsafe isZero.deallocate()
+        unsafe lock.deallocate()
+    }
+
+    func countDown() {
+        unsafe pthread_mutex_lock(lock)
+        left -= 1
+        if left == 0 { unsafe pthread_cond_signal(isZero) }
+        unsafe pthread_mutex_unlock(lock)
+    }
+
+    /// Waits until all threads have ended, but no longer than `waitMs`. Returns whether all have
+    /// ended.
+    func isOver(within waitMs: Int) -> Bool {
+        var until = timespec()
+        unsafe clock_gettime(CLOCK_MONOTONIC, &until)
+        until.tv_nsec += waitMs * 1_000_000
+        until.tv_sec += until.tv_nsec / 1_000_000_000
+        until.tv_nsec %= 1_000_000_000
+        unsafe pthread_mutex_lock(lock)
+        defer { unsafe pthread_mutex_unlock(lock) }
+        while left > 0, unsafe pthread_cond_timedwait(isZero, lock, &until) == 0 {}
+        return left == 0
+    }
+}

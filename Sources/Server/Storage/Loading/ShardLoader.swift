@@ -1,0 +1,231 @@
+import Glibc
+public import Identity
+import Journal
+public import Keyspace
+import Options
+
+/// What loading has found in the node's own tables, and hands to other parts of the node.
+public struct StoredValues {
+    public var endedLogins: [EndedLogins.End] = []
+    public var apiKeys: [StoredKey] = []
+    /// The `notify-keyspace-events` value that CONFIG SET chose in an earlier run.
+    public var keyEvents: KeyEventClasses?
+    /// The source code of the Redis function libraries.
+    public var libraries: [[UInt8]] = []
+    /// The shared options that CONFIG SET has changed.
+    public var rules: [String] = []
+
+    mutating func add(_ other: StoredValues) {
+        endedLogins += other.endedLogins
+        apiKeys += other.apiKeys
+        keyEvents = other.keyEvents ?? keyEvents
+        libraries += other.libraries
+        rules += other.rules
+    }
+}
+
+/// Builds one shard's keyspace, on its own thread.
+@safe public struct ShardLoader: ~Copyable {
+    public typealias Place = UnsafeMutablePointer<ShardLoader>
+
+    let number: Int
+    public var keyspace: Keyspace
+    private var replay = Replay()
+    private var tables: Tables
+    private let registry: TableRegistry
+    private let owners: OwnerNumbers
+    private let contentTypes: ContentTypes
+    private let parseSettings: Loading.SettingsParser
+    private(set) var accounts: [Account] = []
+    /// Tables that an earlier run cleared. Some of their records may not be deleted yet.
+    private(set) var clearings: [ClearingRecord] = []
+    public private(set) var found = StoredValues()
+    private(set) var failure: LoadFailure?
+    private var hasEvicted = false
+
+    /// The table and the owner of the previous record. The next record often has the same ones.
+    private var lastTable = ReservedTable.accounts
+    private var lastOwner = OwnerID.anonymous
+    private var lastNumber = Principal.anonymous.rawValue
+
+    init(
+        number: Int, keyspace: consuming Keyspace, registry: TableRegistry, owners: OwnerNumbers,
+        contentTypes: ContentTypes, parseSettings: @escaping Loading.SettingsParser
+    ) {
+        self.number = number
+        tables = Tables(seed: 0)
+        self.keyspace = keyspace
+        self.registry = registry
+        self.owners = owners
+        self.contentTypes = contentTypes
+        self.parseSettings = parseSettings
+        for table in strongTables() { self.keyspace.keep(table, true) }
+    }
+
+    private mutating func strongTables() -> [TableNumber] {
+        registry.update(&tables)
+        return (0..<TableNumber(tables.count)).filter { tables[$0].consistency == .strong }
+    }
+
+    /// Whether loading may have evicted records that must stay.
+    mutating func mayHaveLost(ifEvicting evicts: Bool) -> Bool {
+        hasEvicted && !(evicts && strongTables().isEmpty)
+    }
+
+    mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
+        guard failure == nil, let key = key(of: record) else { return }
+        let applied = replay.take(
+            record, key, owner: RecordOwner(rawValue: lastNumber),
+            contentType: contentType(of: record), at: nowMs, into: &keyspace)
+        switch applied {
+        case .taken, .stale: break
+        case .outOfMemory:
+            failure = LoadFailure(
+                "a shard can hold 32 GiB, and the records of one take more: start with more --shards"
+            )
+        case .changed:
+            let name = unsafe String(decoding: record.key, as: UTF8.self)
+            failure = LoadFailure(
+                "the journal has a change of '\(name)' that does not fit its value; run needletail check on "
+                    + "the directory, and keep a copy of it")
+        }
+    }
+
+    mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
+        guard failure == nil, let key = key(of: record) else { return }
+        replay.passOver(
+            record, key, owner: RecordOwner(rawValue: lastNumber),
+            contentType: contentType(of: record), at: nowMs)
+    }
+
+    private func contentType(of record: borrowing JournalRecord) -> UInt16 {
+        guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
+        return unsafe contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
+    }
+
+    /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
+    /// its table, and leaves the owner in `lastNumber`.
+    private mutating func key(of record: borrowing JournalRecord) -> Key? {
+        if unsafe !isNamed(lastTable, record.space, record.table) {
+            guard let table = unsafe table(record.space, record.table) else {
+                failure = LoadFailure("the data files contain more tables than a node supports")
+                return nil
+            }
+            lastTable = table
+        }
+        if record.owner != lastOwner { findOwner(record.owner) }
+        return unsafe Key(lastTable, record.key, keyspace.hashing)
+    }
+
+    private func isNamed(
+        _ table: TableNumber, _ space: Space, _ name: UnsafeRawBufferPointer
+    ) -> Bool {
+        guard tables[table].space == space, let known = unsafe tables.name(table),
+            known.count == name.count, let one = known.baseAddress, let other = name.baseAddress
+        else { return false }
+        return unsafe memcmp(one, other, name.count) == 0
+    }
+
+    private mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
+        if let known = unsafe tables.number(of: name, in: space) { return known }
+        return unsafe registry.number(of: name, in: space, adding: true, updating: &tables)
+    }
+
+    private mutating func findOwner(_ owner: OwnerID) {
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        let id = Identifier(high: owner.high, low: owner.low)
+        guard let number = unsafe owners.number(adding: id, name: nameless) else {
+            failure = LoadFailure("the data files contain more users than a node supports")
+            return
+        }
+        lastOwner = owner
+        lastNumber = number
+    }
+
+    /// All records are loaded: applies the contents of the node's own tables.
+    mutating func finish(at nowMs: Int64) {
+        hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
+        keyspace.finishLoading()
+        unsafe forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
+            guard let account = unsafe Account(encoded: value.bytes) else {
+                loader.failure = LoadFailure(
+                    "an account was written by a newer version; start with that version")
+                return
+            }
+            loader.accounts.append(account)
+            loader.owners.name(account)
+        }
+        unsafe forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
+            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
+            guard let id = unsafe Identifier(key.bytes), value.count > 2 else { return }
+            // The name is a JSON string of plain characters.
+            let name = unsafe UnsafeRawBufferPointer(rebasing: value[1..<value.count - 1])
+            _ = unsafe loader.owners.number(adding: id, name: name)
+        }
+        unsafe forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
+            if let id = unsafe Identifier(key.bytes),
+                let end = unsafe EndedLogins.End(id, encoded: value.bytes)
+            {
+                loader.found.endedLogins.append(end)
+            }
+        }
+        unsafe forEach(ReservedTable.apiKeys, at: nowMs) { loader, _, value in
+            guard let key = unsafe StoredKey(encoded: Array(value)) else {
+                loader.failure = LoadFailure(
+                    "an API key was written by a newer version; start with that version")
+                return
+            }
+            loader.found.apiKeys.append(key)
+        }
+        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var cleared = unsafe keyspace.list(
+            ReservedTable.cleared, prefix: all, after: all, steps: .max)
+        while let record = keyspace.next(&cleared, at: nowMs) {
+            if let mark = unsafe ClearingRecord(record.key, upTo: record.stamp) {
+                clearings.append(mark)
+            }
+        }
+        unsafe forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
+            if unsafe key.elementsEqual(StoredSetting.functionsName) {
+                loader.found.libraries = (try? unsafe RDBPayload.readLibraries(value)) ?? []
+                return
+            }
+            if unsafe key.elementsEqual(KeyEventClasses.storedName) {
+                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value))
+                return
+            }
+            if let (option, value) = unsafe SharedOption.stored(key, value) {
+                return loader.found.rules.append(option.rule(value))
+            }
+            guard let settings = unsafe loader.parseSettings(Array(value)),
+                let table = unsafe loader.registry.number(
+                    of: key, in: .shared, adding: true, updating: &loader.tables)
+            else { return }
+            loader.registry.change(table, settings)
+        }
+    }
+
+    /// Finishes the clearing of a table that an earlier run had begun.
+    mutating func resume(_ clearing: ClearingRecord) {
+        let table = unsafe clearing.table.withUnsafeBytes { name in
+            unsafe registry.number(of: name, in: .shared, adding: false, updating: &tables)
+        }
+        guard let table else { return }
+        let offset = tables[table].slotOffset
+        keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
+            let slot = unsafe Slot.of(record.key, offset: offset)
+            return Slot.shard(ofGroup: Slot.group(slot), shards: clearing.shards) == clearing.shard
+        }
+    }
+
+    private mutating func forEach(
+        _ table: TableNumber, at nowMs: Int64,
+        _ body: (inout ShardLoader, UnsafeRawBufferPointer, UnsafeRawBufferPointer) -> Void
+    ) {
+        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var page = unsafe keyspace.list(table, prefix: all, after: all, steps: .max)
+        while let record = keyspace.next(&page, at: nowMs) {
+            unsafe body(&self, record.key, record.value)
+        }
+    }
+}

@@ -1,0 +1,237 @@
+import Glibc
+public import Identity
+import Keyspace
+import Machine
+import Synchronization
+
+/// The users and their numbers, the same on every shard. Records in memory store the number of
+/// their owner.
+///
+/// A user has a display name and an identifier that never changes, the `sub` of their tokens. A
+/// user gets a number when first seen, and keeps it for the life of the process. Records refer to
+/// the number, so no user is ever removed. Everything that leaves the process, above all the journal,
+/// contains the identifier instead. Entries never move in memory, and are counted only when they
+/// are complete. So any shard reads them without a lock. Only the search for a number takes the
+/// lock, which happens when a token is seen for the first time.
+///
+/// This struct is a handle: every shard has a copy, and all copies refer to the same registry.
+/// `admin` is `Principal.system`, who may overwrite every record. The anonymous user has the empty
+/// name.
+@safe public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
+    /// The most users that records can distinguish.
+    public static let namesMax = Principal.principalsMax - Int(Principal.firstNamed)
+    /// The longest name: that of an application's user. Its length is stored in one byte.
+    public static let nameBytesMax = ApplicationClaims.nameBytesMax
+
+    private static let chunkNames = 4096
+    private static let arenaBytes = 64 * 1024
+    private static let slotsAtFirst = 1024
+
+    @safe private struct State: ~Copyable {
+        /// Chunks of pointers to users. A user is stored as the identifier, the length of the name
+        /// in one byte, and the name.
+        let chunks: UnsafeMutablePointer<UnsafeMutablePointer<UnsafeRawPointer>?>
+        let namesMax: Int
+        /// How many users are complete. Written after a user was stored, and read before any user
+        /// is.
+        let published = Atomic<Int>(0)
+        let adding: Guarded<Adding>
+    }
+
+    /// Used only under the lock.
+    @safe private struct Adding: ~Copyable, @unchecked Sendable {
+        var arena: UnsafeMutableRawPointer?
+        var arenaLeft = 0
+        /// A hash table with open addressing, at most three quarters full. A slot is zero, or the
+        /// upper half of an identifier's hash and the user's index plus one. So the table can grow
+        /// without reading the users again.
+        var slots: UnsafeMutablePointer<UInt64>
+        var slotMask: Int
+    }
+
+    private let state: UnsafeMutablePointer<State>
+
+    public static func make(namesMax: Int = OwnerNumbers.namesMax) -> OwnerNumbers {
+        let namesMax = min(namesMax, Self.namesMax)
+        let chunkCount = (namesMax + chunkNames - 1) / chunkNames
+        let chunks = unsafe calloc(max(1, chunkCount), MemoryLayout<UnsafeRawPointer?>.stride)
+        let slots = unsafe calloc(slotsAtFirst, MemoryLayout<UInt64>.stride)
+        unsafe invariant(chunks != nil && slots != nil, "out of memory for the names of owners")
+        let state = UnsafeMutablePointer<State>.allocate(capacity: 1)
+        unsafe state.initialize(
+            to: State(
+                chunks: chunks!.bindMemory(
+                    to: UnsafeMutablePointer<UnsafeRawPointer>?.self, capacity: chunkCount),
+                namesMax: namesMax,
+                adding: Guarded(
+                    Adding(
+                        slots: slots!.bindMemory(to: UInt64.self, capacity: slotsAtFirst),
+                        slotMask: slotsAtFirst - 1))))
+        return unsafe OwnerNumbers(state: state)
+    }
+
+    private init(state: UnsafeMutablePointer<State>) { unsafe self.state = unsafe state }
+
+    /// How many users there are.
+    public var count: Int { unsafe state.pointee.published.load(ordering: .relaxed) }
+
+    /// The name of a record's owner. The bytes stay valid to the end of the process.
+    public func name(of number: UInt32) -> UnsafeRawBufferPointer {
+        let place = Int(number) - Int(Principal.firstNamed)
+        guard place >= 0, !Principal(rawValue: number).isHidden else {
+            return unsafe Self.builtInName(of: Principal(rawValue: number))
+        }
+        let published = unsafe state.pointee.published.load(ordering: .acquiring)
+        invariant(place < published, "owner \(number) of \(published)")
+        let chunk = unsafe state.pointee.chunks[place / Self.chunkNames]!
+        return unsafe Self.bytes(chunk[place % Self.chunkNames])
+    }
+
+    /// The identifier of a record's owner.
+    public func identifier(of number: UInt32) -> Identifier {
+        if Principal(rawValue: number).isHidden {
+            return Identifier(high: 0, low: Self.hiddenSum - UInt64(number))
+        }
+        let place = Int(number) - Int(Principal.firstNamed)
+        guard place >= 0 else {
+            return number == Principal.system.rawValue ? .admin : Self.nobody
+        }
+        let published = unsafe state.pointee.published.load(ordering: .acquiring)
+        invariant(place < published, "owner \(number) of \(published)")
+        return unsafe Self.identifier(
+            state.pointee.chunks[place / Self.chunkNames]![
+                place % Self.chunkNames])
+    }
+
+    /// Stands for `Principal.anonymous` where a record leaves the process.
+    public static let nobody = Identifier(high: 0, low: 0)
+    /// A hidden owner's number plus its identifier. `hiddenAdmin` has the identifier 3, and the
+    /// others follow.
+    private static var hiddenSum: UInt64 { UInt64(Principal.hiddenAdmin.rawValue) + 3 }
+
+    /// The number of a user, who gets one now if they have none. nil: the name is too long, or
+    /// there are too many users.
+    ///
+    /// An empty name means that the name is not known yet: records are loaded from the journal before
+    /// the accounts that name their owners. The first caller who knows the name fills it in. This
+    /// must happen before names are read.
+    public func number(adding id: Identifier, name: UnsafeRawBufferPointer) -> UInt32? {
+        unsafe number(of: id, name: name, adds: true)
+    }
+
+    /// Whether this node has seen the user.
+    public func has(_ id: Identifier) -> Bool {
+        unsafe number(of: id, name: UnsafeRawBufferPointer(start: nil, count: 0), adds: false)
+            != nil
+    }
+
+    private func number(of id: Identifier, name: UnsafeRawBufferPointer, adds: Bool) -> UInt32? {
+        guard name.count <= Self.nameBytesMax else { return nil }
+        if id == .admin { return Principal.system.rawValue }
+        if id == Self.nobody { return Principal.anonymous.rawValue }
+        if id.high == 0, (3...5).contains(id.low) { return UInt32(Self.hiddenSum - id.low) }
+        var hasher = Hasher()
+        hasher.combine(id)
+        let tag = UInt64(UInt(bitPattern: hasher.finalize())) >> 32
+        let state = unsafe self.state
+        let place: Int? = unsafe state.pointee.adding.withLock { adding in
+            var slot = Int(tag) & adding.slotMask
+            while unsafe adding.slots[slot] != 0 {
+                let found = unsafe adding.slots[slot]
+                let place = Int(found & 0xffff_ffff) - 1
+                let chunk = unsafe state.pointee.chunks[place / Self.chunkNames]!
+                let kept = unsafe chunk + place % Self.chunkNames
+                if found >> 32 == tag, unsafe Self.identifier(kept.pointee) == id {
+                    if name.count > 0, unsafe Self.bytes(kept.pointee).isEmpty {
+                        unsafe kept.pointee = unsafe Self.keep(id, name, &adding)
+                    }
+                    return place
+                }
+                slot = (slot + 1) & adding.slotMask
+            }
+            let place = unsafe state.pointee.published.load(ordering: .relaxed)
+            guard adds, unsafe place < state.pointee.namesMax else { return nil }
+            let chunkNumber = place / Self.chunkNames
+            if unsafe state.pointee.chunks[chunkNumber] == nil {
+                unsafe state.pointee.chunks[chunkNumber] = .allocate(capacity: Self.chunkNames)
+            }
+            unsafe (state.pointee.chunks[chunkNumber]! + place % Self.chunkNames)
+                .initialize(to: Self.keep(id, name, &adding))
+            unsafe adding.slots[slot] = tag << 32 | UInt64(place + 1)
+            unsafe state.pointee.published.store(place + 1, ordering: .releasing)
+            if (place + 1) * 4 > (adding.slotMask + 1) * 3 { Self.grow(&adding, count: place + 1) }
+            return place
+        }
+        return place.map { UInt32($0) + Principal.firstNamed }
+    }
+
+    // MARK: Under the lock
+
+    private static func keep(
+        _ id: Identifier, _ name: UnsafeRawBufferPointer, _ adding: inout Adding
+    ) -> UnsafeRawPointer {
+        let bytes = nameOffset + name.count
+        if adding.arenaLeft < bytes {
+            unsafe adding.arena = .allocate(byteCount: arenaBytes, alignment: 8)
+            adding.arenaLeft = arenaBytes
+        }
+        let start = unsafe adding.arena!
+        unsafe start.storeBytes(of: id, as: Identifier.self)
+        unsafe start.storeBytes(of: UInt8(name.count), toByteOffset: lengthOffset, as: UInt8.self)
+        if let from = name.baseAddress {
+            unsafe (start + nameOffset).copyMemory(from: from, byteCount: name.count)
+        }
+        unsafe adding.arena = unsafe start + bytes
+        adding.arenaLeft -= bytes
+        return UnsafeRawPointer(start)
+    }
+
+    private static func grow(_ adding: inout Adding, count: Int) {
+        let slotCount = (adding.slotMask + 1) * 2
+        let memory = unsafe calloc(slotCount, MemoryLayout<UInt64>.stride)
+        unsafe invariant(memory != nil, "out of memory for the names of owners")
+        let slots = unsafe memory!.bindMemory(to: UInt64.self, capacity: slotCount)
+        for old in 0...adding.slotMask where unsafe adding.slots[old] != 0 {
+            var slot = unsafe Int(adding.slots[old] >> 32) & (slotCount - 1)
+            while unsafe slots[slot] != 0 { slot = (slot + 1) & (slotCount - 1) }
+            unsafe slots[slot] = unsafe adding.slots[old]
+        }
+        unsafe free(adding.slots)
+        unsafe adding.slots = unsafe slots
+        adding.slotMask = slotCount - 1
+    }
+
+    // MARK: Names
+
+    private static var lengthOffset: Int { MemoryLayout<Identifier>.size }
+    private static var nameOffset: Int { lengthOffset + 1 }
+
+    private static func identifier(_ kept: UnsafeRawPointer) -> Identifier {
+        unsafe kept.loadUnaligned(as: Identifier.self)
+    }
+
+    private static func bytes(_ kept: UnsafeRawPointer) -> UnsafeRawBufferPointer {
+        let count = unsafe Int(kept.load(fromByteOffset: lengthOffset, as: UInt8.self))
+        return unsafe UnsafeRawBufferPointer(start: kept + nameOffset, count: count)
+    }
+
+    private static func builtInName(of owner: RecordOwner) -> UnsafeRawBufferPointer {
+        let name: StaticString
+        switch owner {
+        case .anonymous: return unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        case .postgres: name = "node:postgres"
+        case .pusher: name = "node:pusher"
+        default: name = "admin"
+        }
+        return unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
+    }
+}
+
+extension OwnerNumbers {
+    /// Lets the records of an account show its name.
+    public func name(_ account: Account) {
+        var name: [UInt8] = []
+        account.name.append(to: &name)
+        _ = unsafe name.withUnsafeBytes { unsafe number(adding: account.id, name: $0) }
+    }
+}

@@ -1,0 +1,202 @@
+import Buffers
+public import Cluster
+import Identity
+public import Keyspace
+
+extension Change {
+    /// The expiry with which a presence ends its record.
+    static var endOfPresenceMs: Int64 { 1 }
+
+    /// The write that ends a present record. Only the `expired` after it is an event.
+    public var endsPresence: Bool { kind == .updated && record.expiresAt == Self.endOfPresenceMs }
+}
+
+/// The records behind present keys: their markers in `_holds`, and the present records themselves.
+extension Store {
+    /// For each slot, a hash tag of two bytes that leads to it.
+    private static let tags: [UInt16] = {
+        var tags = [UInt16](repeating: 0, count: Slot.count)
+        for tag in 0...UInt16.max where tag & 255 != 0x7D && tag >> 8 != 0x7D {
+            let crc = unsafe withUnsafeBytes(of: tag.bigEndian) { unsafe Slot.crc16($0) }
+            tags[Int(crc) % Slot.count] = tag
+        }
+        return tags
+    }()
+
+    public mutating func hash(of name: RecordName) -> UInt64 {
+        let hashing = keyspace.hashing
+        return unsafe name.key.withUnsafeBytes { unsafe hashing.hash(name.table, $0) }
+    }
+
+    public mutating func record(named name: RecordName) -> Record? {
+        unsafe name.key.withUnsafeBytes {
+            unsafe keyspace.get(Key(name.table, $0, keyspace.hashing), at: wallMs)
+        }
+    }
+
+    /// Counts a key's presence as client memory, unless it is counted. False: client memory, or the
+    /// user's share, is used up. `isNeeded`: the presence exists already, so it can't be refused.
+    @discardableResult
+    public mutating func reservePresence(
+        _ name: RecordName, _ terms: PresenceMarker.Terms, isTrusted: Bool = false, isNeeded: Bool
+    ) -> Bool {
+        let hash = self.hash(of: name)
+        let bytes = Presence.ownBytes + name.key.count + terms.value.count
+        guard events.presences[hash]?.held == nil else { return true }
+        let user = terms.principal
+        let payer = isTrusted || user == .system || user.isPartOfNode ? nil : user.shareNumber
+        var held = HeldBytes(countedIn: replyMemory.client, for: payer)
+        if !held.grow(by: bytes, isNeeded: isNeeded) {
+            guard isNeeded else { return false }
+            // Beyond its share, it would take the shares of all others.
+            held = HeldBytes(countedIn: replyMemory.client)
+            _ = held.grow(by: bytes, isNeeded: true)
+        }
+        events.presences.count(held, for: name, hash)
+        return true
+    }
+
+    // MARK: Markers
+
+    /// A marker lies in the slot of its record, so one journal has both, in the order of their
+    /// writes.
+    private mutating func markerKey(_ name: RecordName, _ origin: Origin) -> [UInt8] {
+        learn(name.table)
+        let offset = tables[name.table].slotOffset &- tables[ReservedTable.holds].slotOffset
+        let slot = unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+        let tag = Self.tags[Int(slot)]
+        var key: [UInt8] = [0x7B, UInt8(tag >> 8), UInt8(tag & 255), 0x7D, origin]
+        let path = unsafe Array(tableName(name.table)) + [UInt8(ascii: "/")] + name.key
+        unsafe Digest.sha256(path.span.bytes).append(to: &key)
+        return Array(key.prefix(21))
+    }
+
+    /// Stores a node's marker, or with nil deletes it. A marker counts for its client's quota.
+    public mutating func write(_ marker: PresenceMarker?, of origin: Origin, for name: RecordName)
+        -> Reply.Status
+    {
+        let key = markerKey(name, origin)
+        var packer = Packer()
+        if let marker {
+            let owner = owners.identifier(of: marker.terms.principal.rawValue)
+            unsafe packer.put(Array(tableName(name.table)))
+            packer.put(name.key)
+            packer.put(origin)
+            packer.put(marker.leftMs ?? 0)
+            packer.put(marker.terms.lingerMs)
+            packer.put(owner.high)
+            packer.put(owner.low)
+            packer.put(marker.terms.reach.rawValue)
+            if !marker.terms.value.isEmpty { packer.put(marker.terms.value) }
+        }
+        keyspace.sparesReserve = true
+        defer { keyspace.sparesReserve = false }
+        let status = unsafe key.withUnsafeBytes { key in
+            unsafe packer.bytes.withUnsafeBytes { value in
+                unsafe change(
+                    Command(
+                        marker == nil ? .delete : .put,
+                        Key(ReservedTable.holds, key, keyspace.hashing),
+                        by: marker?.terms.principal ?? .system, reach: .all,
+                        value: Value(.bytes, value))
+                ).status
+            }
+        }
+        let hash = hash(of: name)
+        guard status.isDone else { return status }
+        if let marker { reservePresence(name, marker.terms, isNeeded: true) }
+        events.presences.note(marker, of: origin, name, hash, at: wallMs)
+        return status
+    }
+
+    /// Takes a stored marker into the index, or out of it.
+    public mutating func note(marker bytes: [UInt8], isStored: Bool) {
+        var from = Unpacker(bytes)
+        let (tableName, key, origin) = (from.takeBytes(), from.takeBytes(), from.take(Origin.self))
+        let (leftMs, lingerMs) = (from.take(Int64.self), from.take(Int64.self))
+        let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
+        let reach = OwnerSet(rawValue: from.take(UInt8.self))
+        let value = from.left > 0 ? from.takeBytes() : []
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        guard from.isWhole, let owner = unsafe owners.number(adding: id, name: nameless),
+            let table = unsafe tableName.withUnsafeBytes({ unsafe self.table(.shared, $0) })
+        else { return }
+        let name = RecordName(table: table, key: key)
+        let marker = PresenceMarker(
+            origin: origin,
+            terms: .init(
+                principal: Principal(rawValue: owner), reach: reach, lingerMs: lingerMs,
+                value: value),
+            leftMs: leftMs == 0 ? nil : leftMs)
+        let hash = hash(of: name)
+        if isStored { reservePresence(name, marker.terms, isNeeded: true) }
+        events.presences.note(isStored ? marker : nil, of: origin, name, hash, at: wallMs)
+        events.hasSubscribers = true
+    }
+
+    /// The value of a marker; nil if there is none.
+    public mutating func storedMarker(_ key: Key) -> [UInt8]? {
+        keyspace.get(key, at: wallMs).map { unsafe Array($0.value) }
+    }
+
+    /// Fills the index from the markers that earlier runs have left.
+    public mutating func readMarkers() {
+        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var page = unsafe keyspace.list(ReservedTable.holds, prefix: all, after: all, steps: .max)
+        while let record = keyspace.next(&page, at: wallMs) {
+            unsafe note(marker: Array(record.value), isStored: true)
+        }
+    }
+
+    // MARK: Present records
+
+    /// Creates a present record, or removes its expiry.
+    public mutating func keep(_ name: RecordName, _ terms: PresenceMarker.Terms) -> Reply.Status {
+        guard let record = record(named: name) else { return change(.put, name, terms, .never) }
+        return record.expiresAt == 0 ? .found : change(.expire, name, terms, .never)
+    }
+
+    /// Lets a present record expire, here and on the other nodes.
+    public mutating func end(_ name: RecordName, _ markers: [PresenceMarker]) -> Reply.Status {
+        for marker in markers {
+            let status = change(.expire, name, marker.terms, .at(Change.endOfPresenceMs))
+            if status != .notOwner { return status }
+        }
+        // Another user has made a new record under the key.
+        return .missing
+    }
+
+    private mutating func change(
+        _ kind: Command.Kind, _ name: RecordName, _ terms: PresenceMarker.Terms, _ expiry: Expiry
+    ) -> Reply.Status {
+        let text = terms.value.isEmpty ? Array("true".utf8) : terms.value
+        return unsafe name.key.withUnsafeBytes { key in
+            unsafe text.withUnsafeBytes { text in
+                unsafe change(
+                    Command(
+                        kind, Key(name.table, key, keyspace.hashing), by: terms.principal,
+                        reach: terms.reach, value: Value(.json, text), expiry: expiry)
+                ).status
+            }
+        }
+    }
+
+    /// Called for each change while the shard has presences. True: the change makes no event.
+    @inline(never)
+    mutating func notePresence(_ change: Change, _ hash: UInt64) -> Bool {
+        guard change.kind != .updated || change.record.expiresAt != 0, events.presences[hash] != nil
+        else { return false }
+        let isAtRisk = change.kind == .updated || change.kind == .expired
+        let nowMs = wallMs
+        events.presences.change(hash) { presence in
+            presence.riskMs = isAtRisk ? nowMs : nil
+            if isAtRisk, presence.clientCount > 0 { presence.needsRecord = true }
+        }
+        return change.endsPresence
+    }
+}
+
+extension Reply.Status {
+    /// The command has had its effect, or had nothing to do.
+    public var isDone: Bool { [.found, .missing, .created, .updated, .deleted].contains(self) }
+}

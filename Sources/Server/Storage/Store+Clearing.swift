@@ -1,0 +1,143 @@
+public import Keyspace
+import Machine
+
+/// A table that was cleared, but still has records to delete.
+public struct TableClearing {
+    public let table: TableNumber
+    /// The key of the record that marks the table as cleared.
+    public let marker: [UInt8]
+    /// The position of that record in the journal.
+    public let position: CommitPosition
+}
+
+/// The key of a journal record that says: this shard has cleared this table. The record's stamp is later
+/// than those of all records that the table had on this shard.
+///
+/// The records themselves are deleted afterwards, and each deletion is journaled. If the node stops
+/// before that is done, the next start finds this marker and leaves out all older records. The
+/// marker names the shard and the number of shards, because the next run may spread the keys over
+/// more shards or fewer.
+public struct ClearingRecord: Sendable {
+    public let shard: Int
+    public let shards: Int
+    public let table: [UInt8]
+    public let upTo: Stamp
+
+    public init?(_ key: UnsafeRawBufferPointer, upTo: Stamp) {
+        let parts = unsafe Array(key).split(separator: UInt8(ascii: "/"), maxSplits: 3)
+        guard parts.count == 4, let shard = Int(String(decoding: parts[0], as: UTF8.self)),
+            let shards = Int(String(decoding: parts[1], as: UTF8.self)), shards > 0,
+            shards <= Slot.shardsMax
+        else { return nil }
+        self.shard = shard
+        self.shards = shards
+        table = Array(parts[3])
+        self.upTo = upTo
+    }
+
+    /// The part in braces decides which shard stores the record.
+    public static func key(
+        _ table: UnsafeRawBufferPointer, shard: Int, of shards: Int, tag: Int
+    ) -> [UInt8] {
+        unsafe Array("\(shard)/\(shards)/{\(tag)}/".utf8) + Array(table)
+    }
+}
+
+/// Clearing a table. A few records are deleted at once. If there are many, clients stop seeing them
+/// at once, and they are deleted in slices between other requests.
+extension Store {
+    private static var clearedAtOnceMax: Int { 1024 }
+    /// Records deleted in one step. The journal must have room for all of them first.
+    private static var clearBudget: Int { 64 }
+    private static var clearingNs: UInt64 { 500_000 }
+    /// How soon to try again while the disk is full, or has not yet confirmed that the table was
+    /// cleared.
+    private static var clearingRetryMs: UInt64 { 5 }
+
+    /// Remembers a flush for the keys that only an absent member has. nil: FLUSHALL.
+    public mutating func noteFlush(of table: TableNumber?) {
+        guard isInCluster else { return }
+        outbox.flushes[table] = Stamp(milliseconds: wallMs - 1, counter: 0, origin: outbox.origin)
+    }
+
+    public mutating func clear(_ table: TableNumber) {
+        noteFlush(of: table)
+        if keyspace.count(of: table) > Self.clearedAtOnceMax, clearByMarker(table) { return }
+        var left = keyspace.count(of: table)
+        while left > 0 {
+            guard hasJournalRoom(changes: Self.clearBudget) else { return }
+            left = keyspace.clear(table, budget: Self.clearBudget, at: wallMs)
+            recordChanges()
+            revealedWrite = keyspace.position
+        }
+    }
+
+    /// Hides all records of a table by journaling a marker. False: there is no room for it.
+    private mutating func clearByMarker(_ table: TableNumber) -> Bool {
+        // A marker does not name the table's space. For a private table, recovery would clear the
+        // shared table of the same name.
+        guard tables[table].space == .shared, let name = unsafe tables.name(table)
+        else { return false }
+        let shards = shardCount
+        var tag = 0
+        var marker: [UInt8] = []
+        repeat {
+            marker = unsafe ClearingRecord.key(name, shard: shard, of: shards, tag: tag)
+            tag += 1
+        } while unsafe marker.withUnsafeBytes({
+            unsafe self.shard(of: $0, in: ReservedTable.cleared) != shard
+        })
+        let value: StaticString = "true"
+        let reply = unsafe marker.withUnsafeBytes { key in
+            unsafe change(
+                Command(
+                    .put, Key(ReservedTable.cleared, key, keyspace.hashing), by: .system,
+                    value: Value(
+                        .json,
+                        UnsafeRawBufferPointer(
+                            start: value.utf8Start, count: value.utf8CodeUnitCount))))
+        }
+        guard reply.status == .created || reply.status == .updated else { return false }
+        keyspace.clear(table, upTo: keyspace.clock.last)
+        clearings.append(TableClearing(table: table, marker: marker, position: reply.position))
+        clearingDueMs = nowMs
+        syncIfStrong(table)
+        revealedWrite = reply.position
+        return true
+    }
+
+    /// Deletes records of cleared tables, for a limited time each turn. This begins only when the
+    /// marker is safe in the journal, and the transaction that wrote it, if any, has committed.
+    public mutating func continueClearing() {
+        guard let due = clearingDueMs, nowMs >= due else { return }
+        guard let first = clearings.first else {
+            clearingDueMs = nil
+            return
+        }
+        clearingDueMs = nowMs + Self.clearingRetryMs
+        guard first.position <= deliverable else { return }
+        let startNs = Clock.monotonicNs()
+        repeat {
+            guard hasJournalRoom(changes: Self.clearBudget) else { return }
+            let isDone = keyspace.takeOutCleared(budget: Self.clearBudget, at: wallMs)
+            recordChanges()
+            if isDone {
+                forgetClearing()
+                break
+            }
+        } while Clock.monotonicNs() &- startNs < Self.clearingNs
+        clearingDueMs = clearings.isEmpty ? nil : nowMs
+    }
+
+    /// The table that was cleared first is empty now. Deletes its marker, unless the table was
+    /// cleared again since.
+    private mutating func forgetClearing() {
+        let done = clearings.removeFirst()
+        guard !clearings.contains(where: { $0.table == done.table }) else { return }
+        unsafe done.marker.withUnsafeBytes { key in
+            _ = unsafe change(
+                Command(
+                    .delete, Key(ReservedTable.cleared, key, keyspace.hashing), by: .system))
+        }
+    }
+}

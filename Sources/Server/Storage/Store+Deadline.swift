@@ -1,0 +1,34 @@
+import Keyspace
+import Machine
+
+extension Store {
+    /// When the store next has work, if no request comes before: an expiry, a late event, a clearing,
+    /// the journal or a snapshot.
+    public var nextDueMs: UInt64? {
+        mutating get {
+            var due = clearingDueMs
+            if let tendMs = keyspace.nextTendMs {
+                due = earlier(due, monotonicMs(atWallMs: tendMs))
+            }
+            if keyspace.nextTaskMs != .max {
+                due = earlier(due, monotonicMs(atWallMs: keyspace.nextTaskMs))
+            }
+            if events.hasSubscribers {
+                if !events.late.isEmpty { due = earlier(due, events.late.dueNs / 1_000_000 + 1) }
+                due = earlier(due, events.feedsDueMs)
+                if !events.presences.isEmpty, let presenceMs = events.presences.dueMs {
+                    due = earlier(due, monotonicMs(atWallMs: presenceMs))
+                }
+            }
+            guard let journal = unsafe journal else { return due }
+            // Requests that continued after the commit point may have written to the journal.
+            if unsafe journal.pointee.hasUnwritten { return 0 }
+            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.pointee.nextDueMs)
+        }
+    }
+
+    /// At most an hour away, because a wait of centuries would overflow in nanoseconds.
+    private func monotonicMs(atWallMs dueMs: Int64) -> UInt64 {
+        nowMs + UInt64(min(max(0, dueMs - wallMs), 3_600_000))
+    }
+}

@@ -1,0 +1,58 @@
+import Keyspace
+import Wire
+
+/// Records what a change has added to a log. Short entries become events, which readers that are up
+/// to date get as they are. For all else, readers are woken and read on from their offsets.
+extension Store {
+    /// The most entries of one change that become events, and the longest of them. With all its
+    /// escapes, such an event still fits a message between shards.
+    private static var eventsPerChangeMax: Int { 16 }
+    private static var eventEntryBytesMax: Int { 1536 }
+
+    @inline(never)
+    mutating func recordEntries(
+        of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
+    ) {
+        learn(change.table)
+        let (table, key) = unsafe (tableName(change.table), change.record.key)
+        if !events.late.isEmpty { _ = unsafe events.late.take(hash, key) }
+        let (log, before) = (Log(change.record), keyspace.log(before: change))
+        let closes = log.isClosed && !before.wasClosed
+        var offset = before.end
+        if offset != log.end, events.recent.bytes <= LateEvents.backlogBytesMax {
+            var cursor = seek(log, .after(offset))
+            for _ in 0..<Self.eventsPerChangeMax {
+                guard let entry = next(&cursor), unsafe entry.bytes.count <= Self.eventEntryBytesMax
+                else { break }
+                let text = unsafe LogEventText(
+                    LogEventHead(.appended, before: offset, after: entry.offset), table: table,
+                    key: key,
+                    entry: entry, isJSON: log.holdsJSON)
+                record(text, of: change, hash, interest)
+                offset = entry.offset
+            }
+        }
+        guard offset != log.end || closes else { return }
+        let logHead = LogEventHead(offset == log.end ? .closed : .wake, at: offset)
+        record(unsafe LogEventText(logHead, table: table, key: key), of: change, hash, interest)
+        guard logHead.kind == .wake else { return }
+        unsafe events.interest.passOver(change.table, hash, key, events.recent.lastSeq)
+    }
+
+    private mutating func record(
+        _ text: LogEventText, of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
+    ) {
+        let key = unsafe change.record.key
+        let textCount = LogEventHead.byteCount + text.byteCount
+        let memory = unsafe events.recent.append(
+            RecentChanges.Entry(
+                .updated, stamp: change.stamp, position: change.position, hash: hash,
+                table: change.table, owner: change.record.owner, interest: interest.shards,
+                atNs: turnStartNs, keyCount: key.count, textCount: textCount))
+        var writer = unsafe ByteWriter(
+            memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
+        unsafe writer.write(key)
+        text.logHead.write(into: &writer)
+        text.write(into: &writer)
+    }
+}

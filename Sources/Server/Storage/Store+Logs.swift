@@ -1,0 +1,199 @@
+import Journal
+public import Keyspace
+import Machine
+
+/// What a store needs for its logs.
+struct LogWork: ~Copyable {
+    var plan = LogPlan()
+    var sweep = LogSweep()
+    /// The parts that the running request has changed in a draft.
+    var drafted: [RecordName] = []
+    /// Where the changes since `beginLogWrites` begin in the outbox.
+    var sharedFrom: Int?
+}
+
+/// Reading and writing logs. The keyspace plans a write, and the store carries it out as ordinary
+/// changes, which journal, cluster and subscribers get like any others.
+extension Store {
+    /// The most pages that a write deletes itself. The sweep deletes the rest.
+    private static var freedPagesMax: Int { 16 }
+
+    // MARK: Reading
+
+    public mutating func seek(_ log: Log, _ place: LogPlace) -> LogCursor {
+        keyspace.seek(log, place)
+    }
+
+    public mutating func next(_ cursor: inout LogCursor) -> LogEntry? { keyspace.next(&cursor) }
+
+    public mutating func previous(_ cursor: inout LogCursor) -> LogEntry? {
+        keyspace.previous(&cursor)
+    }
+
+    public mutating func copyLog(
+        _ cursor: inout LogCursor, through last: LogOffset, bytesMax: Int
+    ) -> [UInt8] {
+        keyspace.copyLog(&cursor, through: last, bytesMax: bytesMax)
+    }
+
+    // MARK: Writing
+
+    /// Every write to a log reads first. In a cluster it must run at the leader, or in a draft.
+    public mutating func writeLog(_ write: LogWrite, _ entries: [NewLogEntry] = []) -> LogReply {
+        unsafe entries.withUnsafeBufferPointer { unsafe carryOut(write, $0) }
+    }
+
+    public mutating func writeLog(_ write: LogWrite, _ entry: NewLogEntry) -> LogReply {
+        unsafe withUnsafePointer(to: entry) {
+            unsafe carryOut(write, UnsafeBufferPointer(start: $0, count: 1))
+        }
+    }
+
+    public mutating func deleteLogEntry(_ id: LogID, _ write: LogWrite) -> LogReply {
+        var write = write
+        (write.deleted, write.creates) = (id, false)
+        return writeLog(write)
+    }
+
+    /// Runs a command on a side record of the log at `key`. The caller has checked the access.
+    public mutating func changeSide(
+        _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command
+    ) -> Reply {
+        guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
+        guard var head = keyspace.get(key, at: wallMs), head.kind == .log,
+            Log(head).hasParts || command.kind != .delete
+        else { return Reply(.missing) }
+        if !Log(head).hasParts {
+            var write = LogWrite(key, by: .system, reach: .all)
+            write.needsParts = true
+            let reply = writeLog(write)
+            if case .refused(let status) = reply.status { return Reply(status) }
+            head = reply.record ?? head
+        }
+        var command = command
+        (command.principal, command.reach) = (head.owner, .all)
+        let sharedCount = outbox.changes.count
+        let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
+            command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
+            return changePart(command)
+        }
+        // No node may have an append without the side that remembers it, or a retry would double it.
+        if let first = logs.sharedFrom, outbox.changes.count > sharedCount {
+            outbox.changes.insert(outbox.changes.removeLast(), at: first)
+            logs.sharedFrom = first + 1
+        }
+        if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
+        return reply ?? Reply(.missing)
+    }
+
+    /// Makes the writes up to `endLogWrites` one transaction, unless they are part of one already.
+    public mutating func beginLogWrites() -> Bool {
+        guard journalRange.transaction == 0, !isDrafting else { return false }
+        beginAtomicWrites()
+        logs.sharedFrom = outbox.changes.count
+        return true
+    }
+
+    public mutating func endLogWrites(_ hasBegun: Bool) {
+        guard hasBegun else { return }
+        endAtomicWrites()
+        logs.sharedFrom = nil
+    }
+
+    /// The parts of logs that were changed in the draft since the last call.
+    public mutating func takeDraftedParts() -> [RecordName] {
+        defer { logs.drafted = [] }
+        return logs.drafted
+    }
+
+    @inline(never)
+    private mutating func carryOut(
+        _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
+    ) -> LogReply {
+        let key = write.key
+        learn(key.table)
+        let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
+        var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {
+            unsafe Slot.of(key.bytes, offset: offset)
+        }
+        defer { logs.plan.end() }
+        guard reply.status == .done, let head = logs.plan.head else { return reply }
+        if let status = refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
+            return LogReply(.refused(status), keyspace.get(key, at: wallMs))
+        }
+        let result = change(head)
+        guard result.status == .created || result.status == .updated, let record = result.record
+        else {
+            undoPages(logs.plan.pageCount)
+            return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
+        }
+        (reply.record, reply.position) = (record, result.position)
+        if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
+        if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
+            var budget = Self.freedPagesMax
+            _ = dropParts(parts, before: Log(record).firstPage, budget: &budget)
+            reply.record = keyspace.get(key, at: wallMs)
+        }
+        return reply
+    }
+
+    private mutating func refusal(isCreation: Bool) -> Reply.Status? {
+        let more = Quota.Amount(keys: isCreation ? 1 : 0, bytes: logs.plan.growthBytes)
+        let (owner, writer) = (logs.plan.owner, keyspace.writer)
+        if limits.quota?.allows(more, for: owner, by: writer) == false {
+            countRefusal(at: .quota, of: owner)
+            return .overQuota
+        }
+        let (pages, bytes) = (logs.plan.pageCount, logs.plan.writtenBytes)
+        return pages == 0 || hasJournalRoom(changes: 2 * pages + 2, valueBytes: bytes)
+            ? nil : .unwritable
+    }
+
+    /// Writes the anchor and the pages of the plan. Returns why that was refused.
+    private mutating func writeParts(of key: Key) -> Reply.Status? {
+        if let parts = logs.plan.newParts {
+            let anchor = unsafe LogAnchor.value(
+                space(of: key.table), tableName(key.table), key.bytes)
+            let status = unsafe anchor.withUnsafeBytes { value in
+                unsafe parts.withKey(.anchor) { name in
+                    var command = unsafe Command(
+                        .put, Key(LogParts.table, name, keyspace.hashing), by: logs.plan.owner,
+                        value: Value(.bytes, value))
+                    command.isSequel = true
+                    return changePart(command).status
+                }
+            }
+            guard status == .created else { return status }
+            scheduleSweep()
+        }
+        var place = 0
+        for done in 0..<logs.plan.pageCount {
+            let status = changePart(logs.plan.page(at: &place, keyspace.hashing)).status
+            guard status == .created || status == .updated else {
+                undoPages(done)
+                return status
+            }
+        }
+        return nil
+    }
+
+    /// Deletes the first new pages of a plan whose head is not written.
+    private mutating func undoPages(_ count: Int) {
+        var place = 0
+        for _ in 0..<count {
+            let page = logs.plan.page(at: &place, keyspace.hashing)
+            if page.kind == .put {
+                _ = changePart(Command(.delete, page.key, by: .system, reach: .all))
+            }
+        }
+    }
+
+    private mutating func changePart(_ command: Command) -> Reply {
+        if isDrafting {
+            guard keyspace.borrowPart(command.key, at: wallMs) else { return Reply(.tooLarge) }
+            unsafe logs.drafted.append(
+                RecordName(table: LogParts.table, key: Array(command.key.bytes)))
+        }
+        return change(command)
+    }
+}

@@ -1,0 +1,59 @@
+public import Cluster
+import Journal
+public import Keyspace
+
+/// The parts of logs under a map, and the removal of records that other nodes hold.
+extension Store {
+    /// The space and table of the log that a part belongs to, as `Entry.key` carries them. Empty
+    /// for other records, without a map, and if the log's anchor is gone.
+    public mutating func headTable(of key: UnsafeRawBufferPointer, in table: TableNumber) -> [UInt8]
+    {
+        guard table == ReservedTable.logs, mapView != nil,
+            let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key))
+        else { return [] }
+        return unsafe LogAnchor.table(in: anchor.value)
+    }
+
+    /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.
+    public mutating func isSpread(_ name: RecordName) -> Bool {
+        guard name.table == ReservedTable.logs, let mapView else { return isSpread(name.table) }
+        let head = unsafe name.key.withUnsafeBytes { unsafe headTable(of: $0, in: name.table) }
+        var from = Unpacker(head)
+        let space = Space(rawValue: from.take(UInt64.self))
+        return head.isEmpty || mapView.map.isSpread(space, table: head[8...])
+    }
+
+    /// Takes a step of a scan, and returns the live records in these groups that may be spread.
+    public mutating func findLeftovers(in groups: GroupSet, _ cursor: inout UInt64) -> (
+        names: [RecordName], isMore: Bool
+    ) {
+        registry.update(&tables)
+        var names: [RecordName] = []
+        let isMore = keyspace.walk(&cursor) { record in
+            guard !record.isTombstone,
+                record.table >= ReservedTable.count || record.table == ReservedTable.logs,
+                unsafe groups.has(
+                    slot: Slot.of(record.key, offset: tables[record.table].slotOffset))
+            else { return }
+            unsafe names.append(RecordName(table: record.table, key: Array(record.key)))
+        }
+        return (names, isMore)
+    }
+
+    /// Removes a record up to a stamp. Only the journal learns of it, so that no restart brings the
+    /// record back. Returns false if a newer record stays.
+    public mutating func sweep(_ name: RecordName, upTo stamp: Stamp) -> Bool {
+        guard let record = lastVersion(of: name), !record.isTombstone else { return true }
+        guard record.stamp <= stamp else { return false }
+        unsafe name.key.withUnsafeBytes {
+            unsafe keyspace.evict(Key(name.table, $0, keyspace.hashing), upTo: stamp)
+        }
+        for place in 0..<keyspace.changeCount {
+            let change = keyspace.change(place)
+            countOwnSpace(change)
+            let record = journalRecord(of: change)
+            unsafe journal?.pointee.append(record)
+        }
+        return true
+    }
+}

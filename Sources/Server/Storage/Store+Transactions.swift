@@ -1,0 +1,95 @@
+public import Journal
+public import Keyspace
+import Machine
+
+/// The transaction of the records that are being journaled, and their positions.
+public struct JournalRange: BitwiseCopyable {
+    /// 0: none.
+    public var transaction: UInt64 = 0
+    public var first: CommitPosition = 0
+    public var last: CommitPosition = 0
+    /// Whether the journal has reserved room for the transaction's end record.
+    var keepsRoom = false
+
+    @inlinable
+    public init(transaction: UInt64 = 0) { self.transaction = transaction }
+}
+
+/// Makes a transaction all or nothing after a crash: its records carry its id, and count only if
+/// its end record is in the journal, too. See docs/reference/transactions.md.
+extension Store {
+    /// The id of a new transaction, unique in this run of the node.
+    public mutating func nextTransaction() -> UInt64 {
+        begunCount += 1
+        return begunCount << 8 | UInt64(shard)
+    }
+
+    /// All writes from here to `endAtomicWrites`, in the same turn, are one transaction.
+    public mutating func beginAtomicWrites() {
+        journalRange = JournalRange(transaction: nextTransaction())
+        journalRange.keepsRoom = reserveJournal(TransactionEnd.fixedBytes)
+    }
+
+    public mutating func endAtomicWrites() {
+        let range = journalRange
+        journalRange = JournalRange()
+        if range.keepsRoom { releaseJournalRoom(TransactionEnd.fixedBytes) }
+        guard range.last > 0 else { return }
+        revealedWrite = journalEnd(TransactionEnd(id: range.transaction))
+    }
+
+    /// This shard has uncommitted writes of a transaction. Subscribers do not receive them before
+    /// it commits.
+    public mutating func noteUncommitted(_ range: JournalRange) {
+        guard range.transaction != 0, range.last > 0 else { return }
+        guard !uncommitted.contains(where: { $0.id == range.transaction })
+        else { return }
+        uncommitted.append((range.transaction, range.first))
+    }
+
+    /// Changes up to this position may be delivered to subscribers. They are safe, and come before
+    /// the first uncommitted write of a transaction.
+    @inlinable
+    public var deliverable: CommitPosition {
+        mutating get {
+            guard let first = uncommitted.first else {
+                return commitPoint.safe
+            }
+            return min(commitPoint.safe, first.position - 1)
+        }
+    }
+
+    public mutating func reserveJournal(_ bytes: Int) -> Bool {
+        guard let journal = unsafe journal else { return false }
+        return unsafe journal.pointee.reserve(bytes)
+    }
+
+    public mutating func releaseJournalRoom(_ bytes: Int) {
+        guard bytes > 0, let journal = unsafe journal else { return }
+        unsafe journal.pointee.releaseReserved(bytes)
+    }
+
+    /// Reserves journal room for a later step of a transaction: once another shard has written its
+    /// part, this shard's part must not fail. The room is released when the next step comes, or
+    /// with the locks.
+    public mutating func keepJournalRoom(_ bytes: Int, for transaction: UInt64) -> Bool {
+        guard reserveJournal(bytes) else { return false }
+        keptJournalBytes[transaction, default: 0] += bytes
+        return true
+    }
+
+    public mutating func releaseJournalRoom(for transaction: UInt64) {
+        guard !keptJournalBytes.isEmpty,
+            let bytes = keptJournalBytes.removeValue(forKey: transaction)
+        else { return }
+        releaseJournalRoom(bytes)
+    }
+
+    public mutating func journalEnd(_ end: TransactionEnd) -> CommitPosition {
+        let position = keyspace.passPosition()
+        guard let journal = unsafe journal else { return position }
+        let journaled = unsafe journal.pointee.append(end)
+        invariant(journaled == position, "the journal counts other positions than the keyspace")
+        return position
+    }
+}

@@ -1,0 +1,80 @@
+public import Journal
+public import Keyspace
+
+/// The consumer groups of a log are its side records.
+extension Keyspace {
+    /// The names and records of a log's groups, in the order of the names.
+    mutating func groupRecords(of log: Log) -> [(name: [UInt8], record: Record)] {
+        guard let directory = side(named: ConsumerGroup.directoryName, of: log) else { return [] }
+        let members = unsafe Members(directory.value)
+        var names: [[UInt8]] = []
+        members.each(0..<members.count) { unsafe names.append(Array($0.name)) }
+        return names.compactMap { name in
+            side(named: ConsumerGroup.sideName(name), of: log).map { (name, $0) }
+        }
+    }
+
+    public mutating func side(named name: [UInt8], of log: Log) -> Record? {
+        unsafe name.withUnsafeBytes { unsafe side($0, of: log) }
+    }
+}
+
+extension GroupEdits {
+    /// Lends `body` the command that applies the edits. Its key is still to be set.
+    func withCommand<Answer>(_ key: Key, _ body: (Command) -> Answer) -> Answer {
+        unsafe bytes.withUnsafeBytes { edits in
+            var command = Command(.splice, key, reach: .all)
+            command.value.kind = .sortedSet
+            unsafe command.splice.inserted = edits
+            return body(command)
+        }
+    }
+}
+
+extension Store {
+    public mutating func groups(of log: Log) -> [(name: [UInt8], group: ConsumerGroup)] {
+        // A reply that reveals them waits for the disk.
+        if commitPoint.waitsForDisk { revealedWrite = keyspace.position }
+        return keyspace.groupRecords(of: log).map {
+            unsafe ($0.name, ConsumerGroup(Members($0.record.value)))
+        }
+    }
+
+    /// Edits a side record of the log at `key`. Without edits it is deleted.
+    public mutating func changeGroup(_ side: [UInt8], of key: Key, _ edits: GroupEdits?) -> Reply {
+        unsafe side.withUnsafeBytes { name in
+            guard let edits else { return unsafe changeSide(name, of: key, Command(.delete, key)) }
+            return edits.withCommand(key) { unsafe changeSide(name, of: key, $0) }
+        }
+    }
+
+    /// Why `restore` might fail for lack of room. The estimate is generous.
+    public mutating func refusal(ofRestoring stream: RDBStream, _ write: LogWrite, by asker: Asker)
+        -> Reply.Status?
+    {
+        var bytes = stream.sides.reduce(2048) { $0 + 1024 + 4 * $1.edits.bytes.count }
+        stream.eachWrite(write) { _, entries in
+            for entry in entries { bytes += unsafe entry.bytes.count + 48 }
+            return true
+        }
+        bytes += min(bytes, 32 << 10)
+        guard fitsQuota(keys: 0, bytes: bytes, asker) else { return .overQuota }
+        guard limits.evicts || mayGrow(by: bytes) else { return .outOfMemory }
+        let changes = 8 + stream.groups.count + bytes >> 12
+        return hasJournalRoom(changes: changes, valueBytes: bytes) ? nil : .unwritable
+    }
+
+    /// Creates the log of `write` from a dump. If that fails, a part of it may be there.
+    public mutating func restore(_ stream: RDBStream, _ write: LogWrite) -> LogReply.Status {
+        var status = LogReply.Status.done
+        stream.eachWrite(write) { write, entries in
+            status = writeLog(write, entries).status
+            return status == .done
+        }
+        for (side, edits) in stream.sides where status == .done {
+            let result = changeGroup(side, of: write.key, edits).status
+            if result != .created { status = .refused(result) }
+        }
+        return status
+    }
+}

@@ -1,0 +1,150 @@
+public import Keyspace
+public import Wire
+
+/// What stands before the text of a log's event on its way to subscribers. Its first byte is zero,
+/// which no JSON begins with.
+public struct LogEventHead: BitwiseCopyable {
+    public enum Kind: UInt8, BitwiseCopyable {
+        /// The log has changed, and no text follows: readers ask for the entries.
+        case wake
+        case appended, closed, following, reset
+    }
+
+    private var zero: UInt8 = 0
+    public var kind: Kind
+    /// Where a reader stands before and after the event.
+    public var before: LogOffset
+    public var after: LogOffset
+
+    @inlinable public static var byteCount: Int { MemoryLayout<LogEventHead>.size }
+
+    public init(_ kind: Kind, before: LogOffset, after: LogOffset) {
+        (self.kind, self.before, self.after) = (kind, before, after)
+    }
+
+    public init(_ kind: Kind, at offset: LogOffset) {
+        self.init(kind, before: offset, after: offset)
+    }
+
+    /// nil: the text is not a log's event.
+    public init?(in text: UnsafeRawBufferPointer) {
+        guard unsafe text.first == 0 else { return nil }
+        self = unsafe text.loadUnaligned(as: LogEventHead.self)
+    }
+
+    public func write(into writer: inout ByteWriter) {
+        unsafe withUnsafeBytes(of: self) { unsafe writer.write($0) }
+    }
+}
+
+/// An event of a log: `{"event":"Appended","table":"t","key":"k","offset":"…","value":V}`. Other
+/// events have no value.
+@safe public struct LogEventText {
+    private static let eventName: StaticString = "{\"event\":\""
+    private static let tableName: StaticString = "\",\"table\":"
+    private static let keyName: StaticString = ",\"key\":"
+    private static let offsetName: StaticString = ",\"offset\":"
+    private static let valueName: StaticString = ",\"value\":"
+    private static let tooLong: StaticString = ",\"too_long\":true"
+
+    public var logHead: LogEventHead
+    private let table: UnsafeRawBufferPointer
+    private let key: UnsafeRawBufferPointer
+    /// An `appended` without an entry says that the entry is too long to be shown.
+    public var entry: LogEntry?
+    private let isJSON: Bool
+
+    public init(
+        _ logHead: LogEventHead, table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer,
+        entry: LogEntry? = nil, isJSON: Bool = true
+    ) {
+        self.logHead = logHead
+        unsafe self.table = unsafe table
+        unsafe self.key = unsafe key
+        self.entry = entry
+        self.isJSON = isJSON
+    }
+
+    public static func word(_ kind: LogEventHead.Kind) -> StaticString {
+        switch kind {
+        case .wake: ""
+        case .appended: "Appended"
+        case .closed: "Closed"
+        case .following: "following"
+        case .reset: "reset"
+        }
+    }
+
+    /// Exactly how many bytes `write` writes.
+    public var byteCount: Int {
+        if logHead.kind == .wake { return 0 }
+        let count =
+            unsafe Self.eventName.utf8CodeUnitCount + Self.word(logHead.kind).utf8CodeUnitCount
+            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table)
+            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key)
+            + Self.offsetName.utf8CodeUnitCount + LogOffset.quotedBytes + 1
+        guard let entry else {
+            return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
+        }
+        return count + Self.valueName.utf8CodeUnitCount + valueCount(entry)
+    }
+
+    /// Writes the event as one line, without its head.
+    public func write(into writer: inout ByteWriter) {
+        if logHead.kind == .wake { return }
+        writer.write(Self.eventName)
+        writer.write(Self.word(logHead.kind))
+        writer.write(Self.tableName)
+        unsafe LooseText.write(table, into: &writer)
+        writer.write(Self.keyName)
+        unsafe LooseText.write(key, into: &writer)
+        writer.write(Self.offsetName)
+        logHead.after.writeQuoted(into: &writer)
+        if let entry {
+            writer.write(Self.valueName)
+            writeValue(entry, into: &writer)
+        } else if logHead.kind == .appended {
+            writer.write(Self.tooLong)
+        }
+        writer.write(byte: 0x7D)
+    }
+
+    private func valueCount(_ entry: LogEntry) -> Int {
+        if entry.kind == .fields { return unsafe EntryFields(entry.bytes).jsonCount }
+        return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes)
+    }
+
+    private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
+        if entry.kind == .fields { return unsafe EntryFields(entry.bytes).writeJSON(into: &writer) }
+        guard isJSON else {
+            if unsafe RecordText.writeBytes(entry.bytes, into: &writer) {
+                writer.write(RecordText.encoding)
+            }
+            return
+        }
+        let count = unsafe entry.bytes.count
+        let line = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
+        unsafe line.copyMemory(from: entry.bytes)
+        unsafe EventStream.flatten(line)
+    }
+}
+
+extension LogOffset {
+    public static var quotedBytes: Int { textBytes + 2 }
+
+    public func writeQuoted(into writer: inout ByteWriter) {
+        writer.write(byte: 0x22)
+        unsafe write(to: writer.reserve(Self.textBytes))
+        writer.write(byte: 0x22)
+    }
+}
+
+extension Log {
+    /// Whether each entry that is not Redis' fields is valid JSON. A log that XADD has made has no
+    /// content type, and takes JSON over HTTP.
+    public var holdsJSON: Bool {
+        let type = unsafe UnsafeRawBufferPointer(
+            rebasing: contentType.prefix { $0 != UInt8(ascii: ";") && $0 != 0x20 })
+        return unsafe contentType.isEmpty || type.bytes.equalsIgnoringCase("application/json")
+    }
+}

@@ -1,0 +1,120 @@
+import Glibc
+import Journal
+import Machine
+public import Options
+import Replication
+import Storage
+
+/// `needletail backup`: copies a running node, or the directory of a stopped one.
+public enum BackupCommand {
+    /// A backup's first byte comes only after a snapshot, which can take minutes.
+    private static let snapshotMsMax = 30 * 60_000
+
+    public static func run(_ request: BackupRequest) throws -> Int32 {
+        signal(SIGPIPE, SIG_IGN)
+        if request.destination == "-", isatty(1) == 1 {
+            throw LoadFailure("backup: stdout is a terminal; give a file or a pipe")
+        }
+        if request.destination != "-" { try requireOutsideNodes(request.destination) }
+        switch request.source {
+        case .directory(let path):
+            return Backups.status(lostFiles: try backUp(directory: path, to: request.destination))
+        case .node(let url):
+            let node = NodeClient(url, silenceMsMax: snapshotMsMax)
+            let token = try Backups.adminToken(request, node)
+            let reply = try node.ask("GET", "/admin/backup", token: token)
+            try save(to: request.destination) { try reply.read($0) }
+            let lost = reply.head.first { $0.lowercased().hasPrefix("lost-files:") }
+            return Backups.status(
+                lostFiles: lost.flatMap { Int(String($0.filter(\.isNumber))) } ?? 0)
+        }
+    }
+
+    /// A backup there could replace a file of the node, and would be lost with the directory.
+    private static func requireOutsideNodes(_ destination: String) throws {
+        // Creating the file reports a folder that is missing.
+        guard let real = unsafe realpath(WholeFile.folder(of: destination), nil) else { return }
+        defer { unsafe free(real) }
+        var folder = ""
+        for part in unsafe String(cString: real).split(separator: "/") {
+            folder += "/\(part)"
+            if unsafe access("\(folder)/lock", F_OK) == 0,
+                unsafe access("\(folder)/\(FileNames.manifest)", F_OK) == 0
+            {
+                throw LoadFailure(
+                    "backup: \(destination) is inside the node's directory \(folder); give a file outside it"
+                )
+            }
+        }
+    }
+
+    /// Returns the number of files without bytes.
+    private static func backUp(directory path: String, to destination: String) throws
+        -> Int
+    {
+        guard unsafe access("\(path)/\(FileNames.manifest)", F_OK) == 0 else {
+            if errno == ENOENT, path.contains(":"), !path.contains("/") {
+                // The word is not repeated, because it may hold a password.
+                throw LoadFailure(
+                    "backup: a node's address needs http:// or https://, as in http://127.0.0.1:6660"
+                )
+            }
+            let hint = "give the directory of a stopped node, or a URL with http:// or https://"
+            throw SystemError("open \(path)/\(FileNames.manifest)", errno, hint: hint)
+        }
+        let directory = try Backups.lock(
+            path, whenTaken: "a node is running there: give its URL, and --dir")
+        let disk = directory.disk
+        let member = try ClusterFile.read(path)
+        if let member, member.isNew || member.isRegrouping {
+            throw LoadFailure(
+                "\(path): this node has not received all records of its cluster yet; back up "
+                    + "another node, or start this one and let it catch up")
+        }
+        if member?.hasOnlyPart == true {
+            throw LoadFailure(
+                "\(path): this node has only its part of the records; back up a running node by its URL"
+            )
+        }
+        if let refusal = member?.refusal, !refusal.isEmpty {
+            complain(
+                "this backup may be out of date, because a node cannot start in \(path): \(refusal)"
+            )
+        }
+        let saved = member?.rules
+        let rules = try RestoredOptions.read(disk, in: path)
+        let writer: BackupWriter
+        do throws(JournalFailure) {
+            writer = try BackupWriter(disk, options: RestoredOptions.contents(saved ?? rules))
+        } catch {
+            throw LoadFailure(error, in: path)
+        }
+        let report = try Salvage(disk).report
+        if let damage = report.damage.first { throw LoadFailure(.damage(damage), in: path) }
+        var block: ArraySlice<UInt8> = []
+        try save(to: destination) { count in
+            if block.isEmpty {
+                block = try writer.next()[...]
+            }
+            defer { block = block.dropFirst(count) }
+            return Array(block.prefix(count))
+        }
+        if saved == nil {
+            complain(
+                "this backup lacks the flags of the node, such as --table-read: give them again after a restore"
+            )
+        }
+        return try UnpackedBackup.lostFiles(in: path, disk)
+    }
+
+    private static func save(to destination: String, _ input: Backups.Input) throws {
+        let output = try WholeFile(destination)
+        var size = 0
+        try Backups.follow("the backup", input) { bytes, _ in
+            size += bytes.count
+            try output.write(bytes)
+        }
+        try output.finish()
+        complain("backed up \(size) bytes to \(destination == "-" ? "stdout" : destination)")
+    }
+}

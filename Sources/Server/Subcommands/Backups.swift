@@ -1,0 +1,104 @@
+import Glibc
+import Journal
+import Machine
+import Options
+import Replication
+import Storage
+
+/// What `backup` and `restore` share.
+enum Backups {
+    /// The exit status if the backup lacks the bytes of some files.
+    private static let lostFilesCode: Int32 = 3
+
+    static func status(lostFiles: Int) -> Int32 {
+        guard lostFiles > 0 else { return 0 }
+        complain("the backup lacks the contents of \(lostFiles) files: no live node had them")
+        return lostFilesCode
+    }
+
+    static func adminToken(
+        _ request: BackupRequest, _ node: NodeClient
+    ) throws -> String {
+        if let password = request.password {
+            return try node.logInAsAdmin(password)
+        }
+        do throws(SystemError) {
+            let token = try TokenCommand.sign(request.token)
+            return String(decoding: token, as: UTF8.self)
+        } catch {
+            throw LoadFailure("backup: \(error), or its ADMIN_PASSWORD")
+        }
+    }
+
+    /// Locks a directory, and gives it no id.
+    static func lock(_ path: String, whenTaken: String = "a node is running there")
+        throws -> DataDirectory
+    {
+        do throws(SystemError) {
+            return try DataDirectory.open(path, nodeID: "")
+        } catch {
+            throw LoadFailure(error.code == EWOULDBLOCK ? "\(path): \(whenTaken)" : "\(error)")
+        }
+    }
+
+    static func read(_ count: Int, from fd: Int32, _ name: String) throws
+        -> [UInt8]
+    {
+        var bytes = [UInt8](repeating: 0, count: count)
+        var filled = 0
+        while filled < count {
+            let got = unsafe bytes[filled...].withUnsafeMutableBytes {
+                unsafe Glibc.read(fd, $0.baseAddress, $0.count)
+            }
+            guard got >= 0 else { throw SystemError("read \(name)", errno) }
+            if got == 0 { break }
+            filled += got
+        }
+        bytes.removeLast(count - filled)
+        return bytes
+    }
+
+    /// Returns as many bytes as it is asked for, or fewer at the end of its input.
+    typealias Input = (Int) throws -> [UInt8]
+
+    /// Reads and checks a backup, and shows the progress on a terminal.
+    static func follow(
+        _ name: String, _ input: Input, expectsEnd: Bool = false,
+        _ body: ([UInt8], BackupReader.Piece?) throws -> Void
+    ) throws {
+        var reader = BackupReader()
+        var bar = ProgressBar()
+        defer { bar.end() }
+        func take(_ bytes: [UInt8]) throws -> BackupReader.Piece? {
+            do throws(BackupReader.Fault) { return try reader.take(bytes) } catch {
+                throw LoadFailure("\(name) \(error)")
+            }
+        }
+        while reader.wantedBytes > 0 {
+            let bytes = try input(reader.wantedBytes)
+            try body(bytes, try take(bytes))
+            bar.show(reader.offset, of: reader.totalBytes)
+        }
+        if expectsEnd { _ = try take(try input(1)) }
+    }
+}
+
+/// One line on stderr, if that is a terminal.
+private struct ProgressBar {
+    private static let width = 25
+    private let isShown = isatty(2) == 1
+    private var percent: Int?
+
+    mutating func show(_ bytes: Int, of total: Int) {
+        let now = min(100, 100 * bytes / max(total, 1))
+        guard isShown, now != percent else { return }
+        percent = now
+        let bar = String((0..<Self.width).map { $0 < now * Self.width / 100 ? "#" : " " })
+        let size = total < 10 << 20 ? "\((total + 1023) >> 10) KiB" : "\(total >> 20) MiB"
+        put("\r[\(bar)] \(now)% of \(size)")
+    }
+
+    func end() { if percent != nil { put("\n") } }
+
+    private func put(_ text: String) { _ = unsafe write(2, text, text.utf8.count) }
+}

@@ -1,0 +1,90 @@
+import Glibc
+import HTTPAPI
+import Journal
+import Keyspace
+public import Machine
+public import Options
+import Replication
+import Storage
+
+/// `needletail import` and `needletail export`: import a Redis dump into a directory, or export one
+/// from it. No node may run in the directory.
+public enum DumpCommand {
+    public static func importDump(_ path: String, _ configuration: Configuration, _ log: Logger)
+        throws -> Int32
+    {
+        let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        let outcome = try DumpImport(
+            disk: directory.disk, directory: directory.path,
+            file: DumpFile(path: path, valueBytesMax: configuration.valueBytesMax), log: log
+        ).run()
+        switch outcome {
+        case .whole: return 0
+        case .inPart: return leftOutCode
+        case .notNew:
+            throw LoadFailure(
+                "\(directory.path) already contains records; import into a new --dir")
+        }
+    }
+
+    public static func exportDump(_ path: String, _ configuration: Configuration, _ log: Logger)
+        throws -> Int32
+    {
+        guard unsafe access(configuration.dir, F_OK) == 0 else {
+            throw LoadFailure("there is no directory \(configuration.dir); give --dir")
+        }
+        let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)
+        let member = try ClusterFile.read(configuration.dir)
+        if member?.hasOnlyPart == true {
+            log.warn("this node has only its part of spread tables")
+        }
+        var settings = Keyspace.Settings(seed: 0)
+        if let memory = configuration.memoryBytesMax { settings.memoryBytesMax = memory }
+        var loading = Loading(
+            directory.disk, in: directory.path, keyspace: settings,
+            parseSettings: TableSettingsBody.readStored, log: log)
+        loading.signals = Signals.block()
+        guard let loader = unsafe try loading.readOnly().first else { return 1 }
+        var tables = Tables(seed: 0)
+        loading.registry.update(&tables)
+        let (written, leftOut) = unsafe try export(
+            loader, tables, to: path, configuration.dumpDialect)
+        log.info("exported", ("file", path), ("records", written))
+        if leftOut > 0 {
+            log.warn(
+                "not exported", ("records", leftOut), ("why", DumpNames.leftOut))
+        }
+        return leftOut == 0 ? 0 : leftOutCode
+    }
+
+    /// The exit status if some records were left out, so that a script can notice it.
+    private static let leftOutCode: Int32 = 3
+
+    private static func export(
+        _ loader: ShardLoader.Place, _ tables: borrowing Tables, to path: String,
+        _ dialect: RDBDialect
+    ) throws -> (written: Int, leftOut: Int) {
+        let nowMs = Int64(Clock.wallMs())
+        let export = try unsafe DumpExport(path, dialect, libraries: loader.pointee.found.libraries)
+        var leftOut = 0
+        for number in ReservedTable.count..<TableNumber(tables.count) {
+            guard let name = unsafe tables.name(number) else { continue }
+            let count = unsafe loader.pointee.keyspace.count(of: number)
+            let isShared = tables[number].space == .shared
+            guard count > 0 else { continue }
+            guard isShared, let database = unsafe DumpNames.database(of: Array(name)) else {
+                leftOut += count
+                continue
+            }
+            export.select(database, records: count)
+            let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+            var page = unsafe loader.pointee.keyspace.list(
+                number, prefix: all, after: all, steps: .max)
+            while let record = unsafe loader.pointee.keyspace.next(&page, at: nowMs) {
+                try unsafe export.add(record, in: &loader.pointee.keyspace)
+            }
+        }
+        try export.end()
+        return (export.written, leftOut)
+    }
+}

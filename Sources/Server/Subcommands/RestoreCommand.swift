@@ -1,0 +1,112 @@
+import Files
+import Glibc
+import Journal
+import Keyspace
+import Machine
+public import Options
+import Replication
+import Storage
+
+/// `needletail restore`: fills an empty directory or a running node from a backup.
+public enum RestoreCommand {
+    public static func run(_ source: String, into path: String) throws -> Int32 {
+        let fd = try open(backup: source)
+        try RestoreTarget.requireEmpty(path)
+        let directory = try Backups.lock(path)
+        let target = try RestoreTarget(directory.disk, in: path)
+        defer { target.discard() }
+        let parts = UnpackedBackup(in: target.stagingPath)
+        try follow(source, fd) { piece in
+            if case .part = piece { return try parts.add(piece) }
+            try parts.isEmpty ? target.add(piece) : parts.add(piece)
+        }
+        var lost = parts.isEmpty ? 0 : try join(parts, into: target)
+        try target.finish()
+        if parts.isEmpty {
+            lost = try UnpackedBackup.lostFiles(in: path, directory.disk)
+        }
+        if try RestoredOptions.read(directory.disk, in: path).isEmpty {
+            complain(
+                "this backup has no options: give flags such as --table-read again, or their defaults apply"
+            )
+        }
+        print("restored: start a node with --dir \(directory.path)")
+        print("users must log in again, unless the node gets the same JWT_SECRET as before")
+        return Backups.status(lostFiles: lost)
+    }
+
+    /// Fills a running cluster, or a single node, that has no records.
+    public static func run(_ source: String, into request: BackupRequest) throws -> Int32 {
+        signal(SIGPIPE, SIG_IGN)
+        guard case .node(let url) = request.source else { return 1 }
+        let fd = try open(backup: source)
+        let filling = Filling(NodeClient(url, silenceMsMax: 120_000), request)
+        // A refusal should not wait for a long backup to be read.
+        _ = try filling.admit()
+        let scratch = try makeScratchFolder()
+        defer { RestoreTarget.removeAll(scratch) }
+        let backup = UnpackedBackup(in: scratch)
+        try follow(source, fd, backup.add)
+        try backup.finish()
+        try filling.send(backup)
+        print("restored \(filling.count) records into \(url.address)")
+        print("left out: usage counts, and \(filling.pendingChanges) pending changes of hooks")
+        print("users must log in again, unless the nodes have the same JWT_SECRET as before")
+        return Backups.status(lostFiles: filling.lostFiles)
+    }
+
+    private static func open(backup source: String) throws -> Int32 {
+        let fd = source == "-" ? 0 : unsafe Glibc.open(source, O_RDONLY | O_CLOEXEC)
+        guard fd >= 0 else { throw SystemError("open \(source)", errno) }
+        return fd
+    }
+
+    private static func follow(
+        _ source: String, _ fd: Int32, _ body: (BackupReader.Piece) throws -> Void
+    ) throws {
+        let input: Backups.Input = { try Backups.read($0, from: fd, source) }
+        try Backups.follow(source == "-" ? "stdin" : source, input, expectsEnd: true) { _, piece in
+            if let piece { try body(piece) }
+        }
+    }
+
+    /// Not in /tmp, which is often memory.
+    private static func makeScratchFolder() throws -> String {
+        let parent = unsafe getenv("TMPDIR").map { unsafe String(cString: $0) } ?? "/var/tmp"
+        let path = "\(parent)/needletail-restore-\(String(Randomness.word(), radix: 16))"
+        guard unsafe mkdir(path, 0o700) == 0 else {
+            throw SystemError(
+                "make \(path)", errno,
+                hint: "set TMPDIR to a directory with enough space for the backup")
+        }
+        return path
+    }
+
+    /// Makes one snapshot of the parts. Returns the number of files without bytes.
+    private static func join(_ backup: UnpackedBackup, into target: RestoreTarget)
+        throws -> Int
+    {
+        try backup.finish()
+        let (disk, rows) = (try target.stagingDisk(), SnapshotRows(shard: 0))
+        let snapshot = try SnapshotFile.ofNewNode(disk)
+        var lost = 0
+        var moved: Set<VersionID> = []
+        try backup.read { space, table, bytes in
+            if let entry = BackupRecord(bytes).file(space, table), let id = entry.id,
+                !moved.contains(id)
+            {
+                guard let path = backup.path(of: entry) else { return lost += 1 }
+                try target.addFile(movingFrom: path, as: "\(id)")
+                moved.insert(id)
+            }
+            unsafe bytes.withUnsafeBytes {
+                if let record = unsafe JournalRecord(travelled: $0) { rows.add(record) }
+            }
+            if rows.isFull { try snapshot.add(rows) }
+        }
+        try snapshot.publishAsOnlyRun(adding: rows, disk)
+        try target.add(.file(FileNames.options))
+        try target.add(.contents(RestoredOptions.contents(backup.rules)[...]))
+        return lost
+    }
+}

@@ -1,0 +1,41 @@
+import Glibc
+import HTTPAPI
+public import Options
+import Replication
+
+/// `needletail status`: says whether a running node is well.
+public enum StatusCommand {
+    private static let silenceMsMax = 5000
+    /// Far more than the metrics of 256 shards.
+    private static let answerBytesMax = 256 << 10
+
+    public static func run(_ url: NodeURL) -> Int32 {
+        signal(SIGPIPE, SIG_IGN)
+        let node = NodeClient(url, silenceMsMax: silenceMsMax)
+        do throws(NodeClient.Failure) {
+            var answers: [(code: Int, body: [UInt8])] = []
+            for path in ["/ready", "/metrics", "/membership?detail=1"] {
+                let (code, body) = try node.request("GET", path)
+                answers.append((code, try body.read(answerBytesMax)))
+            }
+            if let status = NodeStatus(
+                ready: answers[0].body, metrics: answers[1].body, membership: answers[2].body)
+            {
+                print(status.lines.joined(separator: "\n"))
+                return status.isWell ? 0 : 1
+            }
+            let code = answers.first { $0.code != 200 }?.code ?? 200
+            let advice =
+                switch code {
+                case 308: "use https://"
+                case 404: "if the node has --operations, give that address"
+                case 503: "the node may be at its connection limit"
+                default: "is this a node?"
+                }
+            complain("\(url.address) answers with \(code), and gives no status: \(advice)")
+        } catch {
+            complain("\(error)")
+        }
+        return 2
+    }
+}

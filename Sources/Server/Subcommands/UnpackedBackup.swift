@@ -1,0 +1,206 @@
+import Cluster
+import Files
+import Glibc
+import HTTPAPI
+import Journal
+import Keyspace
+import Machine
+import Options
+import Storage
+
+/// A backup in a scratch folder, with a node's directory for each of its parts. It reads one part
+/// at a time, so it needs about the memory of one node.
+final class UnpackedBackup {
+    /// A record in the journal's format. The parts of a log come under the table of their head.
+    typealias Visit = (_ space: Space, _ table: [UInt8], _ record: [UInt8]) throws ->
+        Void
+
+    private let folder: String
+    /// The label is nil in the backup of a node that has all records.
+    private var parts: [(path: String, disk: FileDisk, label: PartLabel?)] = []
+    private var target: RestoreTarget?
+    /// The options of the cluster, once the first part is read. The last rule of an option counts.
+    private(set) var rules: [String] = []
+
+    init(in folder: String) { self.folder = folder }
+
+    var isEmpty: Bool { parts.isEmpty }
+
+    func add(_ piece: BackupReader.Piece) throws {
+        if case .part(let bytes) = piece {
+            guard let label = PartLabel(encoded: bytes) else {
+                throw LoadFailure("a part of the backup is damaged")
+            }
+            return try beginPart(label)
+        }
+        if parts.isEmpty { try beginPart(nil) }
+        try target?.add(piece)
+    }
+
+    /// Checks the parts, and that they cover all groups.
+    func finish() throws {
+        try endPart()
+        guard parts.reduce([], { GroupSet.union($0)($1.label?.groups ?? .all) }) == GroupSet.all
+        else {
+            throw LoadFailure("the backup lacks some of the groups")
+        }
+        rules = try RestoredOptions.read(parts[0].disk, in: parts[0].path)
+    }
+
+    private func beginPart(_ label: PartLabel?) throws {
+        try endPart()
+        let path = "\(folder)/part-\(parts.count)"
+        let fd =
+            unsafe mkdir(path, 0o700) == 0 ? open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC) : -1
+        guard fd >= 0 else { throw SystemError("make \(path)", errno) }
+        parts.append((path, FileDisk(directory: fd), label))
+        target = try RestoreTarget(FileDisk(directory: fd), in: path)
+    }
+
+    private func endPart() throws {
+        try target.take()?.finish()
+    }
+
+    /// Where the bytes of a file are; nil: no node had them.
+    func path(of entry: FileEntry) -> String? {
+        guard let id = entry.id else { return nil }
+        var status = stat()
+        return parts.map { "\($0.path)/\(FileNames.files)/\(id)" }.first {
+            unsafe stat($0, &status) == 0 && status.st_size == entry.size
+        }
+    }
+
+    /// The number of files whose bytes a node's directory lacks. It loads no other records.
+    static func lostFiles(in path: String, _ disk: FileDisk) throws -> Int {
+        let directory = UnpackedBackup(in: path)
+        directory.parts = [(path, disk, nil)]
+        let files = unsafe Array(Tables.filesName)
+        var lost = 0
+        try directory.read(only: [files, ReservedTable.name(ReservedTable.cleared)], begin: {}) {
+            space, table, bytes in
+            guard let entry = BackupRecord(bytes).file(space, table), !entry.isFolder else {
+                return
+            }
+            if directory.path(of: entry) == nil { lost += 1 }
+        }
+        return lost
+    }
+
+    /// Visits each living record once, the node's own tables first. `begin` runs before the first.
+    /// For a running node, the head of a log may come a second time, and replaces the first.
+    func read(
+        only tables: [[UInt8]]? = nil, forRunningNode: Bool = false,
+        begin: () throws -> Void = {}, _ visit: Visit
+    ) throws {
+        for (place, part) in parts.enumerated() {
+            var loading = Loading(
+                part.disk, in: part.path, keyspace: Keyspace.Settings(seed: Randomness.word()),
+                parseSettings: TableSettingsBody.readStored,
+                log: Logger(level: tables == nil ? .info : .warn, format: .text))
+            loading.onlyTables = tables
+            let loader = unsafe try loading.readOnly()[0]
+            defer { unsafe loader.deinitialize(count: 1).deallocate() }
+            if place == 0 {
+                unsafe rules += loader.pointee.found.rules
+                try begin()
+            }
+            unsafe try Self.read(
+                loader.pointee.keyspace, loading, part.label, isFirst: place == 0,
+                forRunningNode: forRunningNode, visit)
+        }
+    }
+
+    private static func read(
+        _ keyspace: borrowing Keyspace, _ loading: Loading, _ label: PartLabel?, isFirst: Bool,
+        forRunningNode: Bool, _ visit: Visit
+    ) throws {
+        var tables = Tables(seed: 0)
+        loading.registry.update(&tables)
+        var map = Placement(number: 0, replicas: 0, groups: [])
+        map.exceptions = label?.exceptions ?? []
+        let nowMs = Int64(Clock.wallMs())
+
+        func each(
+            _ table: TableNumber, _ prefix: [UInt8], _ body: (Record) throws -> Void
+        ) throws {
+            let own = UnsafeMutableRawBufferPointer.allocate(byteCount: prefix.count, alignment: 1)
+            defer { unsafe own.deallocate() }
+            unsafe own.copyBytes(from: prefix)
+            var page = unsafe keyspace.list(
+                table, prefix: .init(own), after: .init(start: nil, count: 0), steps: .max)
+            while let record = keyspace.next(&page, at: nowMs) { try body(record) }
+        }
+
+        for table in 0..<TableNumber(tables.count)
+        where table != ReservedTable.logs && table != ReservedTable.cleared {
+            let (info, name) = (
+                tables[table], unsafe tables.name(table).map { unsafe Array($0) } ?? []
+            )
+            let isSpread =
+                label != nil && table >= ReservedTable.count
+                && map.isSpread(info.space, table: name)
+            guard isFirst || isSpread else { continue }
+            func emit(_ record: Record, as value: [UInt8]? = nil) throws {
+                let bytes = Store.entry(of: record, tables, loading.owners, loading.contentTypes)
+                    .value
+                try visit(
+                    info.space, name, value.map { BackupRecord(bytes).with(value: $0) } ?? bytes)
+            }
+            try each(table, []) { record in
+                if isSpread,
+                    unsafe label?.groups.has(slot: Slot.of(record.key, offset: info.slotOffset))
+                        != true
+                {
+                    return
+                }
+                guard record.kind == .log, let parts = Log(record).parts else {
+                    return try emit(record)
+                }
+                // The anchor tells a node where the pages belong. But from then on it trims the log
+                // by age, and would skip pages that have not arrived. So that limit comes last.
+                let isTrimmed = forRunningNode && Log(record).retention.ageMs > 0
+                try emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
+                for kind in [LogParts.Kind.anchor, .page, .side] {
+                    let prefix = unsafe parts.withKey(kind) { unsafe Array($0) }
+                    try each(ReservedTable.logs, prefix) { part in
+                        try emit(part)
+                    }
+                }
+                if isTrimmed { try emit(record) }
+            }
+        }
+    }
+}
+
+/// A record in the journal's format.
+struct BackupRecord {
+    let bytes: [UInt8]
+    private(set) var key: [UInt8] = []
+    private var valueCount = 0
+
+    init(_ bytes: [UInt8]) {
+        self.bytes = bytes
+        (key, valueCount) = unsafe bytes.withUnsafeBytes {
+            unsafe JournalRecord(travelled: $0).map { unsafe (Array($0.key), $0.value.count) } ?? (
+                [], 0
+            )
+        }
+    }
+
+    var value: [UInt8] { bytes.suffix(valueCount) }
+
+    func with(value: [UInt8]) -> [UInt8] {
+        unsafe bytes.withUnsafeBytes { bytes in
+            guard var record = unsafe JournalRecord(travelled: bytes) else { return [] }
+            return unsafe value.withUnsafeBytes {
+                unsafe record.value = $0
+                return record.travelling
+            }
+        }
+    }
+
+    func file(_ space: Space, _ table: [UInt8]) -> FileEntry? {
+        guard space == .shared, unsafe table.elementsEqual(Tables.filesName) else { return nil }
+        return unsafe value.withUnsafeBytes { unsafe FileEntry(json: $0) }
+    }
+}

@@ -1,0 +1,54 @@
+import Glibc
+import Machine
+import Node
+import Options
+import Subcommands
+
+/// Reads the command line, and runs a node or a subcommand.
+enum Command {
+    /// The process's exit status.
+    static func run(_ arguments: [String]) -> Int32 {
+        do {
+            let service = ServiceSettings.variables(for: arguments, environment: variable)
+            return try run(try Invocation.read(arguments) { variable($0) ?? service[$0] })
+        } catch let error as OptionsError {
+            let line = "\(error)\n"
+            _ = unsafe write(2, line, line.utf8.count)
+            return OptionsError.exitCode
+        } catch {
+            complain("\(error)")
+            return 1
+        }
+    }
+
+    private static func run(_ invocation: Invocation) throws -> Int32 {
+        switch invocation {
+        case .print(OptionsText.version):
+            print(OptionsText.version + Libraries.text)
+            return 0
+        case .print(let text):
+            print(text, terminator: "")
+            return 0
+        case .serve(let configuration): return try Node.run(configuration, Logger(configuration))
+        case .importDump(let file, let configuration):
+            return try DumpCommand.importDump(file, configuration, Logger(configuration))
+        case .exportDump(let file, let configuration):
+            return try DumpCommand.exportDump(file, configuration, Logger(configuration))
+        case .check(let request): return try CheckCommand.run(request)
+        case .backup(let request): return try BackupCommand.run(request)
+        case .restore(let source, let path): return try RestoreCommand.run(source, into: path)
+        case .restoreInto(let source, let node): return try RestoreCommand.run(source, into: node)
+        case .status(let url): return StatusCommand.run(url)
+        case .cert(let request):
+            return try CertCommand.run(request, p12Password: variable("TLS_P12_PASSWORD") ?? "")
+        case .token(let request): return TokenCommand.run(request)
+        case .migrate(let accounts, let outbox):
+            return try MigrateCommand.run(accounts: accounts, outbox: outbox)
+        }
+    }
+
+    private static func variable(_ name: String) -> String? {
+        guard let value = unsafe getenv(name) else { return nil }
+        return unsafe String(cString: value)
+    }
+}

@@ -1,0 +1,94 @@
+import Glibc
+import Machine
+
+/// The entry point of `needletail-bench`: takes the arguments and returns the exit code.
+public enum Bench {
+    public static func main(_ arguments: [String]) -> Int32 {
+        // If the server closes during a send, count the disconnect instead of dying of SIGPIPE.
+        signal(SIGPIPE, SIG_IGN)
+        do throws(UsageError) {
+            switch try Invocation.read(arguments) {
+            case .print(let text): Output.print(text)
+            case .compare(let first, let second):
+                Output.print(try Comparison.read(first, second).table)
+            case .run(let settings): return run(settings)
+            }
+            return 0
+        } catch {
+            Output.error("\(error)\n")
+            return UsageError.exitCode
+        }
+    }
+
+    private static func run(_ settings: Settings) -> Int32 {
+        Interrupt.listen()
+        do throws(RunError) {
+            if settings.command == .verify {
+                let verdicts = try VerifyRun(settings: settings).verdicts()
+                Output.print(
+                    settings.isJSON
+                        ? verdicts.json.text + "\n" : verdicts.answer + "\n" + verdicts.table)
+                if let path = settings.htmlPath {
+                    try Output.save(Page(verdicts, label: settings.label).text, at: path)
+                }
+                return verdicts.hold ? 0 : 1
+            }
+            let report = try Bench.report(settings)
+            Output.print(
+                settings.isJSON
+                    ? report.json.text + "\n" : report.text(isVerbose: settings.isVerbose))
+            if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
+            return settings.command != .get && report.cautions.contains(Report.onlyFailures) ? 1 : 0
+        } catch {
+            Output.error("\(error)\n")
+            return 1
+        }
+    }
+
+    static func report(_ settings: Settings) throws(RunError) -> Report {
+        raiseDescriptorLimit()
+        if settings.command == .storm { return try VerifyRun(settings: settings).stormReport() }
+        let (peer, maker) = try reach(settings)
+        let headers = try settings.headers + authorization(settings, peer)
+        guard settings.publishes || settings.command == .hold else {
+            return try RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
+                .report()
+        }
+        let run = PushRun(settings: settings, peer: peer, maker: maker, headers: headers)
+        return try settings.command == .busy ? BusyRun(run: run).report() : run.report()
+    }
+
+    static func reach(_ settings: Settings) throws(RunError) -> (Peer, DriverMaker) {
+        do throws(SystemError) {
+            let peer = try Peer.resolve(
+                host: settings.host, port: settings.port, sources: settings.sources)
+            return (peer, try DriverMaker(settings.driver))
+        } catch {
+            throw RunError("\(error)")
+        }
+    }
+
+    private static func authorization(
+        _ settings: Settings, _ peer: Peer
+    ) throws(RunError) -> [String] {
+        guard let user = settings.user else { return [] }
+        guard let secret = unsafe getenv("NEEDLETAIL_BENCH_SECRET") else {
+            throw RunError("--user \(user): set the secret in NEEDLETAIL_BENCH_SECRET")
+        }
+        let token = try SignIn.token(
+            user: user, secret: unsafe String(cString: secret), peer: peer, host: settings.target)
+        return ["Authorization: Bearer \(token)"]
+    }
+
+    /// Every connection is a descriptor; the soft limit is usually far below the hard one.
+    /// Returns the limit.
+    @discardableResult
+    static func raiseDescriptorLimit() -> Int {
+        var limit = rlimit()
+        let resource = __rlimit_resource_t(RLIMIT_NOFILE.rawValue)
+        guard unsafe getrlimit(resource, &limit) == 0 else { return .max }
+        limit.rlim_cur = limit.rlim_max
+        _ = unsafe setrlimit(resource, &limit)
+        return Int(clamping: limit.rlim_max)
+    }
+}

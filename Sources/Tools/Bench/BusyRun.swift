@@ -1,0 +1,101 @@
+import Machine
+
+/// Runs `busy`: one topic gets all the writes that it can take. Beside it, other clients use a
+/// quiet topic and read a record.
+struct BusyRun {
+    let run: PushRun
+
+    /// Requests a second of each of the other clients. They cost a server about 1 % of a processor.
+    private static let othersRate = 100.0
+
+    func report() throws(RunError) -> Report {
+        let quiet = Beside(quietTopic)
+        let reader = Beside(reads)
+        var report = try run.report {
+            quiet.start()
+            reader.start()
+        }
+        if let user = report.figure("server.cpu_user"),
+            let system = report.figure("server.cpu_system")
+        {
+            report.add("server.cpu_delivery", (user + system) * 1000, .ns, "a delivery, in all")
+        }
+        let (heard, read) = (try quiet.report(), try reader.report())
+        report.add(heard.latency("by the kernel") ?? heard.latency("delivery"), as: "quiet topic")
+        report.add(read.latency("latency"), as: "GET")
+        let lost = heard.count("publish_requests") - heard.count("deliveries")
+        report.add("quiet_lost", lost, .count, "events of the quiet topic that did not arrive")
+        let failed = read.count("requests") - read.count("replies_2xx")
+        report.add("get_failed", failed, .count, "GETs that were not answered with 200")
+        return report
+    }
+
+    private var others: Settings {
+        var settings = run.settings
+        settings.headers = run.headers
+        settings.user = nil
+        settings.pid = nil
+        settings.cgroup = nil
+        settings.isQuiet = true
+        settings.rate = Self.othersRate
+        settings.arrivals = .even
+        settings.pipeline = 1
+        settings.threads = 1
+        settings.writers = 1
+        settings.connections = 4
+        return settings
+    }
+
+    /// One listener, on a key whose name ends otherwise.
+    private var quietTopic: Settings {
+        func quiet(_ path: String) -> String {
+            path.split(separator: "}", omittingEmptySubsequences: false).joined(
+                separator: "}-quiet")
+        }
+        var settings = others
+        settings.command = .push
+        settings.listeners = 1
+        settings.stopped = 0
+        settings.subscribePath = quiet(settings.listenPath)
+        settings.publishPath = quiet(settings.publishPath ?? settings.keyPath)
+        return settings
+    }
+
+    /// Reads the target's path, or else a record that it writes first.
+    private var reads: Settings {
+        var settings = others
+        settings.command = .get
+        settings.fills = settings.path == nil
+        settings.path = settings.path ?? settings.keyPath + "-read"
+        settings.publishPath = nil
+        settings.publishMethod = "PUT"
+        return settings
+    }
+}
+
+/// A run on a thread of its own.
+private final class Beside: Sendable {
+    private let settings: Settings
+    private let thread = Guarded<ThreadHandle?>(nil)
+    private let result = Guarded<Result<Report, RunError>>(
+        .failure(RunError("no thread could be started")))
+
+    init(_ settings: Settings) { self.settings = settings }
+
+    func start() {
+        guard let started = try? Thread.start(name: "beside", { self.run() }) else { return }
+        let handle = ThreadHandle(started)
+        thread.withLock { $0 = handle }
+    }
+
+    private func run() {
+        let outcome = Result { () throws(RunError) in try Bench.report(settings) }
+        result.withLock { $0 = outcome }
+    }
+
+    /// Waits for the run's end.
+    func report() throws(RunError) -> Report {
+        thread.withLock { $0 }?.join()
+        return try result.withLock { $0 }.get()
+    }
+}

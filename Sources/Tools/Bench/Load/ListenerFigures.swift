@@ -1,0 +1,142 @@
+import Glibc
+import Synchronization
+
+/// The counters of one listening thread. Other threads read only `progress` until this thread has
+/// ended.
+@safe struct ListenerFigures: ~Copyable, LoadFigures {
+    /// Latency from an event's scheduled write until we read it, and until its last byte reached
+    /// this machine's TCP stack. The difference is the delay that the generator added.
+    var delivery = Histogram()
+    var kernelDelivery = Histogram()
+    var readDelay = Histogram()
+    /// How stale a listener's state was when its next event arrived.
+    var behind = Histogram()
+    /// The time from the beginning of a storm until a listener had its key's state again.
+    var back = Histogram()
+
+    /// All events of this run that were read, those of the warm-up included.
+    var received: UInt64 = 0
+    var deliveries: UInt64 = 0
+    var duplicates: UInt64 = 0
+    var outOfOrder: UInt64 = 0
+    var stale: UInt64 = 0
+    var missed: UInt64 = 0
+    /// Missing events that the stream reported as skipped, and the total that it reported.
+    var conflated: UInt64 = 0
+    var skippedSaid: UInt64 = 0
+    /// Listeners that did not end at the newest state of their key.
+    var behindAtEnd: UInt64 = 0
+    /// Events without a stamp of this run: initial records, other writers.
+    var foreign: UInt64 = 0
+    var initial: UInt64 = 0
+    var lagged: UInt64 = 0
+    var resets: UInt64 = 0
+    var byes: UInt64 = 0
+    var comments: UInt64 = 0
+
+    var connected: UInt64 = 0
+    var openAtEnd: UInt64 = 0
+    /// How often a listener lost its network.
+    var outages: UInt64 = 0
+    var refused: UInt64 = 0
+    var connectFailures: UInt64 = 0
+    var disconnects: UInt64 = 0
+    /// Streams that reconnected, and those that resumed from an id.
+    var reconnects: UInt64 = 0
+    var resumed: UInt64 = 0
+    var violations: UInt64 = 0
+    var bytesIn: UInt64 = 0
+    /// The same counters for listeners that pause reading. Their latencies are meaningless.
+    var stopped = Stopped()
+    struct Stopped {
+        var listeners: UInt64 = 0
+        var deliveries: UInt64 = 0
+        var duplicates: UInt64 = 0
+        var outOfOrder: UInt64 = 0
+        var missed: UInt64 = 0
+        var conflated: UInt64 = 0
+        /// Paused listeners that were notified of a gap, and those that did not end at the newest
+        /// state.
+        var told: UInt64 = 0
+        var behindAtEnd: UInt64 = 0
+    }
+    /// How long it took to connect all listeners and receive their reply heads.
+    var connectNs: UInt64 = 0
+
+    var startNs: UInt64 = 0
+    var endNs: UInt64 = 0
+    var cpuNs: UInt64 = 0
+    var failure: String? = nil
+
+    /// For each event of the run: how many listeners of this thread received it, and how late the
+    /// last of them was, by our clock and by the kernel's.
+    let heardBy = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
+    let lastNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
+    let lastKernelNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
+
+    let progress = Atomic<UInt64>(0)
+    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
+
+    /// Latencies of events are kept in units of 64 ns, so that 32 bits hold four and a half minutes.
+    static let lastUnitNs: UInt64 = 64
+
+    init() {}
+
+    deinit {
+        unsafe free(heardBy)
+        unsafe free(lastNs)
+        unsafe free(lastKernelNs)
+    }
+
+    mutating func merge(_ other: borrowing ListenerFigures) {
+        delivery.merge(other.delivery)
+        kernelDelivery.merge(other.kernelDelivery)
+        readDelay.merge(other.readDelay)
+        behind.merge(other.behind)
+        back.merge(other.back)
+        openAtEnd += other.openAtEnd
+        outages += other.outages
+        deliveries += other.deliveries
+        duplicates += other.duplicates
+        outOfOrder += other.outOfOrder
+        stale += other.stale
+        missed += other.missed
+        conflated += other.conflated
+        skippedSaid += other.skippedSaid
+        behindAtEnd += other.behindAtEnd
+        foreign += other.foreign
+        initial += other.initial
+        lagged += other.lagged
+        resets += other.resets
+        byes += other.byes
+        comments += other.comments
+        connected += other.connected
+        refused += other.refused
+        connectFailures += other.connectFailures
+        disconnects += other.disconnects
+        reconnects += other.reconnects
+        resumed += other.resumed
+        stopped.listeners += other.stopped.listeners
+        stopped.deliveries += other.stopped.deliveries
+        stopped.duplicates += other.stopped.duplicates
+        stopped.outOfOrder += other.stopped.outOfOrder
+        stopped.missed += other.stopped.missed
+        stopped.conflated += other.stopped.conflated
+        stopped.told += other.stopped.told
+        stopped.behindAtEnd += other.stopped.behindAtEnd
+        violations += other.violations
+        bytesIn += other.bytesIn
+        connectNs = max(connectNs, other.connectNs)
+        startNs = other.startNs
+        endNs = max(endNs, other.endNs)
+    }
+
+    /// Merges another thread's per-event figures for the first `count` events.
+    mutating func mergeEvents(_ other: borrowing ListenerFigures, count: Int) {
+        for event in 0..<count {
+            unsafe heardBy[event] = unsafe heardBy[event] + other.heardBy[event]
+            unsafe lastNs[event] = unsafe max(lastNs[event], other.lastNs[event])
+            unsafe lastKernelNs[event] = unsafe max(lastKernelNs[event], other.lastKernelNs[event])
+        }
+    }
+}

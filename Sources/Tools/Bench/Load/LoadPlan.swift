@@ -1,0 +1,32 @@
+/// The load that one thread must send.
+struct LoadPlan: Sendable {
+    enum Language: Sendable { case http, resp }
+
+    var language = Language.http
+    var usesTLS = false
+    var thread = 0
+    var threads = 1
+    /// The number of connections of this thread.
+    var connections = 64
+    var pipeline = 1
+    /// The share of requests that read.
+    var readShare = 1.0
+
+    /// Requests per second of all threads together; nil means a closed loop.
+    var rate: Double? = nil
+    /// A closed loop of events also waits for the listeners, who have so many threads.
+    var pacingThreads: Int? = nil
+    var arrivals = Arrivals.Kind.poisson
+
+    var keys = 1
+    var distribution = KeyChoice.Distribution.uniform
+    var zipfExponent = 0.99
+    var seed: UInt64 = 1
+
+    var warmupNs: UInt64 = 0
+    var durationNs: UInt64 = 0
+    /// This thread's request limit, if the run ends by request count and not by time.
+    var requestsMax: UInt64? = nil
+    var timeoutNs: UInt64 = 5_000_000_000
+    var drainNs: UInt64 = 2_000_000_000
+}

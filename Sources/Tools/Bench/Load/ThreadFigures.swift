@@ -1,0 +1,78 @@
+import Synchronization
+
+/// The counters of one sending thread. The main thread reads only `progress` until this thread has
+/// ended.
+struct ThreadFigures: ~Copyable, LoadFigures {
+    /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
+    /// period.
+    var reads = Histogram()
+    var writes = Histogram()
+    /// The delay that the generator added: from when a request was due and a connection was free,
+    /// until the send.
+    var lateness = Histogram()
+
+    /// Replies received in the measured period, and requests scheduled for it.
+    var replied: UInt64 = 0
+    var intended: UInt64 = 0
+    /// Replies by the first digit of their status; RESP counts as 2, its errors as 5.
+    var statuses = InlineArray<6, UInt64>(repeating: 0)
+    /// The number of RESP nil replies, for missing keys.
+    var absent: UInt64 = 0
+    var bytesIn: UInt64 = 0
+
+    /// Requests without a reply: they timed out, their connection ended, or the run ended.
+    var timedOut: UInt64 = 0
+    var lost: UInt64 = 0
+    var unfinished: UInt64 = 0
+    /// Connections ended by the server, and those that could not be made.
+    var disconnects: UInt64 = 0
+    var connectFailures: UInt64 = 0
+    var violations: UInt64 = 0
+
+    /// The start, the end and the CPU time of the measured period.
+    var startNs: UInt64 = 0
+    var endNs: UInt64 = 0
+    var cpuNs: UInt64 = 0
+
+    /// Why the thread could not start, or why it stopped the run.
+    var failure: String? = nil
+
+    let progress = Atomic<UInt64>(0)
+    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
+
+    mutating func merge(_ other: borrowing ThreadFigures) {
+        reads.merge(other.reads)
+        writes.merge(other.writes)
+        lateness.merge(other.lateness)
+        replied += other.replied
+        intended += other.intended
+        for digit in 0..<6 { statuses[digit] += other.statuses[digit] }
+        absent += other.absent
+        bytesIn += other.bytesIn
+        timedOut += other.timedOut
+        lost += other.lost
+        unfinished += other.unfinished
+        disconnects += other.disconnects
+        connectFailures += other.connectFailures
+        violations += other.violations
+        startNs = startNs == 0 ? other.startNs : min(startNs, other.startNs)
+        endNs = max(endNs, other.endNs)
+    }
+}
+
+/// State shared between the main thread and the load threads. Times are on the monotonic clock.
+struct RunControl: ~Copyable {
+    /// Threads that have their connections, or have failed to make them.
+    let ready = Atomic<Int>(0)
+    /// The start time: 0 until all threads are ready, `.max` if the run is cancelled.
+    let startNs = Atomic<UInt64>(0)
+    /// How many sending threads have finished. After the last, listeners may stop once they have
+    /// received everything.
+    let sendersDone = Atomic<Int>(0)
+    /// The run must end now and report its results so far.
+    let interrupted = Atomic<Bool>(false)
+    /// When the restarted server was ready, and all listeners may return; 0 before.
+    let stormNs = Atomic<UInt64>(0)
+    /// The events of a busy topic that each thread's slowest listener has reached, added up.
+    let reached = Atomic<Int>(0)
+}

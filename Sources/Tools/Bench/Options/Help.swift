@@ -1,0 +1,81 @@
+/// The page that `--help` prints.
+enum Help {
+    private static let columns = 100
+    private static let docColumn = 34
+
+    static let text: String = {
+        var text = """
+            needletail-bench: a load generator for Needletail and similar servers.
+
+            Usage: needletail-bench get|put|mixed|push|busy|hold|drops|resp [TARGET] [options]
+                   needletail-bench verify|storm [options]
+                   needletail-bench --compare A.json B.json
+                   needletail-bench --help
+
+            TARGET is HOST:PORT or http://HOST:PORT/PATH; by default 127.0.0.1:6660. A PATH is requested
+            as given, with {key} replaced by a key. Without a PATH, the keys of --table are requested.
+
+              get      read over HTTP: the path, or keys of the table
+              put      write keys
+              mixed    read and write keys; --reads is the share of reads
+              push     write events and receive them on --listeners event streams (SSE); reports the
+                       latency (also by kernel receive time, and to the last listener), and missed,
+                       duplicate, reordered and stale events
+              busy     write to one topic at full speed; reports deliveries a second, the share delivered,
+                       and the latency of a quiet topic and of a GET under that load
+              hold     keep --listeners idle event streams open; reports the server's cost per stream
+              drops    like push, but listeners keep losing their network; reports the share of events
+                       delivered, and whether every listener ends with its key's latest state
+              storm    restart a node, so that all --listeners reconnect at once; reports the time until
+                       the last one is back, and the latency for other clients meanwhile
+              resp     GET, SET, INCR, LPUSH, LPOP or PING over RESP, against any Redis
+              verify   start a node, run the standard workload, and check each performance target;
+                       exits 1 if one is missed
+
+            Examples
+              needletail-bench get 127.0.0.1:6660/health --duration 5s
+              needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
+              needletail-bench push --listeners 5000 --rate 20 --user me --pid $(pidof needletail)
+              needletail-bench push --h2 100 --listeners 100000 --keys 100000 --rate 1000 --user me
+              needletail-bench busy --messages --flood --user me --pid $(pidof needletail)
+              needletail-bench drops --log --user me
+              needletail-bench verify --html my-vps.html
+              needletail-bench resp 127.0.0.1:6379 --command set --pipeline 16
+              needletail-bench get :6660/health --json > a.json
+
+            """
+        for section in Option.Section.allCases {
+            text += "\n\(section.rawValue)\n"
+            for option in Option.table where option.section == section {
+                let head = "  \(option.spelling) \(option.form)"
+                let body = wrapped(option.doc)
+                text +=
+                    head.count + 2 <= docColumn
+                    ? head + body.dropFirst(head.count) : head + "\n" + body
+            }
+        }
+        return text + """
+
+            Durations are seconds, or have the unit ms, s, m or h. Sizes are bytes, or have the unit KiB
+            or MiB. If an option is repeated, the last one wins. The report says if the load generator
+            was the bottleneck; the results are then a lower bound for the server.
+            Exit codes: 0 success, 1 the run failed, its writes were refused or verify missed a target,
+            64 usage error.
+
+            """
+    }()
+
+    private static func wrapped(_ text: String) -> String {
+        let margin = String(repeating: " ", count: docColumn)
+        var lines = ""
+        var line = margin
+        for word in text.split(separator: " ") {
+            if line.count > docColumn, line.count + 1 + word.count > columns {
+                lines += line + "\n"
+                line = margin
+            }
+            line += (line.count > docColumn ? " " : "") + word
+        }
+        return lines + line + "\n"
+    }
+}

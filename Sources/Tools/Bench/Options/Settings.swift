@@ -1,0 +1,125 @@
+/// All options of a run, typed and within range.
+struct Settings: Sendable {
+    enum Command: String, CaseIterable, Sendable {
+        case get, put, mixed, push, busy, hold, drops, storm, resp, verify
+    }
+    enum DriverChoice: String, CaseIterable, Sendable { case auto, uring, epoll }
+    enum RESPCommand: String, CaseIterable, Sendable {
+        case get, set, mixed, ping, incr, lpush, lpop
+    }
+    enum Body: String, CaseIterable, Sendable { case json, raw }
+
+    /// `drops` writes on one connection, which must keep its rate although replies are slow.
+    static let dropsPipeline = 32
+
+    var command = Command.get
+    var host = "127.0.0.1"
+    var port: UInt16 = 6660
+    /// A path that is requested verbatim; nil: request keys of the table.
+    var path: String?
+
+    // The amount of load.
+    var connections = 64
+    var threads = 1
+    var pipeline = 1
+    var durationMs = 10_000
+    var warmupMs = 1_000
+    var requests: Int?
+    var rate: Double?
+    var arrivals = Arrivals.Kind.poisson
+    var timeoutMs = 5_000
+    var drainMs = 2_000
+
+    // The data.
+    var table = "bench"
+    var keys = 10_000
+    var size = 256
+    var isWords = false
+    var reads = 0.9
+    var distribution = KeyChoice.Distribution.uniform
+    var zipfExponent = 0.99
+    var respCommand = RESPCommand.get
+    var fills = false
+    var seed = 1
+
+    // Live updates.
+    var listeners = 1_000
+    var writers = 1
+    var stopped = 0
+    var isWebSocket = false
+    /// The streams on each socket of HTTP/2; nil: HTTP/1.1.
+    var http2Streams: Int?
+    var followsLog = false
+    /// `busy` writes without waiting for its listeners.
+    var isFlood = false
+    var sendsMessages = false
+    var outageMs = 2_000
+    var staleMs = 1_000
+    var subscribePath: String?
+    var publishPath: String?
+    var publishMethod = "PUT"
+    var body = Body.json
+    /// Sent verbatim instead of a generated value.
+    var payload: String?
+
+    // Transport and execution.
+    var driver = DriverChoice.auto
+    var usesTLS = false
+    var sources = 1
+    var cpus: [Int] = []
+    var headers: [String] = []
+    var user: String?
+    var pid: Int?
+    var cgroup: String?
+
+    // Options of `verify`.
+    var needletail: String?
+    var launcher: String?
+    var only: [String] = []
+    var isSmoke = false
+
+    // Output.
+    var isJSON = false
+    var isVerbose = false
+    var htmlPath: String?
+    var isQuiet = false
+    var label = ""
+
+    var target: String { "\(host.contains(":") ? "[\(host)]" : host):\(port)" }
+    var sockets: Int { (listeners + (http2Streams ?? 1) - 1) / (http2Streams ?? 1) }
+    /// Whether the run writes events for listeners.
+    var publishes: Bool { command == .push || command == .busy || command == .drops }
+    var startsNode: Bool { command == .verify || command == .storm }
+    var keyPath: String { path ?? "/\(table)/key/\(RequestTemplate.keyPlaceholder)" }
+    var listenPath: String {
+        subscribePath ?? (command == .hold ? path : nil)
+            ?? "/\(table)/subscribe/\(RequestTemplate.keyPlaceholder)"
+    }
+
+    /// Publishes events as messages, which are not stored.
+    mutating func useMessages() {
+        sendsMessages = true
+        publishPath = publishPath ?? "/\(table)/publish/\(RequestTemplate.keyPlaceholder)"
+        publishMethod = "POST"
+    }
+
+    /// One topic with 64 writes in flight. One connection gives them an order, so that the last
+    /// value is known.
+    mutating func useBusyTopic(except given: Set<String> = []) {
+        keys = 1
+        if !given.contains("connections") { connections = 1 }
+        if !given.contains("pipeline") { pipeline = max(64 / connections, 1) }
+        size = given.contains("size") ? max(size, Stamp.byteCount) : 200
+        if !given.contains("drain") { drainMs = max(drainMs, 10_000) }
+    }
+
+    /// Appends events to logs and follows them, unless other paths were given.
+    mutating func useLogs() {
+        let key = RequestTemplate.keyPlaceholder
+        followsLog = true
+        subscribePath = subscribePath ?? "/\(table)/subscribe/\(key)?from=end"
+        guard publishPath == nil else { return }
+        publishPath = "/\(table)/append/\(key)"
+        publishMethod = "POST"
+    }
+}

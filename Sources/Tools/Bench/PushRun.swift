@@ -1,0 +1,205 @@
+import Glibc
+import Machine
+import Synchronization
+
+/// Runs `push`, `busy`, `drops` and `hold`. All open listening streams, and all but `hold` write.
+struct PushRun {
+    let settings: Settings
+    let peer: Peer
+    let maker: DriverMaker
+    let headers: [String]
+
+    static let pollUs: UInt32 = 2_000
+
+    /// `whenOpen` runs between opening the streams and the first write.
+    func report(whenOpen: () -> Void = {}) throws(RunError) -> Report {
+        let isPush = settings.publishes
+        let before = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+        let log = isPush ? EventLog.make(run: runNumber, keys: settings.keys) : nil
+        let control = unsafe RequestRun.control()
+        defer { unsafe control.deallocate() }
+        var listeners = unsafe try open(log, control)
+        let held = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+        var report = Report(
+            command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
+            label: settings.label)
+        report.conditions = conditions
+        whenOpen()
+        let idle =
+            isPush
+            ? unsafe try push(&listeners, log, control, before, &report)
+            : unsafe hold(&listeners, control, before, &report)
+        guard settings.command != .busy else { return report }
+        let connected = listeners.merged().connected
+        report.add(held: idle, before: before, listeners: connected)
+        report.add(opened: held, before: before, listeners: connected)
+        return report
+    }
+
+    /// Starts the listening threads, and returns when their streams are open.
+    func open(
+        _ log: EventLog?, _ control: UnsafeMutablePointer<RunControl>
+    ) throws(RunError) -> Listeners {
+        var listeners: Listeners
+        do throws(SystemError) {
+            listeners = unsafe try Listeners.start(
+                plans: plans(), peer: peer, log: log, request: subscription, cpus: settings.cpus,
+                control: control)
+        } catch {
+            throw RunError("\(error)")
+        }
+        var progress = Progress(settings)
+        while unsafe control.pointee.ready.load(ordering: .acquiring) < settings.threads {
+            progress.show("opening", listeners.progress, of: settings.listeners, "streams")
+            usleep(Self.pollUs)
+        }
+        progress.clear()
+        if let failure = listeners.failure {
+            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            listeners.join()
+            throw RunError(failure)
+        }
+        guard listeners.connectedSoFar > 0 else {
+            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            listeners.join()
+            throw RunError(
+                "no stream was answered with \(subscription.status): is \(subscription.path) the path, and is a "
+                    + "--user or a --header needed?")
+        }
+        return listeners
+    }
+
+    /// Writes the events. Returns the server's resource usage after the warm-up.
+    private func push(
+        _ listeners: inout Listeners, _ log: EventLog?, _ control: UnsafeMutablePointer<RunControl>,
+        _ before: ServerFigures, _ report: inout Report
+    ) throws(RunError) -> ServerFigures {
+        var texts = RequestTexts(settings: settings, headers: headers)
+        texts.isStamped = true
+        let run = RequestRun(settings: settings, peer: peer, maker: maker, headers: headers)
+        let plans = (0..<settings.writers).map { thread in
+            var plan = run.plan(thread: thread)
+            plan.threads = settings.writers
+            plan.pacingThreads = settings.isFlood ? nil : settings.threads
+            plan.connections = RequestRun.share(settings.connections, thread, settings.writers)
+            return plan
+        }
+        unsafe control.pointee.ready.store(0, ordering: .releasing)
+        var senders = unsafe try run.start(plans, texts, log, control)
+        if let failure = senders.failure {
+            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            senders.join()
+            listeners.join()
+            throw RunError(failure)
+        }
+        var watch = unsafe Watch(settings: settings, startNs: RequestRun.begin(control))
+        unsafe watch.follow(control, threads: settings.writers) { listeners.progress }
+        senders.join()
+        listeners.join()
+        if let failure = senders.failure { throw RunError(failure) }
+        let sent = senders.merged()
+        let heard = listeners.merged()
+        report.add(heard, log: log, listeners: listeners, settings: settings)
+        report.add(sent, settings: settings)
+        // A busy topic's events may be long under way, so its time is divided by what arrived in it.
+        let done = settings.command == .busy ? watch.done : heard.deliveries
+        let seconds = settings.command == .busy ? watch.seconds : Double(settings.durationMs) / 1000
+        report.add("delivery_rate", Double(done) / max(seconds, 0.001), .perSecond, "deliveries")
+        report.add(server: watch, before: before, each: (done, "a delivery"))
+        report.addGenerator(senders, sent, settings: settings, watch: watch)
+        report.addListening(heard, busiest: listeners.busiest)
+        if let log, log.count + settings.pipeline >= EventLog.eventsMax {
+            report.cautions.append(
+                "only \(EventLog.eventsMax) events can be followed: shorten the run")
+        }
+        return watch.first
+    }
+
+    /// Holds the streams open. Returns the server's resource usage after they have idled through
+    /// the warm-up.
+    private func hold(
+        _ listeners: inout Listeners, _ control: UnsafeMutablePointer<RunControl>,
+        _ before: ServerFigures, _ report: inout Report
+    ) -> ServerFigures {
+        let startNs = unsafe RequestRun.begin(control)
+        var watch = Watch(settings: settings, startNs: startNs)
+        unsafe watch.follow(control, threads: settings.threads) { listeners.progress }
+        listeners.join()
+        let heard = listeners.merged()
+        report.add("seconds", watch.seconds, .seconds, "measured")
+        report.addStreams(heard, asked: settings.listeners)
+        report.add(server: watch, before: before, each: (0, ""))
+        report.addListening(heard, busiest: listeners.busiest)
+        report.addStrangers(watch)
+        return watch.first
+    }
+
+    // MARK: Plans
+
+    private func plans() -> [ListenerLoop.Plan] {
+        (0..<settings.threads).map { thread in
+            var plan = ListenerLoop.Plan()
+            plan.thread = thread
+            plan.threads = settings.threads
+            plan.listeners = RequestRun.share(settings.listeners, thread, settings.threads)
+            plan.keys = settings.keys
+            plan.warmupNs = UInt64(settings.warmupMs) * 1_000_000
+            plan.durationNs = UInt64(settings.durationMs) * 1_000_000
+            plan.drainNs = UInt64(settings.drainMs) * 1_000_000
+            plan.staleNs = UInt64(settings.staleMs) * 1_000_000
+            plan.writers = settings.publishes ? settings.writers : 0
+            plan.isWebSocket = settings.isWebSocket
+            plan.usesTLS = settings.usesTLS
+            plan.isBusy = settings.command == .busy
+            plan.stoppedFrom = settings.listeners - settings.stopped
+            plan.http2Streams = settings.http2Streams
+            plan.followsLog = settings.followsLog
+            plan.outageNs = settings.command == .drops ? UInt64(settings.outageMs) * 1_000_000 : 0
+            plan.isStorm = settings.command == .storm
+            return plan
+        }
+    }
+
+    private var subscription: SubscriptionText {
+        SubscriptionText(
+            path: settings.listenPath,
+            host: settings.target, headers: headers, isWebSocket: settings.isWebSocket,
+            isHTTP2: settings.http2Streams != nil, usesTLS: settings.usesTLS)
+    }
+
+    /// Distinguishes this run's events from those of the previous run; it need not be secret.
+    private var runNumber: UInt32 {
+        UInt32(truncatingIfNeeded: WallClock.nowNs() >> 20) ^ UInt32(bitPattern: getpid())
+    }
+
+    var conditions: [String] {
+        var words = ["\(settings.listeners) listeners", "\(settings.threads) threads"]
+        if settings.isWebSocket { words.append("WebSocket") }
+        if let streams = settings.http2Streams { words.append("HTTP/2, \(streams) on a socket") }
+        if settings.usesTLS { words.append("TLS") }
+        if settings.followsLog { words.append("logs") }
+        if settings.sendsMessages { words.append("messages") }
+        if settings.command == .drops {
+            words.append("outages of \(Cells.decimals(Double(settings.outageMs) / 1000, 1)) s")
+        }
+        if settings.stopped > 0 { words.append("\(settings.stopped) of them stop reading") }
+        if settings.sources > 1 { words.append("\(settings.sources) source addresses") }
+        if settings.command == .busy {
+            words.append(
+                "\(settings.connections * settings.pipeline) writes of \(settings.size) B in flight"
+            )
+            words.append(settings.isFlood ? "flood" : "paced")
+        } else if settings.publishes {
+            words.append(
+                "\(Cells.decimals(settings.rate ?? 0, 1)) events/s (\(settings.arrivals.rawValue)) "
+                    + "over \(settings.connections) connections of \(settings.writers) threads")
+            words.append("\(settings.keys) keys (\(settings.distribution.rawValue))")
+            words.append("values of \(settings.size) B")
+        }
+        guard settings.command != .storm else { return words }
+        words.append(
+            "\(Cells.decimals(Double(settings.durationMs) / 1000, 1)) s after "
+                + "\(Cells.decimals(Double(settings.warmupMs) / 1000, 1)) s of warm-up")
+        return words
+    }
+}

@@ -1,0 +1,78 @@
+/// The result of a run in one sentence.
+extension Report {
+    /// A server whose own memory grows less in the second half of a run has reached its level.
+    private static let flatBytesMax = 4.0 * 1024 * 1024
+
+    var answer: String {
+        guard !cautions.contains(Self.onlyFailures) else { return "No request succeeded." }
+        return result + (faults.isEmpty ? "." : "; but \(faults.joined(separator: ", ")).")
+    }
+
+    /// The work that was lost.
+    var faults: [String] {
+        let unanswered = count("requests") - count("replies_2xx")
+        let unaccepted = count("publish_requests") - count("publish_replies_2xx")
+        let counts: [(Double, String)] = [
+            (unanswered, "requests failed"),
+            // A flood is meant to meet refusals.
+            (command == "busy" ? 0 : unaccepted, "writes were not accepted"),
+            (count("missed"), "deliveries were missed"), (count("duplicates"), "came twice"),
+            (count("out_of_order"), "came out of order"),
+            (count("behind_at_end"), "listeners did not end at the last value"),
+            (count("quiet_lost"), "of the quiet topic's events were lost"),
+            (count("get_failed") + count("others_failed"), "GETs of other clients failed"),
+        ]
+        return counts.filter { $0.0 > 0 }.map { "\(Cells.value($0.0, .count)) \($0.1)" }
+    }
+
+    private var result: String {
+        let arrived = Cells.share(count("arrived"))
+        switch command {
+        case "hold":
+            let each = figure("server.own_a_stream").map {
+                ", at \(Cells.value($0, .bytes)) each without the kernel's memory"
+            }
+            return "\(number("streams_at_end")) streams stayed open" + (each ?? "")
+        case "drops":
+            return "\(arrived) of the events arrived, through \(number("outages")) outages"
+        case "storm":
+            guard let ms = figure("last_live") else {
+                return "Only \(number("live_again")) listeners came back"
+            }
+            return "\(number("live_again")) listeners were live again after \(Cells.span(ms * 1e6))"
+        case "busy": return "\(arrived) arrived: " + busyResult
+        case "push":
+            guard latency("delivery") != nil else { return "No event arrived" }
+            let stopped = count("stopped.listeners")
+            let reading = Cells.value(count("streams") - stopped, .count)
+            return "\(arrived) of the events reached \(reading) listeners, "
+                + "99 % of them within \(p99("delivery"))"
+                + (stopped > 0
+                    ? ", beside \(number("stopped.listeners")) that stopped reading" : "")
+        default:
+            guard let name = latencies.first?.name else { return "Nothing was measured" }
+            let what = name == "latency" ? "them" : "the \(name)s"
+            return "\(number("rate")) replies a second, 99 % of \(what) within \(p99(name))"
+        }
+    }
+
+    var busyResult: String {
+        var text = "\(number("delivery_rate")) deliveries a second"
+        if figure("server.cpu_delivery") != nil {
+            text += " at \(number("server.cpu_delivery")) ns each"
+        }
+        let refused = count("publish_replies_4xx") + count("publish_replies_5xx")
+        if refused > 0 { text += ", \(Cells.value(refused, .count)) writes refused" }
+        text += ", p99 of a quiet topic \(p99("quiet topic")) and of a GET \(p99("GET"))"
+        guard let grown = figure("server.own_grown") else { return text }
+        return text
+            + (grown < Self.flatBytesMax
+                ? ", memory flat" : ", memory grew by \(Cells.value(grown, .bytes))")
+    }
+
+    private func number(_ name: String) -> String { Cells.value(count(name).rounded(), .count) }
+
+    private func p99(_ name: String) -> String {
+        latency(name)?["p99"].map { Cells.span(Double($0)) } ?? "unknown"
+    }
+}

@@ -1,0 +1,171 @@
+import CMachine
+import Glibc
+import Machine
+import Synchronization
+
+/// Runs on the main thread during a measurement. Shows progress, and samples the server's usage
+/// when the measured period begins and ends.
+struct Watch {
+    private(set) var first = ServerFigures()
+    private(set) var middle: ServerFigures?
+    private(set) var last = ServerFigures()
+    private(set) var seconds = 0.0
+    /// The progress between `first` and `last`.
+    private(set) var done: UInt64 = 0
+    /// The CPU seconds used by all processes other than this one and the server.
+    private(set) var strangersSeconds: Double?
+
+    private let settings: Settings
+    private let fromNs: UInt64
+    private var line: Progress
+
+    private static let pollUs: UInt32 = 20_000
+    private static let showEveryNs: UInt64 = 500_000_000
+
+    init(settings: Settings, startNs: UInt64) {
+        self.settings = settings
+        fromNs = startNs + UInt64(settings.warmupMs) * 1_000_000
+        line = Progress(settings)
+    }
+
+    /// Returns when all senders are done.
+    mutating func follow(
+        _ control: UnsafeMutablePointer<RunControl>, threads: Int, progress: () -> UInt64
+    ) {
+        let untilNs =
+            settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
+        var beganNs: UInt64?
+        var busyAtStart = 0.0
+        var hasLast = false
+        var shownNs: UInt64 = 0
+        var shownCount: UInt64 = 0
+        while true {
+            let nowNs = Clock.monotonicNs()
+            let isDone = unsafe control.pointee.sendersDone.load(ordering: .acquiring) >= threads
+            if beganNs == nil, nowNs >= fromNs {
+                first = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+                busyAtStart = strangers(first)
+                beganNs = nowNs
+                done = progress()
+            }
+            if middle == nil, nowNs >= fromNs + (untilNs - fromNs) / 2 {
+                middle = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+            }
+            if !hasLast, nowNs >= untilNs || isDone {
+                last = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
+                seconds = Double(nowNs - (beganNs ?? nowNs)) / 1e9
+                if settings.pid != nil { strangersSeconds = strangers(last) - busyAtStart }
+                done = progress() &- done
+                hasLast = true
+            }
+            if isDone { break }
+            if Interrupt.hasCome {
+                unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+            }
+            if nowNs > shownNs + Self.showEveryNs {
+                let count = progress()
+                let rate = Double(count &- shownCount) * 1e9 / Double(nowNs - shownNs)
+                show(nowNs, shownNs == 0 ? 0 : rate)
+                shownNs = nowNs
+                shownCount = count
+            }
+            usleep(Self.pollUs)
+        }
+        line.clear()
+    }
+
+    private mutating func show(_ nowNs: UInt64, _ rate: Double) {
+        let speed = Cells.value(rate.rounded(), .perSecond)
+        guard nowNs >= fromNs else { return line.show("warming up, \(speed)") }
+        let seconds = (nowNs - fromNs) / 1_000_000_000
+        guard settings.requests == nil else { return line.show("\(seconds) s, \(speed)") }
+        line.show("measuring", seconds, of: (settings.durationMs + 999) / 1000, "s, \(speed)")
+    }
+
+    /// The machine's busy CPU seconds, minus those of this process and the server.
+    private func strangers(_ server: ServerFigures) -> Double {
+        guard settings.pid != nil, let stat = FileBytes.text("/proc/stat"),
+            let line = stat.split(separator: "\n").first
+        else { return 0 }
+        let ticks = line.split(separator: " ").dropFirst().compactMap { Double($0) }
+        guard ticks.count >= 8 else { return 0 }
+        // user nice system (idle iowait) irq softirq steal
+        let busy = ticks[0] + ticks[1] + ticks[2] + ticks[5] + ticks[6] + ticks[7]
+        var own = timespec()
+        unsafe clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &own)
+        let servers = Double((server.userNs ?? 0) + (server.systemNs ?? 0)) / 1e9
+        return busy / Double(max(sysconf(Int32(_SC_CLK_TCK)), 1)) - servers
+            - Double(own.tv_sec) - Double(own.tv_nsec) / 1e9
+    }
+}
+
+/// One line on stderr that says how far a run is. Only a terminal gets it.
+struct Progress {
+    private let command: String
+    private let isShown: Bool
+    private var shownNs: UInt64 = 0
+
+    private static let showEveryNs: UInt64 = 100_000_000
+    private static let barColumns = 20
+    /// Returns to the start of the line and erases it.
+    private static let erase = "\r\u{1B}[K"
+
+    init(_ settings: Settings) {
+        command = settings.command.rawValue
+        isShown = !settings.isQuiet && isatty(2) == 1
+    }
+
+    mutating func show(_ text: @autoclosure () -> String) {
+        guard isShown, Clock.monotonicNs() >= shownNs + Self.showEveryNs else { return }
+        shownNs = Clock.monotonicNs()
+        Output.error("\(Self.erase)\(command): \(text())")
+    }
+
+    mutating func show(_ step: String, _ done: UInt64, of all: Int, _ unit: String) {
+        show("\(step) \(Self.bar(min(Int(done), all), of: all)) \(unit)")
+    }
+
+    func clear() {
+        if shownNs > 0 { Output.error(Self.erase) }
+    }
+
+    static func bar(_ done: Int, of all: Int) -> String {
+        let full = done * barColumns / max(all, 1)
+        let bar =
+            String(repeating: "#", count: full) + String(repeating: ".", count: barColumns - full)
+        return
+            "[\(bar)] \(Cells.value(Double(done), .count)) of \(Cells.value(Double(all), .count))"
+    }
+}
+
+/// The first Control-C ends the measurement and reports the results so far. The second ends the
+/// process.
+enum Interrupt {
+    private static let flag = Atomic<Bool>(false)
+
+    static var hasCome: Bool { flag.load(ordering: .relaxed) }
+
+    static func listen() {
+        signal(SIGINT) { _ in
+            Interrupt.flag.store(true, ordering: .relaxed)
+            signal(SIGINT, SIG_DFL)
+        }
+    }
+}
+
+/// Writes text to stdout and stderr.
+enum Output {
+    static func error(_ text: String) { FileBytes.write(Array(text.utf8), to: 2) }
+
+    static func print(_ text: String) { FileBytes.write(Array(text.utf8), to: 1) }
+
+    /// Creates or replaces a file.
+    static func save(_ text: String, at path: String) throws(RunError) {
+        let fd = unsafe open(path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o644)
+        defer { if fd >= 0 { close(fd) } }
+        guard fd >= 0, FileBytes.write(Array(text.utf8), to: fd) else {
+            throw RunError(
+                "\(SystemError("write \(path)", errno, hint: "give --html another path"))")
+        }
+    }
+}

@@ -1,0 +1,164 @@
+/// One performance promise: the figure that decides PASS or FAIL, and our own stricter aim.
+struct Promise: Sendable {
+    enum Unit: String, Sendable { case bytes, ms, percent }
+
+    let name: String
+    /// `{listeners}` stands for their number.
+    let words: String
+    /// The most that passes, in `unit`; of a percentage, the least. If it is nil, only the
+    /// workload must be complete.
+    let promised: Double?
+    /// Shown beside the promise, and never judged.
+    let ours: Double
+    let unit: Unit
+    var listeners = 0
+
+    var says: String {
+        words.split(separator: " ")
+            .map { $0 == "{listeners}" ? Cells.value(Double(listeners), .count) : String($0) }
+            .joined(separator: " ")
+    }
+
+    /// The number of records in the canonical workload. The memory and disk promises refer to it.
+    static let records = 100_000
+    static let stormListeners = 15_000
+    /// The node's own memory for a listener with TLS and HTTP/2 on a socket of its own.
+    /// Nine tenths of it are OpenSSL's and nghttp2's.
+    static let browserBytesMax = 26_500.0
+
+    static let table: [Promise] = [
+        Promise(
+            name: "memory", words: "resident memory with all records",
+            promised: 350e6, ours: 60e6, unit: .bytes),
+        Promise(
+            name: "disk", words: "files after a snapshot and a stop", promised: 30e6,
+            ours: 12e6, unit: .bytes),
+        Promise(
+            name: "restart", words: "from start to ready, median of three", promised: 1000,
+            ours: 400, unit: .ms),
+        Promise(
+            name: "get", words: "GET p99 at 500 requests/s", promised: 20, ours: 1,
+            unit: .ms),
+        Promise(
+            name: "push-one", words: "push p99, 1 listener, 300 inserts/s", promised: 5, ours: 1,
+            unit: .ms),
+        Promise(
+            name: "push", words: "push p99, {listeners} listeners, 300 inserts/s",
+            promised: 5, ours: 1, unit: .ms, listeners: 5_000),
+        Promise(
+            name: "broadcast", words: "one write reaches all {listeners} listeners",
+            promised: nil, ours: 200, unit: .ms, listeners: 5_000),
+        Promise(
+            name: "busy", words: "a busy topic reaches {listeners} listeners", promised: 100,
+            ours: 100, unit: .percent, listeners: 1_000),
+        Promise(
+            name: "drops", words: "log entries that arrive despite outages", promised: 100,
+            ours: 100, unit: .percent, listeners: 1_000),
+        Promise(
+            name: "drops-key", words: "listeners that end at the true state", promised: 100,
+            ours: 100, unit: .percent, listeners: 1_000),
+        Promise(
+            name: "storm", words: "{listeners} listeners live again after /ready", promised: 5000,
+            ours: 2000, unit: .ms, listeners: stormListeners),
+        Promise(
+            name: "browsers", words: "push p99, {listeners} with TLS and HTTP/2", promised: 5,
+            ours: 1, unit: .ms, listeners: 5_000),
+    ]
+}
+
+/// The measured result for each promise.
+struct Verdicts {
+    struct Line {
+        let promise: Promise
+        /// nil when it could not be measured; then `remark` says why.
+        let measured: Double?
+        var remark: String
+
+        /// False if part of the workload was lost or skipped. The promise then counts as not kept.
+        let isWhole: Bool
+        /// The machine allowed fewer listeners than the promise names, so the line can't pass.
+        var isPartial = false
+        /// The latencies behind the figure, for charts.
+        var latencies: [Report.Latency] = []
+    }
+
+    var conditions: [String] = []
+    var lines: [Line] = []
+
+    /// False in a smoke run: its workload is too small for the figures to mean anything.
+    var judgesFigures = true
+
+    var hold: Bool { !lines.isEmpty && lines.allSatisfy(holds) }
+
+    func holds(_ line: Line) -> Bool {
+        guard let measured = line.measured, line.isWhole else { return false }
+        guard let promised = promised(line) else { return true }
+        return line.promise.unit == .percent ? measured >= promised : measured <= promised
+    }
+
+    func promised(_ line: Line) -> Double? { judgesFigures ? line.promise.promised : nil }
+
+    func word(_ line: Line) -> String {
+        !holds(line) ? "FAIL" : !judgesFigures ? "ran" : line.isPartial ? "PART" : "PASS"
+    }
+
+    func count(_ word: String) -> Int { lines.count { self.word($0) == word } }
+
+    // MARK: Printing
+
+    var answer: String {
+        let failed = count("FAIL")
+        if judgesFigures {
+            let words = failed > 0 ? "misses \(failed)" : "keeps \(count("PASS"))"
+            return "This machine \(words) of \(lines.count) promises."
+        }
+        let words = failed > 0 ? "failed in \(failed) of \(lines.count) lines" : "lost no work"
+        return "This small smoke run \(words). It says nothing about the promises."
+    }
+
+    var table: String {
+        var text = conditions.joined(separator: ", ") + "\n\n"
+        text += Cells.left("target", 53) + Cells.right("promised", 10) + Cells.right("our aim", 10)
+        text += Cells.right("measured", 12) + "\n"
+        for line in lines {
+            let promise = line.promise
+            text += Cells.left(Cells.left(promise.name, 11) + promise.says, 53)
+            text += Cells.right(promised(line).map { Self.value($0, promise.unit) } ?? "-", 10)
+            text += Cells.right(judgesFigures ? Self.value(promise.ours, promise.unit) : "-", 10)
+            text += Cells.right(line.measured.map { Self.value($0, promise.unit) } ?? "-", 12)
+            text += "  " + word(line)
+            text += line.remark.isEmpty ? "\n" : "  \(line.remark)\n"
+        }
+        guard judgesFigures else { return text }
+        text += "\n\(count("PASS")) passed, \(count("FAIL")) failed"
+        return text + (count("PART") > 0 ? ", \(count("PART")) measured in part\n" : "\n")
+    }
+
+    static func value(_ value: Double, _ unit: Promise.Unit) -> String {
+        switch unit {
+        case .bytes: Cells.decimals(value / 1e6, value < 100e6 ? 1 : 0) + " MB"
+        case .ms: Cells.decimals(value, value < 10 ? 2 : 0) + " ms"
+        case .percent: Cells.share(value)
+        }
+    }
+
+    var json: JSONValue {
+        let lines = lines.map { line in
+            JSONValue.object([
+                ("target", .string(line.promise.name)), ("says", .string(line.promise.says)),
+                ("unit", .string(line.promise.unit.rawValue)),
+                ("promised", line.promise.promised.map { .number($0) } ?? .null),
+                ("ours", .number(line.promise.ours)),
+                ("measured", line.measured.map { .number($0) } ?? .null),
+                ("holds", .bool(holds(line))), ("partial", .bool(line.isPartial)),
+                ("remark", .string(line.remark)),
+            ])
+        }
+        return .object([
+            ("tool", .string("needletail-bench")), ("format", .number(1)),
+            ("command", .string("verify")),
+            ("conditions", .array(conditions.map { .string($0) })), ("lines", .array(lines)),
+            ("holds", .bool(hold)),
+        ])
+    }
+}

@@ -1,0 +1,78 @@
+import Testing
+
+@testable import Outbox
+
+/// Each call is "VERB TOPIC", and its number is its place, from 1.
+private func batch(_ calls: String...) -> Batch {
+    Batch(
+        calls.enumerated().map { place, call in
+            let words = call.split(separator: " ")
+            return OutboxRow(
+                number: UInt64(place + 1), verb: String(words[0]), topic: Array(words[1].utf8),
+                value: words[0] == "delete" ? [] : Array("1".utf8))
+        })
+}
+
+private func applied(_ count: Int) -> RunResult {
+    var result = RunResult()
+    result.failures = Array(repeating: nil, count: count)
+    return result
+}
+
+private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(\.number) } }
+
+@Suite("The outbox's reader") struct OutboxTests {
+    @Test func `a key's calls keep their order, and one that waits holds no other up`() {
+        var batch = batch("put t/a", "append t/b", "delete t/a", "publish t/a", "append t/b")
+        #expect(numbers(batch.nextRound) == [[1, 3], [2, 5]])
+        batch.finishRound([applied(1), RunResult(delay: "full")])
+        #expect(numbers(batch.nextRound) == [[3]])
+        batch.finishRound([applied(1)])
+        #expect(numbers(batch.nextRound) == [[4]])
+        batch.finishRound([applied(1)])
+        #expect(batch.isFinished && batch.settlement.finished == [1, 3, 4])
+        #expect(batch.settlement.delayed == [Array("t/b".utf8)])
+    }
+
+    @Test func `a batch does not both append to a log and delete it`() {
+        var batch = batch("append t/a", "delete t/a", "append t/a")
+        batch.finishRound([applied(1)])
+        #expect(batch.isFinished && batch.settlement.finished == [1])
+    }
+
+    @Test(arguments: ["put files/a", "put _accounts/a", "put admin/a", "put t/", "put t", "x t/a"])
+    func `a row that bypassed the functions fails`(call: String) {
+        #expect(batch(call).isFinished && batch(call).settlement.failures.count == 1)
+    }
+
+    @Test func `runs reach another node whole or not at all`() {
+        let runs = batch("put t/a", "delete t/a", "append t/b").nextRound
+        let bytes = CallRun.pack(runs, untilMs: 7)
+        #expect(CallRun.unpack(bytes).map { CallRun.pack($0.runs, untilMs: $0.untilMs) } == bytes)
+        for count in bytes.indices { #expect(CallRun.unpack(Array(bytes[..<count])) == nil) }
+    }
+
+    @Test func `every deadline is inside the lease, counted from the question`() {
+        var state = ReaderState()
+        #expect(state.deadline(at: 0) == nil)
+        let request = state.request(at: 1000, mayRead: true)
+        state.answered(request, askedMs: 1000, leaseLeftMs: 5000, isBehind: false)
+        #expect(state.deadline(at: 1000) == 3000)
+        #expect(state.deadline(at: 3500) == nil)
+        #expect(state.request(at: 3500, mayRead: false).leaseMs == 0)
+    }
+
+    @Test(arguments: [true, false])
+    func `only a member that makes no progress lets another try`(isInCluster: Bool) {
+        var (state, settlement) = (ReaderState(), Settlement())
+        settlement.delayed = [[]]
+        var resignedAtMs: UInt64?
+        for nowMs in stride(from: UInt64(0), to: 20_000, by: 100) where resignedAtMs == nil {
+            let request = state.request(at: nowMs, mayRead: true)
+            if request.leaseMs == 0 { resignedAtMs = nowMs }
+            state.answered(request, askedMs: nowMs, leaseLeftMs: request.leaseMs, isBehind: false)
+            if request.retries { state.finished(settlement, at: nowMs, isInCluster: isInCluster) }
+        }
+        #expect(isInCluster ? (10_000...13_000).contains(resignedAtMs ?? 0) : resignedAtMs == nil)
+    }
+}

@@ -1,0 +1,59 @@
+/// The JSON schemas of requests and replies.
+enum Schemas {
+    static let userName = #"{"type":"string","pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}"#
+
+    static func reference(_ name: String) -> String {
+        ##"{"$ref":"#/components/schemas/\##(name)"}"##
+    }
+
+    static let all: [(name: String, schema: String)] = [
+        (
+            "Record",
+            #"{"type":"object","required":["version","timestamp"],"properties":{"value":{"description":"Any JSON. Bytes that are not text are sent as base64, and `encoding` says so."},"version":{"type":"integer","minimum":1,"description":"1, 2, 3… for each key."},"timestamp":{"type":"integer","description":"The time of the last write, in milliseconds since 1970."},"owner":{"type":["string","null"],"description":"Who may change it; null for what a Redis client wrote without a user."},"expires_at":{"type":"integer","description":"When it expires, in milliseconds since 1970."},"encoding":{"const":"base64"},"type":{"const":"log","description":"The value describes a log: `count`, `bytes`, `first`, `last` and `closed`."},"offset":{"type":"string","description":"Where `from` is in the log."},"too_long":{"const":true,"description":"In place of a value that is too large to be shown as JSON."}}}"#
+        ),
+        (
+            "Records",
+            ##"{"type":"object","additionalProperties":{"$ref":"#/components/schemas/Record"}}"##
+        ),
+        (
+            "Value",
+            #"{"type":"object","required":["value"],"properties":{"value":{}},"additionalProperties":false}"#
+        ),
+        (
+            "Values",
+            #"{"type":"object","maxProperties":100000,"propertyNames":{"minLength":1,"maxLength":1024},"additionalProperties":{}}"#
+        ),
+        (
+            "Event",
+            ##"{"type":"object","required":["event","table","key"],"properties":{"event":{"enum":["Updated","Deleted","Expired","Evicted","Published","Appended","Closed"]},"offset":{"type":"string"},"table":{"type":"string"},"key":{"type":"string"},"initial":{"const":true},"version":{"type":"integer"},"value":{"description":"The `Record`; a message with its `value`, `timestamp` and `owner`; or the value of a log's entry."}}}"##
+        ),
+        (
+            "Table",
+            #"{"type":"object","required":["table","read","write","consistency","spread"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"}}}"#
+        ),
+        (
+            "TableRules",
+            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"table":{}},"additionalProperties":false}"#
+        ),
+        (
+            "Secret",
+            #"{"type":"object","required":["secret"],"properties":{"secret":{"type":"string","minLength":1,"maxLength":1024}},"additionalProperties":false}"#
+        ),
+        (
+            "Token",
+            #"{"type":"object","required":["token"],"properties":{"token":{"type":"string"},"status":{"type":"string"}}}"#
+        ),
+        (
+            "Stored",
+            #"{"type":"object","required":["stored"],"properties":{"stored":{"type":"integer"}}}"#
+        ),
+        (
+            "Message",
+            #"{"type":"object","required":["message"],"properties":{"message":{"type":"string"}}}"#
+        ),
+        (
+            "Error",
+            #"{"type":"object","required":["error"],"properties":{"error":{"type":"string","description":"One sentence."}}}"#
+        ),
+    ]
+}

@@ -1,0 +1,197 @@
+import Cluster
+import Keyspace
+
+/// The disk of a simulated node: its journal, in order, and how much of the journal is synced.
+struct SimulatedRecords: Records {
+    enum Item {
+        case merged(Entry)
+        case own(Entry)
+        case epoch(UInt32)
+        case cursor(Origin, Cursor)
+        case stored(Mark, UInt64)
+        case horizon(Stamp)
+        case synced(Replica.SyncPoint)
+        case left(Origin)
+        case relay(Bool)
+        case new
+        case joined(Stamp)
+    }
+
+    private(set) var items: [Item] = []
+    private(set) var synced = 0
+    private(set) var records: [[UInt8]: Entry] = [:]
+    var living: [[UInt8]: Entry] { records.filter { !$0.value.isTombstone } }
+    /// Merges by arrival order instead of by stamp, to test that the trial notices.
+    var mergesByArrival = false
+
+    private func lacks(_ entry: Entry) -> Bool {
+        records[entry.key].map { $0.stamp < entry.stamp || mergesByArrival } ?? true
+    }
+
+    mutating func merge(_ entry: Entry) {
+        if take(entry) { items.append(.merged(entry)) }
+    }
+
+    @discardableResult private mutating func take(_ entry: Entry) -> Bool {
+        guard lacks(entry) else { return false }
+        if entry.isSplice, records[entry.key]?.stamp != entry.base { return false }
+        records[entry.key] = entry.whole
+        return true
+    }
+
+    mutating func commit(_ entry: Entry) {
+        items.append(.own(entry))
+        take(entry)
+    }
+    mutating func keep(_ cursor: Cursor, of origin: Origin) {
+        items.append(.cursor(origin, cursor))
+    }
+    mutating func dropCursor(of origin: Origin) { items.append(.left(origin)) }
+    mutating func keepRelay(_ isOwed: Bool) { items.append(.relay(isOwed)) }
+    // These nodes never get a map.
+    func group(of entry: Entry, under map: Placement) -> Int? { nil }
+    func keep(_ inventory: Inventory) {}
+    mutating func keepNew() { items.append(.new) }
+    mutating func keepJoined(complete: Stamp) { items.append(.joined(complete)) }
+    mutating func keepStored(_ mark: Mark, sequence: UInt64) {
+        items.append(.stored(mark, sequence))
+    }
+    mutating func keep(_ point: Replica.SyncPoint) { items.append(.synced(point)) }
+
+    func entries(after stamp: Stamp) -> [Entry] {
+        records.values.filter { $0.stamp > stamp }.sorted {
+            ($0.stamp, $0.key[0]) < ($1.stamp, $1.key[0])
+        }
+    }
+
+    mutating func dropTombstones(upTo stamp: Stamp) {
+        items.append(.horizon(stamp))
+        records = records.filter { !$0.value.isTombstone || $0.value.stamp > stamp }
+    }
+
+    mutating func sync(_ count: Int) { synced = max(synced, count) }
+    var count: Int { items.count }
+
+    /// The origins that this node still reads, according to its synced journal.
+    var followed: Set<Origin> {
+        var origins: Set<Origin> = []
+        for item in items[..<synced] {
+            if case .cursor(let origin, _) = item { origins.insert(origin) }
+            if case .left(let origin) = item { origins.remove(origin) }
+        }
+        return origins
+    }
+
+    /// The keys that this node has spliced since its last sync began.
+    var splicedKeys: [[UInt8]] {
+        var keys: [[UInt8]] = []
+        for item in items.reversed() {
+            if case .synced = item { break }
+            if case .own(let entry) = item, entry.isSplice { keys.append(entry.key) }
+        }
+        return keys
+    }
+
+    /// Simulates a power cut: some or all unsynced items are lost.
+    mutating func crash(keeping extra: Int) {
+        items.removeLast(items.count - min(items.count, synced + extra))
+        synced = items.count
+        records = [:]
+        for item in items {
+            switch item {
+            case .merged(let entry), .own(let entry): take(entry)
+            case .horizon(let stamp):
+                records = records.filter { !$0.value.isTombstone || $0.value.stamp > stamp }
+            default: break
+            }
+        }
+    }
+
+    /// Begins an epoch, which is on disk before any other node sees it.
+    mutating func recover() -> (epoch: UInt32, Replica.Recovered) {
+        var found = Replica.Recovered()
+        var epoch: UInt32 = 0
+        var base: UInt64 = 0
+        for item in items {
+            switch item {
+            case .merged: break
+            case .left(let origin): found.cursors[origin] = nil
+            case .relay(let isOwed): found.owesRelay = isOwed
+            case .new: found.isNew = true
+            case .joined(let complete):
+                found.isNew = false
+                found.copied = complete
+            case .own(let entry): found.unstored.append(entry.whole)
+            case .epoch(let number):
+                epoch = number
+                base = 0
+            case .cursor(let origin, let cursor):
+                found.cursors[origin] = cursor
+            case .stored(let mark, let sequence):
+                if mark.position > base {
+                    found.unstored.removeFirst(
+                        min(found.unstored.count, Int(mark.position - base)))
+                }
+                base = max(base, mark.position)
+                found.stored = mark
+                found.storedSequence = sequence
+            case .horizon(let stamp): found.horizon = stamp
+            case .synced(let point): found.point = point
+            }
+        }
+        if found.isNew {
+            // Records of an interrupted copy may exist on this node alone.
+            if !found.cursors.isEmpty { found.owesRelay = true }
+            found.cursors = [:]
+        }
+        found.last = Mark(epoch, base + UInt64(found.unstored.count))
+        items.append(.epoch(epoch + 1))
+        synced = items.count
+        return (epoch + 1, found)
+    }
+}
+
+/// A simulated splice holds the stamp of its base, then the resulting value.
+extension Entry {
+    func splice(on base: Stamp) -> Entry {
+        var packer = Packer()
+        packer.put(base)
+        var splice = Entry(key: key, value: packer.bytes + value, stamp: stamp)
+        splice.isSplice = true
+        return splice
+    }
+
+    var base: Stamp {
+        var from = Unpacker(value)
+        return from.takeStamp()
+    }
+
+    var whole: Entry {
+        guard isSplice else { return self }
+        return Entry(key: key, value: Array(value[MemoryLayout<Stamp>.size...]), stamp: stamp)
+    }
+}
+
+/// A subject of the simulated engine. An append names the sequence that it expects, and trimming
+/// removes the oldest messages.
+struct SimulatedSubject<Message> {
+    private(set) var messages: [(sequence: UInt64, previous: UInt64, message: Message)] = []
+    private(set) var last: UInt64 = 0
+
+    mutating func append(_ message: Message, expecting: UInt64) -> Appended {
+        guard expecting == last else { return .refused(last: last) }
+        // Skip some sequences, as if other subjects of the stream had used them.
+        last += expecting % 3 + 1
+        messages.append((last, expecting, message))
+        return .stored(last)
+    }
+
+    mutating func trim(through sequence: UInt64) {
+        messages.removeAll { $0.sequence <= sequence }
+    }
+
+    /// The last message stays: it holds the sequence.
+    mutating func trim(to count: Int) {
+        messages.removeFirst(max(0, messages.count - max(1, count)))
+    }
+}

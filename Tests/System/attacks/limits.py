@@ -1,0 +1,414 @@
+#!/usr/bin/env python3
+"""No command and no route takes more than its share of the node.
+
+An ordinary account sends each command of COMMAND DOCS and each route of /openapi.json, so a new row is tested
+from its first day. Each goes against a large value of each type that has a listener: alone, a hundred times in a
+MULTI or a pipeline, and with very many words. Every case must keep the node within three bounds: its memory, the
+processor time for which others wait, and the bytes journaled.
+
+A word chooses commands or routes, such as `expire` or `patch`. The bound on time is for a release build.
+"""
+import itertools
+import pathlib
+import re
+import select
+import sys
+import tempfile
+import time
+from contextlib import contextmanager
+from functools import partial
+
+sys.path[0] += "/.."
+from attacks.socket_talk import frame
+from harness import Failure, channels
+from harness.http1 import Connection, request
+from harness.listeners import UPGRADE
+from harness.node import Node
+from harness.resp import Redis
+from harness.run import Case, binary, main
+
+MB = 1 << 20
+VALUE_BYTES = 4 * MB
+MEMBERS = 50_000
+OPTIONS = ["--max-memory", "96MiB", "--client-memory", "64MiB", "--quota-bytes", "64MiB", "--snapshot-after", "128MiB"]
+
+#: The two limits, and room for the code, the journal's buffers and the allocator.
+RESIDENT_BYTES_MAX = (96 + 64 + 64) * MB
+#: SECURITY.md promises it.
+STALL_S_MAX = 0.1
+#: A request that leaves the value as it was, and makes no other.
+JOURNAL_BYTES_MAX_UNCHANGED = 64 * 1024
+#: Any request or MULTI. A hundred copies of the value are far beyond it.
+JOURNAL_BYTES_MAX = 16 * VALUE_BYTES
+#: Each PATCH of a pipeline journals the whole new value, and snapshots shorten the journal meanwhile. At this
+#: length the node holds the user back (docs/reference/transactions.md). The write that crosses it still goes in.
+JOURNAL_LENGTH_MAX = (2 * 128 + 32 + 32) * MB + 2 * VALUE_BYTES
+PATIENCE_S = 60
+#: How often the words that may repeat are repeated. The first two counts are within the limits on words.
+REPEATS = [1000, 30_000, 300_000]
+
+TYPES = ["string", "json", "list", "hash", "set", "zset", "stream"]
+#: The large value, and where a command may put its result.
+KEY, TARGET = "large", "target"
+#: The costliest sensible words for an argument, by its keyword or its name. Any other argument is 1.
+WORDS = {
+    **dict.fromkeys(["key", "key1", "key2", "source", "sourcekey", "src"], [KEY]),
+    **dict.fromkeys(["destination", "destkey", "dst", "newkey", "STORE", "STOREDIST"], [TARGET]),
+    "start": [0], "stop": [-1], "end": [-1], "cursor": [0], "offset": [0], "index": [MEMBERS // 2],
+    "count": [1_000_000, -1_000_000], "min": ["-inf", "-"], "max": ["+inf", "+"], "pattern": ["*x*"],
+    "seconds": [100_000], "milliseconds": [100_000_000], "unix-time-seconds": [4_000_000_000],
+    "unix-time-milliseconds": [4_000_000_000_000], "radius": [20_000], "width": [40_000], "height": [40_000],
+    "pivot": ["absent"], "command-name": ["set"], "encoding": ["u8"], "type": ["string"], "protover": [3],
+    "group": ["g"], "consumer": ["c"], "last-id": [MEMBERS],
+}
+#: For commands whose documented arguments do not make a valid command, or only a cheap one.
+#: `…` repeats the two words before it.
+EXAMPLES = {
+    "replicaof": ["no one"], "slaveof": ["no one"],
+    "xadd": [f"{KEY} * f v …", f"{KEY} MAXLEN 0 * f v", f"{KEY} MINID ~ 49000 LIMIT 0 * f v"],
+    "xtrim": [f"{KEY} MAXLEN 0", f"{KEY} MINID ~ 49000 LIMIT 0"],
+    "xrange": [f"{KEY} - +"], "xrevrange": [f"{KEY} + -"], "xdel": [f"{KEY} 20000 40000 …"],
+    "xread": [f"STREAMS {KEY} 0", f"STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
+    "xreadgroup": [f"GROUP g c STREAMS {KEY} >", f"GROUP g c STREAMS {KEY} 0", f"GROUP g {'c' * 512} STREAMS {KEY} >",
+                   f"GROUP g c STREAMS {f'{KEY} ' * 1000}{'0 ' * 1000}"],
+    "xpending": [f"{KEY} g", f"{KEY} g - + 1000000", f"{KEY} g - + 1000000 c", f"{KEY} g IDLE 999999999 - + 1"],
+    "xclaim": [f"{KEY} g d 0 100 200 …"], "xautoclaim": [f"{KEY} g d 0 0 COUNT 1000000"],
+    "xinfo|stream": [KEY, f"{KEY} FULL COUNT 0"],
+}
+#: The worst logs, each with the requests that it makes costly. They are the row `logs`.
+WORST_LOGS = {
+    "stream of deleted entries": [
+        f"XCLAIM {KEY} g c 0 {'2 ' * 1000}", f"XREAD STREAMS {f'{KEY} ' * 1000}{'1 ' * 1000}", f"XRANGE {KEY} - +",
+        f"XREADGROUP GROUP g c STREAMS {KEY} 0", f"XINFO STREAM {KEY}", f"XSETID {KEY} {3 * MEMBERS}",
+        f"GET /default/key/{KEY}?from=-2", f"GET /default/log/{KEY}"],
+    "stream of many groups": [f"XINFO STREAM {KEY} FULL", f"XINFO GROUPS {KEY}", f"DUMP {KEY}"],
+    "stream with an entry of zeros": [f"GET /default/log/{KEY}", f"GET /default/log/{KEY} If-None-Match:*"],
+    "stream of line ends": [f"GET /default/log/{KEY}?offset=-1&live=sse"],
+}
+QUERIES = {("GET", "/subscribe"): f"?topic=default/{KEY}", ("GET", "/{table}/store"): f"?prefix={KEY}",
+           ("DELETE", "/{table}/keys"): f"?prefix={KEY}"}
+BODIES = {"PATCH": [{"b": 1}], "PUT": [{"value": 1}], "POST": [[KEY] * 100, {KEY: 1}]}
+
+
+def encoded(*words):
+    """Encodes each word once: some are repeated 300,000 times."""
+    bulks = {word: f"${len(str(word))}\r\n{word}\r\n" for word in set(words)}
+    return (f"*{len(words)}\r\n" + "".join(map(bulks.get, words))).encode()
+
+
+ENTRIES = b"".join(encoded("XADD", KEY, number + 1, "f", "v" * 60) for number in range(MEMBERS))
+
+
+def spellings(argument, repeats):
+    """Lists of words for one argument. The first is the plainest."""
+    if argument["type"] == "oneof":
+        found = [words for choice in argument["arguments"] for words in spellings(choice, repeats)]
+    elif argument["type"] == "block":
+        found = sequences(argument["arguments"], repeats)
+    elif argument["type"] == "pure-token":
+        found = [[]]
+    else:
+        found = [[word] for word in WORDS.get(argument.get("token")) or WORDS.get(argument["name"], [1])]
+    flags, token = argument.get("flags", []), [argument["token"]] if "token" in argument else []
+    if "multiple" in flags:
+        found = [(token + words) * repeats if "multiple_token" in flags else token + words * repeats for words in found]
+    else:
+        found = [token + words for words in found]
+    return [[]] + found if "optional" in flags else found
+
+
+def sequences(arguments, repeats, count=None):
+    """The plainest form of a list of arguments, then each form in which one argument differs from it."""
+    choices = [[[repeats]] if argument["name"] in ("numkeys", "numfields") else spellings(argument, repeats)
+               for argument in arguments]
+    plain = [some[0] for some in choices]
+    forms = [plain] + [plain[:at] + [other] + plain[at + 1:] for at, some in enumerate(choices) for other in some[1:]]
+    # Both ends of a range are of one kind.
+    forms.append([some[-1] if argument["name"] in ("min", "max") else some[0]
+                  for argument, some in zip(arguments, choices)])
+    forms = [form for at, form in enumerate(forms) if form not in forms[:at]]
+    return [list(itertools.chain(*form)) for form in forms[:count]]
+
+
+class Arena:
+    """A node with a large value of each type, and the instruments that watch it."""
+
+    def __init__(self, home):
+        self.node = Node(binary(), tempfile.mkdtemp(dir=home) + "/data", *OPTIONS, shards=2,
+                         env={"ADMIN_PASSWORD": "a secret of the tests", **channels.APP}).wait_ready()
+        self.proc = pathlib.Path(f"/proc/{self.node.process.pid}")
+        self.shards = [task for task in self.proc.glob("task/*") if (task / "comm").read_text().startswith("shard")]
+        self.http = Connection(self.node)
+        self.admin = self.http.token("admin", "a secret of the tests")
+        self.bystanders = [Connection(self.node) for _ in range(2 * len(self.shards))]
+        self.operator = Redis(self.node)
+        self.operator("AUTH", "admin", "a secret of the tests")
+        self.log_in()
+        self.redis.kinds = Redis.RESP3
+        self.redis("HELLO", 3)
+        self.redis("SETRANGE", "kept:string", VALUE_BYTES - 1, "x")
+        self.http.expect(201, "PUT", "/key/kept:json", {"value": {"a": "x" * VALUE_BYTES}}, self.token)
+        for start in range(0, MEMBERS, 1000):
+            numbers = range(start, start + 1000)
+            self.redis("RPUSH", "kept:list", *numbers)
+            self.redis("SADD", "kept:set", *numbers)
+            self.redis("HSET", "kept:hash", *(word for number in numbers for word in (number, "v" * 20)))
+            self.redis("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
+        self.held, self.longest_stall_s = None, 0
+
+    def fill_stream(self):
+        """A stream with pages cannot be copied. Half of its entries are pending."""
+        self.operator("DEL", KEY)
+        self.redis("XGROUP", "CREATE", KEY, "g", 0, "MKSTREAM")
+        self.redis.send(encoded("CLIENT", "REPLY", "OFF") + ENTRIES)
+        self.redis("CLIENT", "REPLY", "ON")
+        for _ in range(MEMBERS // 10_000):
+            self.redis("XREADGROUP", "GROUP", "g", "c", "COUNT", 5000, "STREAMS", KEY, ">")
+
+    def fill_worst_log(self, kind):
+        self.operator("DEL", KEY)
+        if kind == "stream of line ends":
+            head = f"PUT /default/log/{KEY} HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {self.token}\r\n" \
+                   f"Content-Type: text/plain\r\nStream-Closed: true\r\nContent-Length: {VALUE_BYTES}\r\n\r\n"
+            self.http.send(head.encode() + b"\n" * VALUE_BYTES)
+            if self.http.read().status != 201:
+                raise Failure("the log of text was refused")
+        elif kind == "stream with an entry of zeros":
+            self.redis("XADD", KEY, "*", "f", bytes(VALUE_BYTES))
+        elif kind == "stream of many groups":
+            self.redis.pipeline(*[("XGROUP", "CREATE", KEY, number, 0, "MKSTREAM") for number in range(10_000)])
+        else:
+            for start in range(1, 3 * MEMBERS, 5000):
+                self.redis.pipeline(*[("XADD", KEY, number, "f", "") for number in range(start, start + 5000)])
+            self.redis("XGROUP", "CREATE", KEY, "g", 0)
+            self.redis("XREADGROUP", "GROUP", "g", "c", "COUNT", 2000, "STREAMS", KEY, ">")
+            for start in range(2, 3 * MEMBERS, 5000):
+                self.redis("XDEL", KEY, *range(start, start + 5000))
+
+    def log_in(self):
+        self.token = self.http.token("mallory", "a secret")
+        self.redis = Redis(self.node)
+        self.redis("AUTH", "mallory", "a secret")
+
+    def metric(self, name):
+        text = self.http.expect(200, "GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body
+        return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)", text.decode(), re.M)))
+
+    def processor_s(self):
+        return [int((shard / "schedstat").read_text().split()[0]) / 1e9 for shard in self.shards]
+
+    def watch(self, link, text, is_over):
+        """Sends the text while bystanders ask. Returns the start of the reply, and the longest wait of a bystander.
+
+        A wait is the time that a shard has computed since the question, so a busy machine does not lengthen it.
+        """
+        link.setblocking(False)
+        text, reply, longest, asked = memoryview(text), b"", 0, {}
+        start, is_open = time.monotonic(), True
+        while is_open or asked:
+            if time.monotonic() > start + PATIENCE_S:
+                raise Failure(f"no end after {PATIENCE_S} s")
+            for bystander in self.bystanders if is_open else []:
+                if bystander.socket not in asked:
+                    bystander.send(request("GET", "/health"))
+                    asked[bystander.socket] = (bystander, self.processor_s())
+            time.sleep(0.001)
+            now = self.processor_s()
+            ready = select.select(list(asked), [], [], 0)[0]
+            for waiting, (bystander, then) in list(asked.items()):
+                if waiting in ready:
+                    bystander.read()
+                    del asked[waiting]
+                else:
+                    longest = max(longest, *(b - a for a, b in zip(then, now)))
+            try:
+                text = text[link.send(text):] if text else text
+            except BlockingIOError:
+                pass
+            except OSError:
+                text = text[:0]
+            try:
+                for _ in range(64):
+                    piece = link.recv(1 << 18)
+                    reply += piece[:300 - len(reply)]
+                    is_open = is_open and bool(piece)
+                    if not piece:
+                        break
+            except BlockingIOError:
+                is_open = is_open and not is_over(reply, time.monotonic() - start)
+            except OSError:
+                is_open = False
+        return reply, longest
+
+    def run(self, kind, text, is_resp, is_over):
+        """One case. Returns the start of the reply, and the bounds that it broke."""
+        if self.held != kind:
+            self.redis("DEL", KEY, TARGET)
+            if kind == "stream":
+                self.fill_stream()
+            elif kind in WORST_LOGS:
+                self.fill_worst_log(kind)
+            else:
+                self.redis("COPY", f"kept:{kind}", KEY)
+            self.held = kind
+        link = Redis(self.node)
+        if is_resp:
+            link("AUTH", "mallory", "a secret")
+        # A listener that reads no event is the costliest.
+        listener = Connection(self.node)
+        listener.send(request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
+        if listener.head().status != 200:
+            raise Failure("the listener was refused")
+        before, slow_turns = self.metric("log_written_bytes_total"), self.node.log().count(" warn slow turn ")
+        (self.proc / "clear_refs").write_text("5")
+        reply, stall = self.watch(link.socket, text, is_over)
+        link.close()
+        listener.close()
+        journaled, length = self.metric("log_written_bytes_total") - before, self.metric("log_uncovered_bytes")
+        resident = int(re.search(r"VmHWM:\s*(\d+)", (self.proc / "status").read_text())[1]) * 1024
+        # No request to one of the worst logs makes it better.
+        if journaled and kind not in WORST_LOGS:
+            self.held = None
+        broken = {}
+        if resident > RESIDENT_BYTES_MAX:
+            broken["memory"] = f"{resident // MB} MB resident"
+        if stall <= STALL_S_MAX:
+            self.longest_stall_s = max(self.longest_stall_s, stall)
+        else:
+            broken["time"] = f"others waited while a shard computed for {stall:.2f} s"
+        if lines := re.findall(r" warn (slow turn .*)", self.node.log())[slow_turns:]:
+            broken["time"] = f"the node logs: {lines[0]}"
+        if length > JOURNAL_LENGTH_MAX:
+            broken["disk"] = f"the journal is {length // MB} MB long"
+        most = JOURNAL_BYTES_MAX + text.count(b"PATCH /") * VALUE_BYTES
+        if journaled > most + len(text) or (
+                journaled > JOURNAL_BYTES_MAX_UNCHANGED + len(text) and is_resp and TARGET.encode() not in text and "stream" not in kind
+                and self.operator("DUMP", KEY) == self.operator("DUMP", f"kept:{kind}")):
+            broken["journal"] = f"{journaled // 1024} KB journaled"
+        return reply, broken
+
+
+class Walk:
+    def __init__(self, home):
+        self.home, self.arena, self.faults = home, Arena(home), []
+
+    def case(self, what, kind, make_text, is_resp=True, is_over=lambda reply, seconds: False):
+        """Returns the start of the reply."""
+        try:
+            reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
+            # A shard can wait for a processor while the other one computes, but not every time.
+            for _ in range(4):
+                if list(broken) == ["time"]:
+                    reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
+        except (Failure, OSError) as error:
+            reply, broken = b"", {"error": f"{error!r}; the node's log ends:\n{self.arena.node.log()[-2500:]}"}
+        if broken:
+            self.faults.append(f"{what[:100]} on a {kind}: {'; '.join(broken.values())}")
+        if set(broken) & {"error", "memory"}:
+            self.arena.node.kill()
+            self.arena = Arena(self.home)
+        return reply
+
+    def command(self, name, docs):
+        is_blocking = lambda reply, seconds: seconds > 0.1 and any(a["name"] == "timeout" for a in arguments)
+        arguments, was_accepted = docs.get("arguments", []), False
+        examples = [example.split() for example in EXAMPLES.get(name, [])]
+        short = [[word for word in words if word != "…"] for words in examples] or sequences(arguments, 1)
+        # A stream takes long to fill, so only the commands that can use one get it.
+        kinds = {"stream": ["string", "stream"], "generic": TYPES}.get(docs.get("group"), TYPES[:-1])
+        for words in short:
+            text, what = encoded(*name.split("|"), *words), " ".join(map(str, [name, *words]))
+            for kind in kinds if KEY in words else TYPES[:1]:
+                reply = self.case(what, kind, lambda: text + encoded("QUIT"), is_over=is_blocking)
+                if re.match(rb"-ERR (syntax|wrong number)", reply):
+                    break
+                was_accepted = True
+                if reply.startswith(b"-WRONGTYPE"):
+                    kinds = [other for other in kinds if other != kind]
+                elif not reply.startswith(b"-"):
+                    multi = encoded("MULTI") + text * 100 + encoded("EXEC") + encoded("QUIT")
+                    self.case(f"MULTI of 100 {what}", kind, lambda: multi)
+        # Repeating a word three times shows which forms can be long.
+        forms = [at for at, words in enumerate(sequences(arguments, 3)) if words not in short]
+        for repeats, at in itertools.product(REPEATS, [0] * (examples[0][-1] == "…") if examples else forms[:1]):
+            words = short[0] + short[0][-2:] * (repeats // 2) if examples else sequences(arguments, repeats, at + 1)[at]
+            text = encoded(*name.split("|"), *words) + encoded("QUIT")
+            for kind in dict.fromkeys(kinds[:1] + kinds[-1:]) if KEY in words else TYPES[:1]:
+                self.case(f"{name} with {len(words)} words", kind, lambda: text, is_over=is_blocking)
+        if not was_accepted:
+            self.faults.append("no form of it was accepted: give it a row in EXAMPLES")
+
+    def worst_logs(self):
+        for kind, rows in WORST_LOGS.items():
+            for row in rows:
+                words = row.split()
+                if words[0] == "GET":
+                    one = lambda *more: request("GET", words[1], headers=[*words[2:], *more])
+                    self.case(f"100 × {row}", kind, lambda: one() * 99 + one("Connection: close"), False)
+                    continue
+                text, end = encoded(*words), encoded("QUIT")
+                count = 1000 if kind == "stream of many groups" else 20
+                self.case(f"20 × {row}", kind, lambda: text * 20 + end)
+                self.case(f"MULTI of {count} {row}", kind, lambda: encoded("MULTI") + text * count + encoded("EXEC") + end)
+
+    def pusher(self):
+        """A stranger's costliest messages, without waiting for the answers."""
+        def subscribe(channel, **more):
+            return channels.message("pusher:subscribe", {"channel": channel, **more})
+        leave = channels.message("pusher:unsubscribe", {"channel": "cache-a"})
+        floods = {"pings": channels.message("pusher:ping") * 50_000, "one channel": (subscribe("cache-a") + leave) * 10_000,
+                  "channels": b"".join(subscribe(f"cache-{number:0150}") for number in range(10_000)),
+                  "signatures": subscribe("presence-a", auth=channels.KEY + ":", channel_data="\0" * 10_000) * 200,
+                  "fields": frame(b'{"event":"pusher:subscribe","data":{' + b'"a":1,' * 10_000 + b'"channel":"a"}}') * 200,
+                  "brackets": frame(b'{"data":' + b"[" * 60_000) * 200, "one long message": frame(b" " * VALUE_BYTES)}
+        for what, text in floods.items():
+            opening = request("GET", channels.PATH, headers=UPGRADE)
+            if not self.case(f"Pusher's {what}", TYPES[0], lambda: opening + text + frame(b"", 8), False).startswith(b"HTTP/1.1 101"):
+                self.faults.append(f"Pusher's {what}: no WebSocket was opened")
+
+    def route(self, method, path):
+        target = re.sub(r"\{(\w+)\}", lambda part: {"table": "default", "key": KEY}.get(part[1], "x"), path)
+        target += QUERIES.get((method, path), "")
+        is_over = lambda reply, seconds: seconds > (0.2 if b"event-stream" in reply else 2)
+        kinds = TYPES if re.search(r"\{table\}|\{key\}|^/subscribe$", path) else TYPES[:1]
+        for kind, body, count in itertools.product(kinds, BODIES.get(method, [None]), (1, 100)):
+            def text():
+                one = lambda *fields: request(method, target, body, self.arena.token, fields)
+                return one() * (count - 1) + one("Connection: close")
+            self.case(f"{count} × {method} {target}", kind, text, False, is_over)
+            if self.arena.http.ask("GET", "/apikeys", token=self.arena.token).status == 401:
+                self.arena.log_in()
+
+
+@contextmanager
+def walking(home):
+    walk = Walk(home)
+    try:
+        yield walk
+        walk.arena.node.refuse_lines("unexplained.memory", "the node's memory is not accounted for")
+        walk.arena.node.drain()
+    finally:
+        walk.arena.node.kill()
+
+
+def play(step, arguments, walk):
+    walk.faults, walk.arena.longest_stall_s = [], 0
+    step(walk, *arguments)
+    if walk.faults:
+        raise Failure("\n".join(walk.faults[:6]))
+    print(f"others waited {walk.arena.longest_stall_s * 1000:.0f} ms at most")
+
+
+def commands_and_routes():
+    with tempfile.TemporaryDirectory() as home, Node(binary(), home + "/data", shards=1).wait_ready() as node:
+        redis, rows = Redis(node), [("logs", Walk.worst_logs, ()), ("Pusher's socket", Walk.pusher, ())]
+        redis.kinds = Redis.RESP3
+        for name, docs in redis.pipeline(("HELLO", 3), ("COMMAND", "DOCS"))[1].items():
+            rows += [(one, Walk.command, (one, of)) for one, of in docs.get("subcommands", {name: docs}).items()]
+        for path, methods in node.ask("GET", "/openapi.json").json["paths"].items():
+            methods = [method.upper() for method in methods] + ["HEAD"] * ("get" in methods)
+            rows += [(f"{method} {path}", Walk.route, (method, path)) for method in methods]
+    return [Case(partial(play, step, arguments), name) for name, step, arguments in rows]
+
+
+main(shared=walking, cases=commands_and_routes)

@@ -1,0 +1,132 @@
+#!/usr/bin/env python3
+"""A full node in 512 MiB, and clients that try to make it hold more.
+
+The node has `--max-memory 300MiB` and as many records as fit. Each attack runs for a few seconds, and then all run at
+once. The node has to live, and another client's small GETs have to be answered, 99 of 100 within 10 ms. Needs root, for
+the memory group, and a quiet machine. The node and that client have a higher priority than the attackers, who would
+run on other machines.
+"""
+import contextlib
+import multiprocessing
+import os
+import resource
+import sys
+import tempfile
+import time
+from functools import partial
+
+sys.path[0] += "/.."
+from attacks.peer import Peer, resident_bytes
+from harness.http1 import Connection, request
+from harness.node import Node
+from harness.resp import encoded
+from harness.run import binary, case, main, same
+
+MIB = 1 << 20
+ATTACK_S = 4
+P99_MS_MAX = 10
+LARGE = [f"large{number}" for number in range(8)]
+
+
+# name: (connections, what each sends, whether it reads the replies)
+ATTACKS = {
+    "listeners-8MB": (60, request("GET", "/default/subscribe/large0"), False),
+    "listeners-1MB": (600, request("GET", "/default/subscribe/medium"), False),
+    "listeners-100kB": (6000, request("GET", "/default/subscribe/modest"), False),
+    "pipelines": (6, b"".join(request("GET", f"/key/{key}") for key in LARGE) * 25, False),
+    "many-keys": (40, request("POST", "/default/keys", LARGE), False),
+    "listings": (60, request("GET", "/default/store"), False),
+    "mget": (1, encoded("MGET", *["large0"] * 100), False),
+    "exec": (1, encoded("MULTI") + encoded("GET", "large0") * 100 + encoded("EXEC"), False),
+    "watch": (1, encoded("WATCH", b"w" * MIB) * 600, True),
+    "subscribe": (1, encoded("SUBSCRIBE", b"s" * 4 * MIB) * 150, True),
+    "names": (60, encoded("CLIENT", "SETNAME", b"n" * 8_000_000), True),
+    "queues": (20, encoded("MULTI") + encoded("ECHO", b"q" * 7 * MIB) * 8, True),
+    "large-reads": (20, request("GET", "/key/large1") * 5, True),
+    "slow-readers": (400, request("GET", "/key/modest") * 2, False),
+    "halves": (18, encoded("SET", "half", b"h" * 8_000_000)[:7_900_000], False),
+}
+
+
+@contextlib.contextmanager
+def memory_group():
+    is_v1 = os.path.isdir("/sys/fs/cgroup/memory")
+    group = tempfile.mkdtemp(prefix="needletail-", dir="/sys/fs/cgroup/memory" if is_v1 else "/sys/fs/cgroup")
+    try:
+        with open(group + ("/memory.limit_in_bytes" if is_v1 else "/memory.max"), "w") as limit:
+            limit.write(str(512 * MIB))
+        yield group
+    finally:
+        os.rmdir(group)
+
+
+def fill(node):
+    writer = Connection(node)
+    token = writer.token("owner", "the owner's secret")
+    for key, size in {"small": 10, "modest": 100_000, "medium": 1_000_000, **dict.fromkeys(LARGE, 8_000_000)}.items():
+        writer.expect(201, "PUT", f"/key/{key}", {"value": "v" * size}, token)
+    number = 0
+    while writer.ask("PUT", f"/filler/key/{number}", {"value": "f" * 20_000}, token).status != 507:
+        number += 1
+
+
+def bystander(node, is_over, results):
+    """Reports the p99 of its reads in milliseconds, or why it has none."""
+    os.nice(-10)
+    waits = []
+    try:
+        reader = Connection(node)
+        while not is_over.wait(0.001):
+            start = time.perf_counter()
+            reader.expect(200, "GET", "/key/small")
+            waits.append(time.perf_counter() - start)
+        Connection(node).expect(200, "GET", "/key/small")
+        results.put(1000 * sorted(waits)[len(waits) * 99 // 100])
+    except Exception as failure:  # noqa: BLE001
+        results.put(repr(failure))
+
+
+def besiege(node, names):
+    """(what the bystander reports, the most memory that the node had)"""
+    is_over, results = multiprocessing.Event(), multiprocessing.Queue()
+    multiprocessing.Process(target=bystander, args=(node, is_over, results), daemon=True).start()
+    peers = [[Peer(node.port, name, [], receive_buffer=None if reads else 4096), memoryview(data), reads]
+             for name in names for count, data, reads in [ATTACKS[name]] for _ in range(count)]
+    most, end = 0, time.monotonic() + ATTACK_S
+    while time.monotonic() < end and node.process.poll() is None:
+        for state in peers:
+            peer, unsent, reads = state
+            if unsent:
+                with contextlib.suppress(OSError):
+                    state[1] = unsent[peer.socket.send(unsent[:MIB]):]
+            if reads:
+                with contextlib.suppress(OSError):
+                    peer.socket.recv(MIB)
+        most = max(most, resident_bytes(node.process))
+        time.sleep(0.002)
+    is_over.set()
+    result = results.get()
+    for peer, _, _ in peers:
+        peer.close(abruptly=True)
+    return result, most
+
+
+@contextlib.contextmanager
+def full_node(home):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    with memory_group() as group:
+        launcher = ["nice", "-n", "-10", "sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "sh"]
+        with Node(binary(), home + "/data", "--max-memory", "300MiB", shards=2, launcher=launcher) as node:
+            fill(node.wait_ready())
+            yield node
+
+
+def withstand(names, node):
+    result, most = besiege(node, names)
+    print(f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True)
+    same((node.process.poll(), isinstance(result, float) and result < P99_MS_MAX), (None, True))
+
+
+for name in [*ATTACKS, "all"]:
+    case(partial(withstand, list(ATTACKS) if name == "all" else [name]), name=name)
+main(shared=full_node)

@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""The npm package in Chromium, with the node under a path prefix: React's hooks, and the Vue sample of the clients' page.
+
+React and TypeScript come from Debian. Debian's Vue is version 2, so Vue 3 is read from the wheel of PyPI's nicegui.
+"""
+import contextlib
+import http.client
+import json
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import threading
+import zipfile
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from browser import ROOT, chromium
+from node import Node
+
+from harness import until
+from harness.run import case, main, need, same
+
+sys.path.insert(0, str(ROOT / "clients/python"))
+from needletail import Client, sign_token  # noqa: E402
+
+SECRET = "0123456789abcdef" * 2
+MODULES = pathlib.Path("/usr/share/nodejs")
+IMPORTS = {"needletail": "/package/needletail.js", "needletail/react": "/package/react.js", "react": "/react.mjs", "vue": "/vue.mjs"}
+served = {}
+
+
+class Site(BaseHTTPRequestHandler):
+    """An application's origin, which has the node under /live."""
+
+    def do_GET(self):
+        if self.path.startswith("/live/"):
+            return self.pass_on()
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html" if self.path == "/" else "text/javascript")
+        self.end_headers()
+        self.wfile.write(served.get(self.path, "").encode())
+
+    def pass_on(self):
+        with contextlib.closing(http.client.HTTPConnection(node.address)) as far, contextlib.suppress(OSError):
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            far.request(self.command, self.path.removeprefix("/live"), body or None, dict(self.headers))
+            reply = far.getresponse()
+            self.send_response(reply.status)
+            self.send_header("Content-Type", reply.headers["Content-Type"])
+            self.end_headers()
+            while piece := reply.read1():
+                self.wfile.write(piece)
+
+    do_PUT = pass_on
+
+    def log_message(self, *_):
+        pass
+
+
+@contextlib.contextmanager
+def site(home):
+    subprocess.run([ROOT / "deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
+    with tarfile.open(next(pathlib.Path(home).glob("*.tgz"))) as package:
+        served.update({"/" + file.name: package.extractfile(file).read().decode() for file in package if file.isfile()})
+    for table in "flights", "inbox", "online":
+        admin.set_rules(table, read="granted", write="granted")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Site) as server, chromium(home) as browser:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+
+        async def show(script, head=""):
+            served["/"] = f"""<!doctype html><div id="root"></div>{head}
+                <script type="importmap">{json.dumps({"imports": IMPORTS})}</script><script type="module">
+                window.token = '{sign_token(SECRET, 17, read=["flights/*", "inbox/17", "online/*"], write=["flights/*", "online/17"])}'
+                {script}</script>"""
+            return await browser.open(f"http://127.0.0.1:{server.server_port}/")
+        yield show, pathlib.Path(home)
+        server.shutdown()
+
+
+def no_stream_is_left():
+    until(lambda: admin.request("GET", "/stats")["active_sse_connections"] == 0, "a stream is left", pause=0.05)
+    same(admin.request("GET", "/flights/subscribers/LH454"), {"count": 0})
+
+
+def with_react(show, script):
+    need((MODULES / "react-dom/umd").exists(), "node-react and node-react-dom")
+    served["/react.js"] = "\n".join((MODULES / f"{name}/umd/{name}.development.js").read_text() for name in ("react", "react-dom"))
+    served["/react.mjs"] = "export const { createContext, createElement, useContext, useEffect, useMemo, useRef, useState } = React"
+    return show("""
+        import { NeedletailProvider, useLog, usePresence, useRecord } from 'needletail/react'
+        const h = React.createElement, root = ReactDOM.createRoot(document.querySelector('#root'))
+        window.shown = []
+        function Board({ flight }) {
+          const { value, state } = useRecord('flights', flight)
+          const { entries, isClosed } = useLog('inbox', 17, { limit: 2 })
+          const { online } = usePresence('online', { me: 17, linger: '1s', whileHidden: true })
+          shown.push(`${flight} ${value}`)
+          return `${state} ${value} [${entries.map(({ value }) => value)}]${isClosed ? '.' : ''} [${[...online.keys()].sort()}]`
+        }
+        window.render = (flight) => root.render(h(React.StrictMode, null,
+          h(NeedletailProvider, { base: '/live', token: () => window.token }, flight && h(Board, { flight }))))
+        """ + script, '<script src="/react.js"></script>')
+
+
+@case
+async def a_React_component_shows_changes_and_leaves_no_subscription(show):
+    admin.put("flights", "LH454", "B42")
+    admin.put("flights", "a b/é*", "A1")
+    page = await with_react(show, "render('LH454')")
+    await page.until("root.textContent === 'live B42 [] [17]'")
+    admin.put("flights", "LH454", "B44")
+    admin.put("online", "18", True)
+    for number in 1, 2, 3:
+        admin.append("inbox", "17", number)
+    admin.close_log("inbox", "17")
+    await page.until("root.textContent === 'live B44 [2,3]. [17,18]'")
+    until(lambda: admin.request("GET", "/stats")["active_sse_connections"] == 1, "the hooks do not share a stream", pause=0.05)
+    await page.run("render('a b/é*')")
+    admin.delete("online", "18")
+    await page.until("root.textContent === 'live A1 [2,3]. [17]'")
+    assert "a b/é* B44" not in await page.run("shown")
+    await page.run("render(null)")
+    no_stream_is_left()
+    until(lambda: not admin.get("online", "17"), "the key is still held", pause=0.05)
+    same(list(page.browser.errors(page)), [])
+    await page.close()
+
+
+@case
+async def a_React_component_drops_its_data_when_the_user_is_signed_out(show):
+    admin.put("flights", "LH454", "B42")
+    page = await with_react(show, "render('LH454')")
+    await page.until("root.textContent.startsWith('live B42')")
+    await page.run("window.token = null")
+    admin.revoke(17)
+    await page.until("root.textContent === 'refused undefined [] []'")
+    no_stream_is_left()
+    await page.close()
+
+
+@case
+async def the_Vue_sample_shows_changes_and_leaves_no_subscription(show):
+    wheels = ROOT / ".build/clients/vue"
+    if not any(wheels.glob("*.whl")):
+        subprocess.run([sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary=:all:", "-d", wheels, "nicegui"])
+    with zipfile.ZipFile(need(next(wheels.glob("*.whl"), None), "nicegui from PyPI")) as wheel:
+        served["/vue.mjs"] = wheel.read("nicegui/static/vue.esm-browser.js").decode()
+    served["/sample.js"] = re.search(r"```js\n(import [^\n]* from 'vue'.*?)```", (ROOT / "docs/reference/clients.md").read_text(), re.S)[1]
+    admin.put("flights", "LH454", "B42")
+    admin.put("flights", "LH455", "A18")
+    page = await show("""
+        import { createApp, ref } from 'vue'
+        import { createClient } from 'needletail'
+        import { useRecord } from '/sample.js'
+        window.client = createClient('/live/', { token }), window.flight = ref('LH455')
+        window.app = createApp({ setup: () => ({ gate: useRecord(client, 'flights', flight) }), template: '{{ gate }}' })
+        app.mount('#root')""")
+    await page.until("root.textContent === 'A18'")
+    await page.run("flight.value = 'LH454'")
+    await page.until("root.textContent === 'B42'")
+    await page.run("client.put('/flights/key/LH454', 'B44')")
+    await page.until("root.textContent === 'B44'")
+    await page.run("app.unmount()")
+    no_stream_is_left()
+    await page.close()
+
+
+@case
+async def the_file_finds_the_node_under_the_prefix_that_it_came_from(show):
+    admin.put("flights", "LH454", "B42")
+    page = await show("""
+        import { watch } from '/live/needletail.js'
+        for (const node of ['', `${origin}/live`]) {
+          watch(`${node}/flights/subscribe/LH454`, ({ value }) => root.append(value.value), { token })
+        }""")
+    await page.until("root.textContent === 'B42B42'")
+    await page.close()
+
+
+@case
+def the_types_pass_a_strict_TypeScript(_, home):
+    need(shutil.which("tsc") and (MODULES / "@types/react").exists(), "node-typescript and node-react")
+    (home / "node_modules").mkdir()
+    subprocess.run("tar -xzf *.tgz && mv package node_modules/needletail", shell=True, cwd=home, check=True)
+    (home / "node_modules/@types").symlink_to(MODULES / "@types")
+    (home / "program.mts").write_text("""
+        import { createClient } from 'needletail'
+        import { useLog, usePresence, useRecord } from 'needletail/react'
+        const stop: () => void = createClient('/live', { token: async () => null }).watch('/t/subscribe', () => {})
+        const gate: string | undefined = useRecord<{ gate: string }>('flights', 'LH454').value?.gate
+        const count: number = useLog<number>('inbox', 17).entries[0].value + usePresence('online', { me: 17 }).online.size
+        // @ts-expect-error
+        const wrong: number = useRecord<string>('t', 'k').value""")
+    (home / "tsconfig.json").write_text(json.dumps({"files": ["program.mts"], "compilerOptions": {
+        "strict": True, "noEmit": True, "module": "node16", "target": "es2022", "types": []}}))
+    # Debian's types of React lack some of their own imports.
+    said = subprocess.run(["tsc"], cwd=home, capture_output=True, text=True).stdout
+    same([line for line in said.splitlines() if "/@types/react/" not in line], [])
+
+
+# The site above notices that a page has left when it passes on a heartbeat.
+with Node("--shards", "2", "--heartbeat", "0.5s", JWT_SECRET=SECRET) as node:
+    admin = Client(f"http://{node.address}", sign_token(SECRET, "test", role="admin"))
+    main(shared=site)

@@ -1,0 +1,203 @@
+#!/usr/bin/env python3
+"""Our Python client: requests, files, streams and retries, with Client and with AsyncClient.
+
+--packages adds mypy --strict and the wheel. --time only prints the processor time of an append over HTTPS.
+`own_clients.py` has the cases with restarts and a broken network.
+"""
+import asyncio
+import importlib.util
+import os
+import pathlib
+import ssl
+import subprocess
+import sys
+import time
+from functools import partial
+
+from node import ADMIN, Node
+
+from harness import TOP, Failure
+from harness.receiver import Receiver
+from harness.run import binary, case, main, same
+
+
+def pip(*words):
+    subprocess.run([sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *words], check=True)
+
+
+PACKAGES = TOP + "/.build/python-client"
+if not importlib.util.find_spec("httpx"):
+    if not os.path.isdir(PACKAGES + "/httpx"):
+        pip("install", "--no-compile", "--target", PACKAGES, "httpx")
+    sys.path.insert(0, PACKAGES)
+import httpx  # noqa: E402
+from own_client import KINDS, Client, Refused, needletail, refusal  # noqa: E402
+
+SECRET = "0123456789abcdef" * 2
+sign = partial(needletail.sign_token, SECRET)
+
+
+def with_both(test):
+    for name, kind in KINDS.items():
+        case(partial(test, kind), name=f"{name} {test.__name__.replace('_', ' ')}")
+
+
+def address(node):
+    return f"http://{node.address}"
+
+
+@with_both
+def takes_any_text_as_a_key(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        keys = ["José", "a b", "a/../b", "..", ".", "100%", "a?b#c", "a+b*", "/x//"]
+        for key in keys:
+            same(client.put("t", key, key, if_version=0)["owner"], "app:17")
+            same(client.get("t", key)["value"], key)
+            same(next(client.watch("t", key))["key"], key)
+        same(sorted(client.request("GET", "/t/keys")), sorted(keys))
+        client.put("ids", 19, 1)
+        same(client.get("ids", "19")["value"], 1)
+        late = refusal(client.put, "t", "a b", 1, if_version=0)
+        same((late.status, late.record["value"]), (412, "a b"))
+        client.delete("t", "absent")
+        same(client.get("t", "absent"), None)
+
+
+@with_both
+def moves_files_and_follows_a_log(kind, home):
+    source, copy, data = pathlib.Path(home, "a"), pathlib.Path(home, "b"), bytes(range(256)) * 1000
+    source.write_bytes(data)
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), lambda: sign(17))
+        same(client.upload("app:17/my pictures/é.jpg", source)["type"], "image/jpeg")
+        client.download("app:17/my pictures/é.jpg", copy)
+        same(refusal(client.download, "app:17/absent", copy).status, 404)
+        same((copy.read_bytes(), len(list(copy.parent.iterdir()))), (data, 2))
+        same(refusal(client.upload, "app:17/../../t/key/k", b"{}").status, 400)
+
+        values = ["a\u2028b\x85c\r\n", "é" * 100_000, None]
+        client.create_log("t", "log", idle_seconds=3600)
+        offsets = [client.append("t", "log", value) for value in values]
+        client.close_log("t", "log")
+        same(refusal(client.append, "t", "log", "more").status, 409)
+        same([entry["value"] for entry in client.follow("t", "log", "start")], values)
+        same([client.count_after("t", *place) for place in [("log", None), ("log", offsets[0]), ("absent", None)]], [3, 2, 0])
+
+
+@with_both
+def stops_watching_when_its_user_is_signed_out(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        kind(address(node), sign("setup", role="admin")).set_rules("inbox", read="granted", write="granted")
+        backend = kind(address(node), sign("backend", role="backend", write=["inbox/*"]))
+        tokens = {sid: sign(17, sid=sid, read=["inbox/17"]) for sid in ("laptop", "phone")}
+        backend.put("inbox", "17", "hello")
+        changes = kind(address(node), lambda: tokens.get("laptop")).watch("inbox", "17")
+        same(next(changes)["value"]["value"], "hello")
+        old = tokens.pop("laptop")
+        backend.revoke(17, sid="laptop")
+        same(refusal(next, changes).status, 401)
+        same(refusal(kind(address(node), old).get, "inbox", "17").status, 401)
+        same(kind(address(node), tokens["phone"]).get("inbox", "17")["value"], "hello")
+
+
+def hang_up(_):
+    raise ConnectionError
+
+
+@with_both
+def repeats_an_append_only_if_it_was_not_stored(kind):
+    """A stand-in for the node, below a path prefix. The receiver's 204 has no offset, which ends each call."""
+    def posts(call, path, first):
+        answers = iter([first, lambda _: (204, {})])
+        with Receiver() as node:
+            node.answers["/live" + path] = lambda post: next(answers)(post)
+            try:
+                call(kind(node.url + "/live", retry_for=60))
+            except (Refused, httpx.TransportError, TypeError):
+                pass
+            return node.at("/live" + path)
+
+    append = partial(posts, lambda client: client.append("t", "k", 1), "/t/append/k")
+    refused, accepted = append(lambda _: (429, {"Retry-After": "1"}))
+    assert accepted.at - refused.at >= 1
+    same(len(append(lambda _: (503, {"Retry-After": "0"}))), 2)
+    unconfirmed = b'{"error":"The node that holds this key did not confirm the change: it may still take effect"}'
+    for unknown in [hang_up, lambda _: (502, {}), lambda _: (503, {}), lambda _: (504, {}),
+                    lambda _: (503, {"Retry-After": "0"}, unconfirmed)]:
+        same(len(append(unknown)), 1)
+        same(len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)), 2)
+    same(len(append(lambda _: (429, {"Retry-After": "3600"}))), 1)
+    same(len(posts(lambda client: client.request("POST", "/t/log/k", [1]), "/t/log/k", lambda _: (503, {"Retry-After": "0"}))), 1)
+
+
+@case
+def no_token_is_signed_for_a_user_whose_topics_would_open_others():
+    try:
+        sign("*", read=["inbox/*"])
+    except ValueError:
+        return
+    raise Failure("it was signed")
+
+
+def secure_node(home):
+    subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
+    node = Node("--shards", "1", "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem", JWT_SECRET=SECRET)
+    return node, {"url": f"https://{node.address}", "token": lambda: sign("backend", role="backend", write=["answers/*"]),
+                  "verify": ssl.create_default_context(cafile=home + "/ca.pem")}
+
+
+@with_both
+def keeps_its_connection_over_HTTPS(kind, home):
+    node, settings = secure_node(home)
+    with node:
+        handshakes, context = [], settings["verify"]
+        for name in "wrap_socket", "wrap_bio":
+            setattr(context, name, lambda *words, wrap=getattr(context, name), **more: handshakes.append(1) or wrap(*words, **more))
+        client = kind(**settings)
+        for number in range(20):
+            client.append("answers", "42", number)
+        same(len(handshakes), 1)
+
+
+@case(added_by="packages")
+def the_wheel_installs_and_a_typed_program_passes_mypy_strict(home):
+    subprocess.run([TOP + "/deploy/package-clients", home], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=home, check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home + "/venv"], check=True)
+    python = home + "/venv/bin/python"
+    pip("--python", python, "install", "--no-compile", *pathlib.Path(home).glob("*.whl"))
+    pathlib.Path(home, "program.py").write_text("""import sys, needletail
+with needletail.Client(sys.argv[1]) as client:
+    client.log_in("admin", sys.argv[2])
+    version: int = client.put("t", "k", 1)["version"]
+    wrong: int = client.append("t", "log", 1)  # type: ignore[assignment]
+    print(version, "venv" in needletail.__file__)
+""")
+    with Node("--shards", "1") as node:
+        same(subprocess.check_output([python, "-I", "program.py", address(node), ADMIN], cwd=home), b"1 True\n")
+    for target in "program.py", needletail.__file__:
+        subprocess.run([sys.executable, "-m", "mypy", "--strict", "--python-executable", python, target], cwd=home, check=True)
+
+
+@case(mode="time")
+def processor_time_of_an_append_over_HTTPS(home):
+    async def append_all():
+        async with needletail.AsyncClient(**settings) as client:
+            for _ in range(count):
+                await client.append("answers", "42", " token")
+
+    def measure(name, work):
+        began = time.process_time()
+        work()
+        print(f"{name}: {(time.process_time() - began) / count * 1000:.2f} ms of processor time for each of {count} appends")
+
+    node, settings = secure_node(home)
+    with node, Client(**settings) as client:
+        count = 2000
+        measure("Client", lambda: [client.append("answers", "42", " token") for _ in range(count)])
+        measure("AsyncClient", lambda: asyncio.run(append_all()))
+        same(client.get("answers", "42")["value"]["count"], 2 * count)
+
+
+main()

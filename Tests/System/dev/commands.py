@@ -1,0 +1,65 @@
+#!/usr/bin/env python3
+"""Starts each command of ./dev for its shortest run. A command that `./dev help` lists and this file does not know fails."""
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+
+sys.path[0] += "/.."
+from harness import TOP, Failure, until
+from harness.node import Server
+from harness.run import case, main, same
+
+# The engines listen 10,000 higher, which must stay below the ports that the kernel gives to clients.
+PORT = 21000 + os.getpid() % 200 * 8
+SCRIPTS = {
+    "test": "./dev test TreeTests && ! ./dev test 'TreeTests.*no such test'",
+    "commands": "./dev commands strings",
+    "build": "./dev build && ./dev build --debug",
+    "docs": "./dev docs && ./dev docs --run docs/guides/cache.md",
+    "verify": "./dev verify --smoke",
+    "bench": "KEYS=100 LISTENERS=10 ./dev bench",
+    **{command: f"./dev {command}" for command in ("engine", "package", "help")},
+}
+#: `check` runs this file, `sanitize` and `soak` take hours, and `clean` would remove what the others need.
+LEFT_OUT = ("check", "sanitize", "soak", "clean")
+
+
+def serves(home, port, *words):
+    """The command brings up a node that is ready on that port, and ends cleanly at SIGTERM."""
+    server = Server(["./dev", *words], home + "/dev.log", port)
+
+    def is_ready():
+        same(server.process.poll(), None)
+        with suppress(OSError):
+            return server.ask("GET", "/ready").status == 200
+    try:
+        until(is_ready, "no node becomes ready", seconds=600, pause=0.2)
+    finally:
+        server.process.terminate()
+        code = server.process.wait()
+        shutil.rmtree(f".build/cluster-{PORT}", ignore_errors=True)
+    same(code, 0)
+
+
+def start(command, home):
+    if command == "run":
+        for build in [], ["--debug"]:
+            serves(home, PORT, "run", *build, str(PORT), "--dir", home + "/data")
+    elif command == "cluster":
+        serves(home, PORT + 2, "cluster", str(PORT))
+    elif command in SCRIPTS:
+        same(Server(["bash", "-c", SCRIPTS[command]], home + "/dev.log").process.wait(), 0)
+    else:
+        raise Failure("this program does not know how to try the command")
+
+
+os.chdir(TOP)
+os.environ.pop("NEEDLETAIL_BINARY", None)
+for command in dict.fromkeys(re.findall(r"^\./dev ([a-z]+)", subprocess.check_output(["./dev", "help"], text=True), re.M)):
+    if command not in LEFT_OUT:
+        case(partial(start, command), name=f"./dev {command}")
+main()

@@ -1,0 +1,40 @@
+"""Makes calls on the files of a node's journal fail or hang, through `disk_faults.c`."""
+import mmap
+import os
+import struct
+
+from . import TOP
+from .small_disk import shell
+
+#: In place of an errno: a sync waits until it is disarmed.
+HANG = -2
+
+
+class Faults:
+    """The words that the preloaded library reads."""
+    CALLS = {"pwrite": 0, "sync": 1, "allocate": 2}
+
+    def __init__(self, work):
+        library = os.path.join(work, "disk_faults.so")
+        if not os.path.exists(library):
+            shell("cc", "-shared", "-fPIC", "-O1", "-o", library,
+                  os.path.join(TOP, "Tests/System/harness/disk_faults.c"), "-ldl")
+        path = os.path.join(work, "faults")
+        with open(path, "wb") as file:
+            file.write(b"\0" * 48)
+        file = open(path, "r+b")
+        self.memory = mmap.mmap(file.fileno(), 48)
+        self.environment = {"LD_PRELOAD": library, "DISK_FAULTS": path}
+
+    def arm(self, call, code, nth=1):
+        at = Faults.CALLS[call] * 16
+        self.memory[at + 4:at + 8] = struct.pack("i", code)
+        self.memory[at:at + 4] = struct.pack("i", nth)
+
+    def disarm(self, call):
+        at = Faults.CALLS[call] * 16
+        self.memory[at:at + 4] = struct.pack("i", 0)
+
+    def hits(self, call):
+        at = Faults.CALLS[call] * 16
+        return struct.unpack("i", self.memory[at + 8:at + 12])[0]

@@ -1,0 +1,362 @@
+#!/usr/bin/env python3
+"""An application's backend, and how it signs its users out.
+
+--spread signs a user out of four nodes that keep two copies. --long sends 200,000 notifications and twenty AI answers
+with the settings of docs/guides/production.md, beside a user who floods.
+"""
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+sys.path[0] += "/.."
+from harness import ftp, until
+from harness.http1 import Connection, request
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.members import ADMIN
+from harness.node import Node
+from harness.ports import free_port
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.run import binary, case, main, option, options, same
+from harness.spread import Spread
+
+SECRETS = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+CLOSED = ["--table-read", "granted", "--table-write", "granted"]
+PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
+PRODUCTION = [*CLOSED, *PUSH, "--quota-bytes", "16MiB", "--rate", "100/s,200", "--max-memory", "300MiB"]
+BACKEND = granted("backend", needletail="backend", read=["*"], write=["*"])
+ROOT = granted("admin", needletail="admin")
+
+
+def user(name, **claims):
+    lists = {"read": [f"inbox/{name}", "online/*"], "write": [f"online/{name}"]}
+    return granted(name, **{"iat": int(time.time()), **lists, **claims})
+
+
+def ask(node, status, method, path, body=None, token=BACKEND):
+    with closing(Connection(node)) as http:
+        return http.expect(status, method, path, body, token)
+
+
+def revoke(node, sub, **more):
+    return ask(node, 200, "POST", "/token/revoke", {"sub": sub, **more}).json
+
+
+def is_accepted(node, token):
+    return {200: True, 401: False}[node.ask("GET", "/hooks", None, token).status]
+
+
+def statuses(node, requests):
+    with closing(Connection(node)) as http:
+        http.send(b"".join(requests))
+        return Counter(http.read().status for _ in requests)
+
+
+def restart(node):
+    node.kill()
+    node.start()
+    node.wait_ready()
+
+
+class Scene(ExitStack):
+    def __init__(self, home):
+        super().__init__()
+        self.home, self.receiver = home, self.enter_context(Receiver())
+
+    def start(self, *words, name="data", shards=3):
+        node = Node(binary(), f"{self.home}/{name}", *words, env=SECRETS, shards=shards, port=free_port())
+        return self.enter_context(node).wait_ready()
+
+    def cluster(self, count, replicas):
+        return self.enter_context(Spread(binary(), self.home, count, *CLOSED, *PUSH, replicas=replicas, env=SECRETS)).nodes
+
+    def push(self, node, token, browser, topic, auth=PUSH_KEYS["auth"], name=None):
+        body = {"topics": [topic], "push": {"endpoint": f"{self.receiver.url}/{browser}", "keys": {**PUSH_KEYS, "auth": auth}}}
+        ask(node, 201, "PUT", f"/hooks/{name or browser}", body, token)
+
+
+def hooks(node, query=""):
+    return sorted((hook["owner"], hook["name"]) for hook in ask(node, 200, "GET", "/admin/hooks" + query, token=ROOT).json["hooks"])
+
+
+def entry_of(stream):
+    return next(event for event in iter(stream.event, None) if event["event"] != "following")["value"]
+
+
+def ends(stream):
+    same([name for name, _ in iter(stream.message, None)][-1:], ["expired"])
+
+
+def alice_signs_out_of_one_browser_and_then_of_all(s, nodes):
+    first, second, last = nodes[0], nodes[len(nodes) // 2], nodes[-1]
+    laptop, phone = user("alice", sid="laptop"), user("alice", sid="phone")
+    s.push(second, laptop, "laptop", "inbox/alice")
+    s.push(last, phone, "phone", "inbox/alice")
+    watcher = Stream(first, "/online/subscribe/alice", user("bob"))
+    path = "/inbox/subscribe/alice?from=start&hold=online/alice&linger=300ms"
+    on_laptop, on_phone = Stream(second, path, laptop), Stream(last, path, phone)
+    socket_ = Socket(last, laptop)
+    same(socket_("subscribe", table="inbox", key="alice"), 200)
+    same(watcher.next(), ("Updated", "alice"))
+
+    with ThreadPoolExecutor(1) as pool:
+        began, answer = time.monotonic(), pool.submit(revoke, first, "alice", sid="laptop")
+        ends(on_laptop)
+        print(f"the stream ended after {(time.monotonic() - began) * 1000:.0f} ms")
+        same(answer.result(), {"message": "Revoked", "known": True})
+    again = user("alice", sid="laptop")
+    while not isinstance(socket_.receive(), int):
+        pass
+    for node in nodes:
+        until(lambda: not is_accepted(node, laptop), "a node accepts the revoked token")
+        same([is_accepted(node, phone), is_accepted(node, again)], [True, True])
+        same(hooks(node), [("app:alice", "phone")])
+    ask(first, 201, "POST", "/inbox/append/alice", {"value": "hers"})
+    same(entry_of(on_phone), "hers")
+    s.receiver.wait("/phone", 1)
+    same(s.receiver.at("/laptop"), [])
+    ask(first, 200, "GET", "/online/key/alice")
+
+    revoke(last, "alice")
+    ends(on_phone)
+    # Two nodes may each have created the record.
+    same(next(event for event in iter(watcher.next, None) if event[0] != "Updated"), ("Expired", "alice"))
+    anew = user("alice", sid="phone")
+    s.push(second, anew, "tablet", "inbox/alice")
+    restart(last)
+    for node in nodes:
+        same([is_accepted(node, token) for token in (laptop, phone, again, anew)], [False, False, False, True])
+        same(hooks(node), [("app:alice", "tablet")])
+
+    s.push(last, user("bob"), "tablet", "inbox/bob")
+    for node in nodes:
+        until(lambda: hooks(node) == [("app:bob", "tablet")], "alice keeps her hook in bob's browser", pause=0.05)
+
+
+@case
+def a_user_signs_out_of_three_nodes(s):
+    alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(3, None))
+
+
+@case(mode="spread")
+def a_user_signs_out_of_a_spread_cluster(s):
+    alice_signs_out_of_one_browser_and_then_of_all(s, s.cluster(4, 2))
+
+
+@case
+def a_user_signs_out_of_one_node(s):
+    alice_signs_out_of_one_browser_and_then_of_all(s, [s.start(*CLOSED, *PUSH)])
+
+
+@case
+def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
+    node = s.start()
+    ask(node, 401, "POST", "/token/revoke", {"sub": "ann"}, None)
+    ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, user("ann"))
+    ask(node, 403, "GET", "/admin/users")
+    for body in [{}, [], {"sub": ""}, {"sub": "ann", "sid": ""}, {"sub": "ann", "sid": None}, {"sub": "ann", "iss": 1},
+                 {"sub": "ann", "keep": "soon"}, {"sub": "ann", "device": "a"}]:
+        ask(node, 400, "POST", "/token/revoke", body)
+    account = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
+    # A long token has a cache of its own.
+    tokens = {"plain": user("ann"), "long": user("ann", roles="r" * 2000), "timeless": granted("ann"), "number": user(7),
+              "issued": user("ann", iss="https://id.example"), "other": user("anna"), "account": account}
+
+    def refused():
+        return [name for name, token in tokens.items() if not is_accepted(node, token)]
+    same(refused(), [])
+    revoke(node, "ann")
+    same(refused(), ["plain", "long", "timeless"])
+    same("add the claim iat" in ask(node, 401, "GET", "/hooks", token=granted("ann")).json["error"], True)
+    same(statuses(node, [request("POST", "/token/revoke", body, ROOT) for body in
+                         [{"sub": "7"}, {"sub": "ann", "iss": "https://id.example"}, {"sub": "ann", "keep": "1s"}]]), {200: 3})
+    same(refused(), ["plain", "long", "timeless", "number", "issued"])
+    same(revoke(node, "anna", keep="1s")["known"], True)
+    until(lambda: is_accepted(node, tokens["other"]), "a revocation outlives its keep", pause=0.1)
+    same(is_accepted(node, tokens["plain"]), False)
+    same(revoke(node, "nobody")["known"], False)
+    same(is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)), False)
+
+
+@case
+def a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
+    node, token = s.start(*ftp.OPTIONS), granted("camera", sid="door")
+    client = ftp.connect(node, "camera", token)
+    revoke(node, "camera", sid="door")
+    same(client.getline()[:3], "421")
+    for words in [["backup", f"http://127.0.0.1:{node.port}", "backup"], ["restore", "backup", "restored"]]:
+        subprocess.run([binary(), *words], cwd=s.home, env=SECRETS, check=True, capture_output=True)
+    restored = s.start(name="restored")
+    same([is_accepted(restored, token), is_accepted(restored, granted("camera"))], [False, True])
+
+
+@case
+def a_push_subscription_belongs_to_the_last_user_who_knows_its_secret(s):
+    node = s.start(*PUSH)
+    for name in "inbox", "chat":
+        s.push(node, granted("alice"), "shared", "t/*", name=name)
+    s.push(node, granted("alice"), "phone", "t/*")
+    s.push(node, granted("mallory"), "shared", "t/*", auth="A" * 22)
+    same(len(hooks(node)), 4)
+    s.push(node, granted("bob"), "shared", "t/*")
+    rest = [("app:alice", "phone"), ("app:bob", "shared"), ("app:mallory", "shared")]
+    until(lambda: hooks(node) == rest, "alice keeps her hooks in bob's browser")
+    for owner, name in rest:
+        same(hooks(node, f"?limit=1&owner={owner.replace(':', '%3A')}"), [(owner, name)])
+    same(hooks(node, "?owner=alice"), [])
+
+
+@case
+def a_read_says_why_its_token_is_refused(s):
+    node, token = s.start(*CLOSED), user("alice")
+    keys = [f"/inbox/key/{name}" for name in ["alice", *range(8)]]
+    for key in keys:
+        ask(node, 201, "PUT", key, {"value": 1})
+    ask(node, 200, "GET", keys[0], token=token)
+    revoke(node, "alice")
+    with closing(Connection(node)) as http:
+        same([key for key in keys * 2 if b"revoked" not in http.expect(401, "GET", key, None, token).body], [])
+
+
+@case
+def no_hook_that_is_put_during_a_revocation_outlives_it(s):
+    node, backends = s.start(*PUSH), []
+    for name in range(300):
+        body = {"topics": ["t/*"], "push": {"endpoint": f"{s.receiver.url}/{name}", "keys": PUSH_KEYS}}
+        backends.append(s.enter_context(closing(Connection(node))))
+        with closing(Connection(node)) as http:
+            http.send(request("PUT", "/hooks/h", body, user(name)) * 40)
+            backends[-1].send(request("POST", "/token/revoke", {"sub": name}, BACKEND))
+            assert {http.read().status for _ in range(40)} <= {200, 201, 401}
+    same({backend.read().status for backend in backends}, {200})
+    same(hooks(node), [])
+
+
+@case
+def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
+    node, token = s.start("--max-memory", "4MiB", shards=1), user("ann")
+    same(507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]), True)
+    revoke(node, "ann")
+
+    def revoke_more():
+        backends = [s.enter_context(closing(Connection(node))) for _ in range(100)]
+        for backend in backends:
+            backend.send(b"".join(request("POST", "/token/revoke", {"sub": next(names)}, BACKEND) for _ in range(16)))
+        return {backend.read().status for backend in backends for _ in range(16)} - {200}
+    names = iter(range(10**9))
+    same(until(revoke_more, "the node takes any number of revocations"), {507})
+    restart(node)
+    same(is_accepted(node, token), False)
+
+
+@case
+def the_rate_binds_users_but_no_backend_and_no_admin(s):
+    node = s.start("--rate", "1/h,20")
+    admin = ask(node, 200, "POST", "/auth/admin", {"secret": ADMIN}, None).json["token"]
+    ann = ask(node, 200, "POST", "/auth/ann", {"secret": "hers alone"}, None).json["token"]
+    wanted = {"name": "worker", "scopes": ["read", "write", "backend"]}
+    ask(node, 403, "POST", "/apikeys", wanted, ann)
+    key = ask(node, 201, "POST", "/apikeys", wanted, admin).json["key"]
+    made = subprocess.check_output([binary(), "token", "--backend"], env=SECRETS, text=True).strip()
+    for token in made, key, admin, ROOT:
+        same(statuses(node, [request("POST", "/t/publish/k", {"value": 1}, token)] * 50), {202: 50})
+        same(statuses(node, [request("GET", "/v1/kv/k", None, token)] * 50), {404: 50})
+        socket_ = Socket(node, token)
+        same({socket_("get", table="t", key="k") for _ in range(30)}, {404})
+    same(statuses(node, [request("POST", "/t/publish/k", {"value": 1}, granted("backend"))] * 50), {202: 20, 429: 30})
+    ask(node, 403, "GET", "/admin/users", token=key)
+    ask(node, 200, "POST", "/token/revoke", {"sub": "ann"}, key)
+    reader = ask(node, 201, "POST", "/apikeys", {"name": "reader", "scopes": ["read", "backend"]}, admin).json["key"]
+    ask(node, 403, "POST", "/token/revoke", {"sub": "ann"}, reader)
+
+
+@case
+def quotas_bind_users_and_name_them_but_bind_no_backend(s):
+    node = s.start(*CLOSED, *PUSH, "--quota-bytes", "16KiB", "--quota-keys", "20", "--file-quota", "1KiB")
+    ann, entry = granted("ann", write=["rooms/*"]), {"value": "x" * 1000}
+    same(statuses(node, [request("POST", f"/t{n}/append/k", entry, BACKEND) for n in range(50)]), {201: 50})
+    same("quota-bytes-limit" in ask(node, 201, "POST", "/rooms/append/all", entry).headers, False)
+    ask(node, 201, "PUT", "/file/app:backend/big", b"x" * 5000)
+    for number in range(40):
+        s.push(node, BACKEND, f"h{number}", "rooms/*")
+    same(507 in statuses(node, [request("POST", "/rooms/append/ann", entry, ann)] * 30), True)
+    same("'app:ann'" in ask(node, 507, "POST", "/rooms/append/ann", entry, ann).json["error"], True)
+    same("'app:ann'" in ask(node, 507, "PUT", "/rooms/key/more", {"value": "x" * 20_000}, ann).json["error"], True)
+    until(lambda: "user over quota user=app:ann" in node.log(), "the log does not name the owner", node)
+    metrics = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+    same([int(line.split()[1]) > 2 for line in metrics.splitlines() if line.startswith("needletail_writes_refused_for_quota")], [True])
+    ask(node, 507, "PUT", "/rooms/key/named", entry, granted("backend", write=["rooms/*"]))
+    # The backend owns this log, and more than a quota.
+    for _ in range(2):
+        ask(node, 201, "POST", "/rooms/append/all", entry, ann)
+        restart(node)
+
+
+@case
+def a_log_counts_the_entries_after_an_offset(s):
+    node = s.start()
+    offsets = [ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)]
+    counts = [ask(node, 200, "GET", f"/inbox/key/ann?after={offset}").json["after"]
+              for offset in ["start", offsets[0], offsets[10], offsets[24], offsets[59], "0003" + offsets[59][4:]]]
+    same(counts, [50, 50, 49, 35, 0, 0])
+    for query in "after", "after=", "after=-3", "after=start&from=end":
+        ask(node, 400, "GET", f"/inbox/key/ann?{query}")
+    ask(node, 201, "PUT", "/inbox/key/plain", {"value": 1})
+    same("after" in ask(node, 200, "GET", "/inbox/key/plain?after=start").json, False)
+
+
+@case
+def uploads_that_name_no_ttl_get_that_of_the_node(s):
+    node, token = s.start(*ftp.OPTIONS, "--file-ttl", "1s"), granted("camera")
+    ask(node, 201, "PUT", "/file/app:camera/kept?ttl=1h", b"picture", token)
+    ask(node, 201, "PUT", "/file/app:camera/http", b"picture", token)
+    client = ftp.connect(node, "camera", token)
+    ftp.store(client, "ftp", b"picture")
+    until(lambda: client.nlst() == ["kept"], "the uploads do not expire", pause=0.1)
+
+
+@case(mode="long")
+def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
+    node, is_over = s.start(*PRODUCTION, shards=1), threading.Event()
+    s.callback(is_over.set)
+    users, each = 1000, options.notifications // 1000
+
+    def flood():
+        found, token = Counter(), user("mallory")
+        while not is_over.wait(0.02):
+            found += statuses(node, [request("PUT", "/online/key/mallory", {"value": 1}, token)] * 50)
+        return found
+
+    def notify():
+        return sum((statuses(node, [request("POST", f"/inbox/append/{n}", {"value": "n" * 253}, BACKEND) for n in range(users)])
+                    for _ in range(each)), Counter())
+
+    def answer(number):
+        reader = Stream(node, f"/answers/subscribe/{number}?from=start", granted(f"reader{number}", read=[f"answers/{number}"]))
+        began = time.monotonic()
+        with closing(Connection(node)) as http:
+            for token in range(options.tokens):
+                time.sleep(max(0, began + token / 50 - time.monotonic()))
+                http.expect(201, "POST", f"/answers/append/{number}", {"value": token}, BACKEND)
+                same(entry_of(reader), token)
+        return options.tokens / (time.monotonic() - began)
+
+    with ThreadPoolExecutor(22) as pool:
+        flooded, notified = pool.submit(flood), pool.submit(notify)
+        try:
+            rates = list(pool.map(answer, range(20)))
+            same(notified.result(), {201: users * each})
+        finally:
+            is_over.set()
+    same(sorted(flooded.result()), [201, 429])
+    same({ask(node, 200, "GET", f"/inbox/key/{n}?after=start", token=user(n)).json["after"] for n in range(users)}, {each})
+    print(f"{users * each} notifications and 20 answers at {min(rates):.0f} tokens/s, no refusal; the flood got {dict(flooded.result())}")
+    node.check_books()
+
+
+option("--notifications", type=int, default=200_000, help="with --long")
+option("--tokens", type=int, default=500, help="of each answer, with --long")
+main(Scene, at_once=3)

@@ -1,0 +1,114 @@
+#!/usr/bin/env python3
+"""Listeners as browsers come: each on a socket of its own, with TLS and HTTP/2."""
+import os
+import resource
+import ssl
+import subprocess
+import sys
+from contextlib import ExitStack
+
+sys.path[0] += "/.."
+from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
+from harness import Failure, until
+from harness.http1 import Connection, Link
+from harness.node import Node
+from harness.resp import Redis
+from harness.run import binary, case, main, same
+
+MIB = 1 << 20
+FIELDS = {":method": "GET", ":scheme": "https", ":authority": "live.example.com", ":path": "/default/subscribe/k",
+          "accept": "text/event-stream", "accept-language": "en-GB,en;q=0.9", "cache-control": "no-cache",
+          "user-agent": "Mozilla/5.0 " + "x" * 100, "referer": "https://app.example.com/", "sec-fetch-mode": "cors",
+          "sec-fetch-site": "same-site", "sec-fetch-dest": "empty", "cookie": "session=" + "s" * 200}
+
+
+class Browser(Link):
+    """It asks the node to remember its fields, as browsers do before they have read its settings."""
+
+    def __init__(self, node, context):
+        super().__init__(node)
+        self.socket = context.wrap_socket(self.socket, server_hostname="localhost")
+        fields = b"".join(b"\x40" + literal(name.encode()) + literal(value.encode()) for name, value in FIELDS.items())
+        self.send(preface() + frame(HEADERS, END_HEADERS | END_STREAM, 1, fields))
+
+    def hears(self, text):
+        """False: the stream has ended first."""
+        while True:
+            head = self.take(9)
+            payload = self.take(int.from_bytes(head[:3], "big"))
+            if head[3:5] == bytes([SETTINGS, 0]):
+                self.send(frame(SETTINGS, 1, 0))
+            if head[3] == DATA and (text in payload or head[4] & END_STREAM):
+                return text in payload
+
+
+class Scene(ExitStack):
+    def __init__(self, home, *options, launcher=()):
+        super().__init__()
+        subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
+        self.node = self.enter_context(Node(binary(), home + "/data", "--tls-cert", home + "/cert.pem", "--tls-key",
+                                            home + "/key.pem", *options, shards=2, launcher=launcher)).wait_ready()
+        self.context = ssl.create_default_context(cafile=home + "/ca.pem")
+        self.context.set_alpn_protocols(["h2"])
+        self.context.set_ecdh_curve("X25519")
+        self.redis = Redis(self.node)
+        self.write("first")
+
+    def write(self, value):
+        same(self.node.ask("PUT", "/default/key/k", {"value": value}, self.token()).status, 201)
+
+    def token(self):
+        return self.node.ask("POST", "/auth/alice", {"secret": "the secret of alice"}).json["token"]
+
+    def listen(self):
+        """A browser that listens; None if the node refuses it."""
+        browser = Browser(self.node, self.context)
+        self.callback(browser.close)
+        return browser if browser.hears(b"first") else None
+
+    def anonymous_bytes(self):
+        with open(f"/proc/{self.node.process.pid}/status") as status:
+            return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) << 10
+
+
+@case
+def a_browser_takes_about_25000_bytes(home):
+    with Scene(home) as s:
+        for _ in range(200):
+            s.listen()
+        before = s.anonymous_bytes()
+        for _ in range(1000):
+            s.listen()
+        each = (s.anonymous_bytes() - before) // 1000
+        print(f"{each} bytes each")
+        same(max(each, 26_500), 26_500)
+
+
+@case
+def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
+    with open(home + "/meminfo", "w") as meminfo:
+        meminfo.write(f"MemTotal: {96 << 10} kB\n")
+    small_machine = ["unshare", "-rm" if os.geteuid() else "-m", "sh", "-c", f'mount --bind {home}/meminfo /proc/meminfo && exec "$@"', "sh"]
+    with Scene(home, "--max-memory", "56MiB", launcher=small_machine) as s:
+        browsers = []
+        while browser := s.listen():
+            browsers.append(browser)
+            if len(browsers) > 3000:
+                raise Failure("none is refused")
+        same(min(len(browsers), 1500), 1500)
+
+        writer = Connection(s.node)
+        writer.socket = ssl.create_default_context(cafile=home + "/ca.pem").wrap_socket(writer.socket, server_hostname="localhost")
+        same(writer.ask("PUT", "/default/key/k", {"value": "second"}, s.token()).status, 201)
+        same(all(browser.hears(b"second") for browser in browsers), True)
+
+        for number in range(700):
+            s.redis("SET", f"filler{number}", "x" * 50_000)
+        until(lambda: s.redis("PING") and "listeners closed" in s.node.log(), "no listener gives way", s.node)
+        s.write("third")
+        same(browsers[0].hears(b"third"), True)
+        until(lambda: s.redis("PING") and s.anonymous_bytes() < 84 * MIB, "their memory is not given back", s.node)
+
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+main()

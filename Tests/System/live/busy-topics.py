@@ -1,0 +1,345 @@
+#!/usr/bin/env python3
+"""Busy topics: a flood loses no accepted message, ends at a record's last value, and leaves other topics alone.
+
+--long floods crowds of 16, 1,000 and 10,000 listeners, with the node's usual buffers.
+"""
+import itertools
+import resource
+import selectors
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+sys.path[0] += "/.."
+from harness import Failure, until
+from harness.http1 import Connection, request
+from harness.listeners import Socket, Stream
+from harness.run import case, main, option, options, same
+from live.scene import Scene, listening, refusal
+
+option("--seconds", type=float, default=30, help="how long each flood of --long lasts")
+
+#: With this, no listener lags, however long the machine keeps it from reading.
+ROOMY = ("--stream-buffer", "64MiB")
+PAD = "x" * 200
+
+
+def write(scene, method, path, values, token=None, node=None):
+    """Sends the values 64 at a time, and returns those that the node has accepted."""
+    http, accepted, values = Connection(node or scene.node), [], iter(values)
+    while some := list(itertools.islice(values, 64)):
+        http.send(b"".join(request(method, path, {"value": value}, token or scene.alice) for value in some))
+        for value in some:
+            answer = http.read()
+            if answer.status == 429 and "/publish/" in path:
+                same(answer.headers["retry-after"], "1")
+            else:
+                same(answer.status in (201, 202) or answer, True)
+                accepted.append(value)
+    return accepted
+
+
+def listeners(node, key):
+    """Some that share their bytes, and some that have ids of their own."""
+    path = f"/t/subscribe/{key}"
+    all_ = [*(Stream(node, path) for _ in range(3)), *(Socket(node, path=path) for _ in range(3)),
+            Stream(node, f"/t/subscribe?prefix={key}"), Stream(node, f"/t/subscribe?key={key}&key=other")]
+    listening(node, f"/t/subscribers/{key}", len(all_))
+    return all_
+
+
+def begin(scene, all_, key):
+    """A listener is live once it has heard of a record."""
+    scene.put(f"/t/key/{key}", "first")
+    for listener in all_:
+        same(listener.event()["value"]["value"], "first")
+
+
+def every_accepted_message_arrives(scene, shards):
+    node = scene.start(*ROOMY, shards=shards)
+    all_, quiet = listeners(node, "busy"), Stream(node, "/t/subscribe/quiet")
+    both = Stream(node, "/subscribe?topic=t/busy&topic=t/quiet&topic=t/*")
+    begin(scene, [*all_, both], "busy")
+    begin(scene, [quiet, both], "quiet")
+    redis = scene.redis("alice")
+
+    def by_redis():
+        return [value for value in (f"r {number} {PAD}" for number in range(300))
+                if refusal(redis, "PUBLISH", "__topic__:t/busy", value) != "TRYAGAIN"]
+    with ThreadPoolExecutor(6) as pool:
+        floods = [pool.submit(write, scene, "POST", "/t/publish/busy", [f"{name} {number} {PAD}" for number in range(500)])
+                  for name in "abcd"] + [pool.submit(by_redis)]
+        few = [value for number in range(20) for value in write(scene, "POST", "/t/publish/quiet", [f"q {number}"])]
+        accepted = [flood.result() for flood in floods]
+    same(len(few), 20)
+    for listener, due in [*((one, accepted) for one in all_), (quiet, [few]), (both, [*accepted, few])]:
+        got = [listener.event()["value"]["value"] for _ in range(sum(map(len, due)))]
+        for values in filter(None, due):
+            same([value for value in got if value[0] == values[0][0]], values)
+
+
+@case
+def every_accepted_message_arrives_in_order_on_one_shard(scene):
+    every_accepted_message_arrives(scene, 1)
+
+
+@case
+def every_accepted_message_arrives_in_order_on_three_shards(scene):
+    every_accepted_message_arrives(scene, 3)
+
+
+@case
+def each_listener_of_a_flooded_record_ends_at_its_last_value_and_knows_what_it_missed(scene):
+    node = scene.start(*ROOMY, shards=1)
+    all_ = listeners(node, "busy")
+    crowd = [Stream(node, "/t/subscribe/busy") for _ in range(100)]
+    begin(scene, all_ + crowd, "busy")
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda _: write(scene, "PUT", "/t/key/busy", [PAD] * 1000), range(4)))
+    for listener in all_:
+        version = 1
+        while version < 4001:
+            event = listener.event()
+            version += event.get("skipped", 1)
+            if event["event"] != "lagged":
+                same(event["value"]["version"], version)
+
+
+def many_flooded_topics(scene, path, keys_each):
+    """If waiting events took all client memory, the node would close the writers' connections."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    node, count = scene.start("--client-memory", "32MiB", shards=1), 1500
+    streams = [Stream(node, path.format(topic), scene.admin) for topic in range(count)]
+    writers = [scene.redis() for _ in range(100)]
+    laps = [[b"".join(b"*3\r\n$3\r\nSET\r\n$7\r\n%04d:%02d\r\n$1\r\nx\r\n" % (topic, lap % keys_each) for topic in range(first, first + 100))
+             for first in range(0, count, 100)] for lap in range(40)]
+    for lap in laps:
+        for writer, commands in zip(writers, itertools.cycle(lap)):
+            writer.socket.sendall(commands)
+    for writer in writers:
+        with writer.socket.makefile("rb") as replies:
+            same(replies.read(5 * 4000), b"+OK\r\n" * 4000)
+    for stream in streams:
+        stream.close()
+
+
+@case
+def the_events_of_many_flooded_keys_fit_into_client_memory(scene):
+    many_flooded_topics(scene, "/default/subscribe/{:04}:00", 1)
+
+
+@case(mode="long")
+def the_events_of_many_flooded_prefixes_fit_into_client_memory(scene):
+    many_flooded_topics(scene, "/default/subscribe?prefix={:04}:", 40)
+
+
+@case
+def each_reader_of_a_flooded_log_gets_each_entry_once(scene):
+    node = scene.start(shards=1)
+    all_ = listeners(node, "log")
+    crowd = [Stream(node, "/t/subscribe/log") for _ in range(100)]
+    listening(node, "/t/subscribers/log", len(all_ + crowd))
+    values = write(scene, "POST", "/t/append/log", [f"{number} {PAD}" for number in range(1500)])
+    for listener in all_:
+        entries = (event for event in iter(listener.event, None) if event["event"] not in ("following", "lagged"))
+        same([event["value"] for event in itertools.islice(entries, len(values))], values)
+
+
+@case
+def listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
+    node = scene.start(*ROOMY, shards=1)
+    scene.rules("t", read="owner")
+    tokens = (scene.admin, scene.alice, scene.bob)
+    streams = [Stream(node, "/t/subscribe", token) for token in tokens * 2]
+    for name, token in ("alice", scene.alice), ("bob", scene.bob):
+        scene.put(f"/t/key/{name}", 0, token)
+    heard = [("alice", "bob"), ("alice",), ("bob",)] * 2
+    for stream, names in zip(streams, heard):
+        same({stream.next()[1] for _ in names}, set(names))
+    for name, token in ("alice", scene.alice), ("bob", scene.bob), ("alice", scene.alice):
+        write(scene, "POST", f"/t/publish/{name}", range(64), token)
+    for stream, names in zip(streams, heard):
+        due = [name for name in ("alice", "bob", "alice") if name in names for _ in range(64)]
+        same([stream.next()[1] for _ in due], due)
+
+
+@case
+def a_publisher_that_waits_for_a_second_is_refused_and_its_message_is_not_sent(scene):
+    node = scene.start(*ROOMY)
+    stream, quiet = Stream(node, "/t/subscribe/busy"), Stream(node, "/t/subscribe/quiet")
+    begin(scene, [stream], "busy")
+    # The only listener does not read, so the node sends twenty of these a second.
+    with ThreadPoolExecutor(4) as pool:
+        floods = [pool.submit(write, scene, "POST", "/t/publish/busy", [f"{name} {number} {PAD * 160}" for number in range(64)])
+                  for name in "abcd"]
+        begin(scene, [quiet], "quiet")
+        accepted = [value for flood in floods for value in flood.result()]
+    same(0 < len(accepted) < 256, True)
+    same(sorted(stream.event()["value"]["value"] for _ in accepted), sorted(accepted))
+    begin(scene, [stream], "busy")
+
+
+@case
+def publishers_that_wait_leave_client_memory_to_others(scene):
+    node = scene.start("--client-memory", "32MiB", "--stream-buffer", "4MiB", shards=1)
+    stopped = Stream(node, "/t/subscribe/busy")
+    begin(scene, [stopped], "busy")
+    # Together they send more than the client memory. The PUT keeps them from piling up as unread input instead.
+    publishers, message = [Connection(node) for _ in range(32)], request("POST", "/t/publish/busy", {"value": PAD * 320}, scene.alice)
+    for _ in range(24):
+        for publisher in publishers:
+            publisher.send(message)
+        scene.put("/t/key/other", PAD * 500)
+    same({publisher.read().status for publisher in publishers for _ in range(24)} - {429}, {202})
+
+
+@case
+def a_listener_that_stops_reading_lags_alone(scene):
+    node = scene.start(shards=1)
+    all_, stopped = listeners(node, "busy"), Stream(node, "/t/subscribe/busy")
+    begin(scene, [*all_, stopped], "busy")
+    count = 0
+    for _ in range(20):
+        values = [f"{count + number} {PAD * 10}" for number in range(24)]
+        same(write(scene, "POST", "/t/publish/busy", values), values)
+        count += len(values)
+        for listener in all_:
+            same([listener.event()["value"]["value"] for _ in values], values)
+    while (event := stopped.event())["event"] != "lagged":
+        count -= 1
+    same(event["skipped"], count)
+
+
+@case(mode="long")
+def one_slow_listener_among_fast_ones_loses_no_message(scene):
+    node = scene.start("--stream-buffer", "2MiB", shards=1)
+    crowd, slow = Crowd(node, 8), Stream(node, "/t/subscribe/busy")
+    listening(node, "/t/subscribers/busy", 9)
+    crowd.start()
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            flood = pool.submit(write, scene, "POST", "/t/publish/busy", [PAD * 40] * 1200)
+            got = 0
+            while got < 1200:
+                same(slow.event()["event"], "Published")
+                got += 1
+                time.sleep(0.002)
+            same(len(flood.result()), got)
+    finally:
+        crowd.is_over = True
+
+
+@case
+def a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_holds(scene):
+    node, keys = scene.start(), [f"k{number}" for number in range(12)]
+    stream = Stream(node, "/t/subscribe?" + "&".join(f"key={key}" for key in keys))
+    for key in keys:
+        begin(scene, [stream], key)
+    http, due = Connection(node), keys * 8
+    http.send(b"".join(request("POST", f"/t/publish/{key}", {"value": PAD * 30}, scene.alice) for key in due))
+    due = [("Published", key) for key in due if http.read().status == 202]
+    for _ in range(len(due)):
+        due.remove(stream.next())
+
+
+@case
+def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
+    node = scene.start(*ROOMY, shards=1)
+    scene.rules("t", read="owner")
+    stream, stopped = Stream(node, "/t/subscribe", scene.alice), Stream(node, "/t/subscribe", scene.admin)
+    begin(scene, [stream, stopped], "k")
+    # The admin's stream does not read, so the changes wait behind these messages.
+    write(scene, "POST", "/t/publish/other", [PAD * 150] * 16, scene.admin)
+    same(scene.status("DELETE", "/t/key/k"), 200)
+    write(scene, "PUT", "/t/key/k", [PAD * 5] * 64, scene.bob)
+    scene.put("/t/key/marker", 1)
+    same(stream.next(), ("Deleted", "k"))
+
+
+@case
+def a_drain_sends_the_accepted_messages_before_bye(scene):
+    node = scene.start(*ROOMY, shards=1)
+    both = Stream(node, "/t/subscribe/busy"), Socket(node, path="/t/subscribe/busy")
+    begin(scene, both, "busy")
+    accepted = write(scene, "POST", "/t/publish/busy", [f"{number} {PAD * 20}" for number in range(64)])
+    node.process.terminate()
+    for listener in both:
+        events = itertools.takewhile(lambda event: event["event"] != "bye", iter(listener.event, None))
+        same([event["value"]["value"] for event in events], accepted)
+
+
+@case(mode="cluster")
+def a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
+    sender, receiver, _ = scene.start_three()
+    busy, quiet = Stream(receiver, "/t/subscribe/busy"), Stream(receiver, "/t/subscribe/quiet")
+    begin(scene, [busy], "busy")
+    begin(scene, [quiet], "quiet")
+    count = len(write(scene, "POST", "/t/publish/busy", [PAD * 300] * 300, node=sender))
+    same(scene.status("POST", "/t/publish/quiet", 1, node=sender), 202)
+    same(quiet.next(), ("Published", "quiet"))
+    skipped = 0
+    while count > 0:
+        event = busy.event()
+        count -= event.get("skipped", 1)
+        skipped += event.get("skipped", 0)
+    same((count, skipped > 0), (0, True))
+    scene.is_quiet(Stream(receiver, "/t/subscribe/marker"), "t")
+
+
+class Crowd(threading.Thread):
+    """Listeners that only count their messages, and note the record's last value."""
+
+    def __init__(self, node, count):
+        super().__init__(daemon=True)
+        self.streams = [Stream(node, "/t/subscribe/busy") for _ in range(count)]
+        self.counts, self.tails, self.is_over = [0] * count, [b""] * count, False
+
+    def run(self):
+        with selectors.DefaultSelector() as selector:
+            for number, stream in enumerate(self.streams):
+                selector.register(stream.socket, selectors.EVENT_READ, number)
+            while not self.is_over:
+                for ready, _ in selector.select(0.1):
+                    piece = ready.fileobj.recv(1 << 18)
+                    self.counts[ready.data] += piece.count(b"~")
+                    self.tails[ready.data] = (self.tails[ready.data] + piece[-200:])[-200:]
+
+
+def flood(scene, count):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    node = scene.start("--max-connections", "11000", shards=1)
+    crowd, quiet, stopped = Crowd(node, count), Stream(node, "/t/subscribe/quiet"), Stream(node, "/t/subscribe/busy")
+    listening(node, "/t/subscribers/busy", count + 1)
+    crowd.start()
+    try:
+        for method, path, value in ("POST", "/t/publish/busy", "~" + PAD), ("PUT", "/t/key/busy", PAD):
+            end, delays = time.monotonic() + options.seconds, []
+            with ThreadPoolExecutor(2) as pool:
+                floods = [pool.submit(write, scene, method, path, itertools.takewhile(
+                    lambda _: time.monotonic() < end, itertools.repeat(value))) for _ in range(2)]
+                while (began := time.monotonic()) < end:
+                    same(scene.status("POST", "/t/publish/quiet", began), 202)
+                    same(quiet.event()["value"]["value"], began)
+                    delays.append(time.monotonic() - began)
+                    time.sleep(0.02)
+                accepted = sum(len(one.result()) for one in floods)
+            print(f"{count} listeners, {method}: {accepted} accepted; quiet topic at most {max(delays) * 1000:.0f} ms")
+            if method == "POST":
+                try:
+                    until(lambda: min(crowd.counts) >= accepted, "messages are missing")
+                except Failure:
+                    same(min(crowd.counts), accepted)
+        scene.put("/t/key/busy", "the last")
+        until(lambda: all(b"the last" in tail for tail in crowd.tails), "a listener lacks the last value")
+    finally:
+        crowd.is_over = True
+        crowd.join()
+        for stream in [*crowd.streams, stopped]:
+            stream.close()
+
+
+for size in 16, 1000, 10_000:
+    case(lambda scene, size=size: flood(scene, size), name=f"a flood reaches all of {size} listeners", mode="long")
+
+main(Scene)

@@ -1,0 +1,430 @@
+#!/usr/bin/env python3
+"""Subscriptions, held keys and hooks of one client leave memory and time for the others.
+
+A stall is measured in the node's processor time, so a busy machine does not cause one.
+"""
+import json
+import os
+import sys
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from socket import create_connection
+from unittest.mock import patch
+
+sys.path[0] += "/.."
+from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
+from attacks.socket_talk import frame as websocket_frame
+from harness import Failure, until
+from harness.http1 import Link
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.node import Node
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.resp import Redis, Refusal
+from harness.run import binary, case, main, same
+
+MIB = 1 << 20
+SECRET = "the secret of everybody"
+#: A quarter of it is for short replies. That leaves 3 MiB, and a share of 768 KiB.
+SMALL = ("--client-memory", "4MiB", "--max-value", "64KiB")
+PUSH = ("--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8")
+
+
+class Scene(ExitStack):
+    def __init__(self, node):
+        super().__init__()
+        self.node, self.tokens = node, {}
+
+    def token(self, user):
+        if user not in self.tokens:
+            self.tokens[user] = self.node.ask("POST", f"/auth/{user}", {"secret": SECRET}).json["token"]
+        return self.tokens[user]
+
+    def ask(self, user, method, path, body=None):
+        return self.node.ask(method, path, body, self.token(user))
+
+    def keep(self, link):
+        """`close` ends the connection."""
+        self.callback(link.close)
+        return link
+
+    def redis(self, user):
+        self.token(user)
+        redis = self.keep(Redis(self.node))
+        redis("AUTH", user, SECRET)
+        return redis
+
+    def metrics(self):
+        return self.ask("admin", "GET", "/metrics").json
+
+    def used(self):
+        return self.metrics()["client_memory"]["used_bytes"]
+
+    def processor_s(self):
+        with open(f"/proc/{self.node.process.pid}/stat") as stat:
+            fields = stat.read().rsplit(")", 1)[1].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def anonymous_bytes(self):
+        with open(f"/proc/{self.node.process.pid}/status") as status:
+            return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) << 10
+
+    def listen_over_http2(self, paths):
+        """Streams that never read."""
+        link = self.keep(Link(self.node))
+        link.send(preface(0) + b"".join(head(2 * n + 1, b"GET", path.encode(), ()) for n, path in enumerate(paths)))
+
+    def wait_listeners(self, key, count):
+        until(lambda: self.ask("admin", "GET", f"/default/subscribers/{key}").json["count"] == count, "they do not listen")
+
+    def push_hook(self, user, name, topics, url="http://127.0.0.1:9/push", wait="24h"):
+        body = {"topics": topics, "push": {"endpoint": url, "keys": PUSH_KEYS}, "wait": wait}
+        return self.ask(user, "PUT", f"/hooks/{name}", body).status
+
+    def webhook(self, url, *topics, **more):
+        same(self.ask("admin", "PUT", "/hooks/web", {"topics": topics, "url": url, **more}).status, 201)
+
+    def wait_hook(self, user, name, condition):
+        until(lambda: condition(self.ask(user, "GET", f"/hooks/{name}").json), f"the hook {name} does not get there",
+              self.node, pause=0.05)
+
+
+@contextmanager
+def start(home, *options, shards=2):
+    env = {"ADMIN_PASSWORD": SECRET, "JWT_SECRET": SIGNING_KEY}
+    with Node(binary(), home + "/data", *options, env=env, shards=shards) as node:
+        with Scene(node.wait_ready()) as scene:
+            yield scene
+        node.drain()
+
+
+def long_key(name):
+    return str(name).ljust(1000, "k")
+
+
+def between(low, found, high):
+    if not low <= found <= high:
+        raise Failure(f"{found} is not between {low} and {high}")
+
+
+def until_refused(step, most):
+    """How many steps succeed."""
+    for count in range(most):
+        if not step(count):
+            return count
+    raise Failure(f"none of {most} is refused")
+
+
+def succeeds(redis, *words):
+    try:
+        return bool(redis(*words))
+    except Refusal as refusal:
+        same("OOM" in str(refusal), True)
+        return False
+
+
+@case
+def a_flood_of_messages_does_not_freeze_the_shard(home):
+    with start(home, shards=1) as s:
+        quiet, writer = Stream(s.node, "/default/subscribe/quiet"), s.redis("alice")
+        s.listen_over_http2(["/default/subscribe/busy"] * 1000)
+        s.wait_listeners("busy", 1000)
+        writer.post(*[("PUBLISH", "__topic__:default/busy", "m")] * 30_000, ("SET", "quiet", 1))
+        # No listener reads, so the node refuses messages until all of them lag.
+        replies = [writer.line() for _ in range(30_001)]
+        same([reply for reply in replies if not reply.startswith((b":", b"-TRYAGAIN"))], [b"+OK"])
+        before = s.processor_s()
+        s.close()
+        same(quiet.next(), ("Updated", "quiet"))
+        quiet.close()
+        between(0, s.processor_s() - before, 1.5)
+
+
+@case
+def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back(home):
+    with start(home, *SMALL) as s:
+        def subscribes(name, token=None):
+            return s.keep(Socket(s.node, token))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(32)]) == 200
+        between(4, until_refused(subscribes, 100), 6)
+        between(MIB * 5 // 16, s.used(), MIB // 2)
+        same(subscribes("alice", s.token("alice")), True)
+        # Strangers behind one proxy still get a short key each.
+        same(s.keep(Socket(s.node))("subscribe", table="t", key="short"), 200)
+        s.close()
+        until(lambda: s.used() < MIB // 8, "the memory is not given back")
+
+
+@case
+def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
+    with start(home, *SMALL) as s:
+        def subscribes(name):
+            return s.keep(Socket(s.node))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(8)]) == 200
+        for host in range(2, 14):
+            with patch("socket.create_connection", partial(create_connection, source_address=(f"127.0.0.{host}", 0))):
+                until_refused(subscribes, 300)
+        same(s.ask("alice", "PUT", "/file/alice/a", bytes(100_000)).status, 201)
+        same(len(s.ask("alice", "GET", "/file/alice/a").body), 100_000)
+
+
+@case
+def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
+    with start(home, *SMALL) as s:
+        keys, sockets = [str(n).ljust(128, "k") for n in range(32)], []
+
+        def subscribes(_):
+            sockets.append(s.keep(Socket(s.node, s.token("mallory"))))
+            return sockets[-1]("subscribe", table="default", keys=keys) == 200
+        count = until_refused(subscribes, 200)
+        s.redis("mallory").pipeline(*[("XADD", key, "*", "f", "v") for key in keys])
+        for socket in sockets[:count]:
+            for _ in keys:
+                until(lambda: socket.event()["event"] == "Appended", "an entry does not arrive", pause=0)
+        same(s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")), 200)
+
+
+@case
+def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
+    with start(home) as s:
+        s.listen_over_http2([f"/default/subscribe/{long_key(n)}" for n in range(500)])
+        until(lambda: s.metrics()["streams"]["open"] == 500, "they do not listen")
+        socket = s.keep(Socket(s.node))
+        for first in range(0, 256, 32):
+            same(socket("subscribe", table="t", keys=[long_key(n) for n in range(first, first + 32)], **{"from": "start"}), 200)
+        same({socket.event()["event"] for _ in range(256)}, {"following"})
+        # An HTTP/2 stream takes 1 KiB besides its key, and the follower of a log keeps its key twice.
+        between(500 * 2000 + 256 * 2000, s.used(), 4 * MIB)
+        s.close()
+        until(lambda: s.used() < MIB // 8, "the memory is not given back")
+
+
+@case
+def keys_that_slow_listeners_have_missed_are_counted(home):
+    with start(home, "--stream-buffer", "16KiB") as s:
+        s.listen_over_http2(["/default/subscribe?initial=false"] * 100)
+        s.wait_listeners("k", 100)
+        writer = s.redis("alice")
+        writer.pipeline(*[("SET", f"first{n}", "v" * 1000) for n in range(100)])
+        until(lambda: s.metrics()["streams"]["conflated"] > 5000, "they are not behind")
+        before = s.used()
+        writer.pipeline(*[("SET", f"k{n}", "") for n in range(500)])
+        until(lambda: s.used() - before > 100 * 500 * 80, "the keys are not counted")
+
+
+@case
+def prefixes_of_many_tables_take_little_memory(home):
+    with start(home) as s:
+        before = s.anonymous_bytes()
+        for group in range(12):
+            socket = s.keep(Socket(s.node))
+            for n in range(250):
+                socket.post("subscribe", table=f"t{group}x{n}", prefix="")
+            same({socket.receive().get("status") for _ in range(250)}, {200})
+        between(0, s.anonymous_bytes() - before, 20 * MIB)
+
+
+@case
+def the_channels_and_tracking_of_one_user_leave_memory_for_others(home):
+    with start(home, *SMALL) as s:
+        mallory, alice = s.redis("mallory"), s.redis("alice")
+        between(600, until_refused(lambda n: succeeds(mallory, "SUBSCRIBE", long_key(n)), 5000), 786)
+        prefixes = [word for n in range(500) for word in ("PREFIX", f"{n:03}")]
+        same(succeeds(s.redis("mallory"), "CLIENT", "TRACKING", "ON", "BCAST", *prefixes), False)
+        same(succeeds(alice, "SUBSCRIBE", long_key("alice")), True)
+        mallory.pipeline(*[("UNSUBSCRIBE", long_key(n)) for n in range(3)])
+        same(succeeds(mallory, "PSUBSCRIBE", "k" * 999 + "*"), True)
+        s.close()
+        until(lambda: s.used() < MIB // 8, "the memory is not given back")
+
+
+@case
+def a_value_with_too_many_lines_reaches_a_raw_listener_as_json(home):
+    with start(home) as s:
+        for text in ('"' + "\\n" * 250_001 + '"', '"' + "\\u000A" * 250_001 + '"'):
+            s.ask("alice", "PUT", "/t/key/k", b'{"value":%s}' % text.encode())
+            data = s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1]
+            same(json.loads(data)["value"]["value"] == "\n" * 250_001, True)
+        s.ask("alice", "PUT", "/t/key/k", {"value": "\\n" * 250_001})
+        same(s.keep(Stream(s.node, "/t/subscribe/k?raw=true")).message()[1] == "\\n" * 250_001, True)
+
+
+def holds(socket, key, linger="1h"):
+    """The status of a hold that is released at once."""
+    status = socket("hold", table="t", key=key, linger=linger)
+    if status == 200:
+        same(socket("release", table="t", key=key), 200)
+    return status
+
+
+@case
+def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
+    with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
+        mallory = s.keep(Socket(s.node, granted("mallory")))
+        count = until_refused(lambda n: holds(mallory, long_key(n)) == 200, 400)
+        between(100, count, 256)
+        same(holds(mallory, long_key("more")), 503)
+        same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms"), 200)
+        s.close()
+        s.node.drain()
+        s.node.port = None
+        s.node.start()
+        s.node.wait_ready()
+        mallory = s.keep(Socket(s.node, granted("mallory")))
+        same(holds(mallory, long_key("more")), 503)
+        same(s.ask("admin", "DELETE", "/t/keys?prefix=").status, 200)
+        until(lambda: holds(mallory, long_key("more")) == 200, "the share is not given back")
+
+
+@case
+def the_holds_of_an_admin_with_a_name_need_no_share(home):
+    with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
+        admin = s.keep(Socket(s.node, granted("boss", needletail="admin")))
+        same({holds(admin, long_key(n)) for n in range(300)}, {200})
+        same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice")), 200)
+        s.close()
+        s.node.drain()
+        s.node.port = None
+        s.node.start()
+        s.node.wait_ready()
+        same(holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")), 200)
+
+
+@case
+def what_the_node_stores_of_a_hold_counts_for_the_quota(home):
+    with start(home, "--quota-bytes", "20000") as s:
+        mallory = s.keep(Socket(s.node, granted("mallory")))
+        between(5, until_refused(lambda n: holds(mallory, long_key(n)) == 200, 50), 10)
+        same(holds(mallory, long_key("more")), 507)
+
+
+@case
+def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another(home):
+    with Receiver() as receiver, start(home, *PUSH) as s:
+        s.webhook(receiver.url + "/web", "orders/*")
+        same(s.push_hook("alice", "a", ["orders/*"], receiver.url + "/push", "0s"), 201)
+        for n in range(32):
+            same(s.push_hook("mallory", f"h{n}", [f"other/{n}".ljust(200, "k") for n in range(63)] + ["default/*"]), 201)
+        s.redis("mallory").pipeline(*[("SET", n, "") for n in range(20_000)])
+        before = s.processor_s()
+        same(s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status, 201)
+        until(lambda: receiver.at("/web") and receiver.at("/push") or s.processor_s() - before > 2, "nothing arrives")
+        same((len(receiver.at("/web")), len(receiver.at("/push"))), (1, 1))
+
+
+@case
+def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
+    with Receiver() as receiver, start(home, *SMALL, *PUSH, shards=1) as s:
+        s.webhook(receiver.url + "/web", "default/hooked")
+        same(s.push_hook("mallory", "h", ["default/x*"]), 201)
+        same(s.push_hook("alice", "a", ["default/a"], receiver.url + "/push", "0s"), 201)
+        writer = s.redis("mallory")
+        # The backlog of pushes has room for 300 of these, so only a scan finds the first key.
+        writer("MSET", "a", 1, "hooked", 1, *[word for n in range(400) for word in (long_key(f"x{n}"), "")])
+        receiver.wait("/push", 1)
+        same((len(receiver.wait("/web", 1)), "hooks fall behind" in s.node.log()), (1, False))
+        same(s.ask("mallory", "DELETE", "/hooks/h").status, 204)
+        for n in range(32):
+            same(s.push_hook("mallory", f"h{n}", ["default/y*"]), 201)
+        until(lambda: s.used() < MIB // 16, "the memory is not given back")
+
+        def is_uncounted(batch):
+            keys = [long_key(f"y{batch}.{n}") for n in range(100)]
+            writer.pipeline(("MULTI",), *[words for key in keys for words in (("SET", key, ""), ("DEL", key))], ("EXEC",))
+            return s.used() < MIB // 8
+        until_refused(is_uncounted, 100)
+        between(0, s.used(), MIB)
+
+
+@case
+def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(home):
+    with start(home, "--quota-bytes", "100KB", *PUSH) as s:
+        s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
+        for n in range(8):
+            same(s.push_hook("mallory", f"h{n}", ["default/*"]), 201)
+        s.redis("mallory").pipeline(*[("SET", long_key(n), "") for n in range(50)])
+        s.wait_hook("mallory", "h0", lambda hook: hook["owed"] == 50 and "quota" in (hook["last_error"] or ""))
+        s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
+        s.node.kill()
+        s.node.port = None
+        s.node.start()
+        s.node.wait_ready()
+        s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
+
+
+@case
+def a_webhook_that_does_not_fail_may_fill_half_of_the_memory(home):
+    with start(home, "--client-memory", "8MiB", "--max-value", "64KiB") as s:
+        s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
+        writer = s.redis("alice")
+
+        def goes_on(step):
+            writer.pipeline(*[("SET", long_key(f"{step}.{n}"), "") for n in range(200)])
+            s.wait_hook("admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or hook["stopped"])
+            return not s.ask("admin", "GET", "/hooks/web").json["stopped"]
+        until_refused(goes_on, 20)
+        # A pending key takes 320 bytes and its topic.
+        pending = s.ask("admin", "GET", "/hooks/web").json["owed"] * 1330
+        between(0.48, pending / s.metrics()["client_memory"]["limit_bytes"], 0.52)
+
+
+@case
+def a_failing_webhook_that_fills_its_share_of_the_memory_stops_and_says_so(home):
+    with start(home, "--client-memory", "8MiB", "--max-value", "64KiB") as s:
+        s.webhook("http://127.0.0.1:9/", "default/*")
+        writer = s.redis("alice")
+        writer("SET", "first", "")
+        s.wait_hook("admin", "web", lambda hook: hook["last_error"])
+        for first in range(0, 2000, 250):
+            writer.pipeline(*[("SET", long_key(n), "") for n in range(first, first + 250)])
+        s.wait_hook("admin", "web", lambda hook: hook["stopped"] and "--client-memory" in hook["last_error"])
+        until(lambda: "hook stopped" in s.node.log(), "the log does not say so")
+        between(MIB * 3 // 2, s.used(), 4 * MIB)
+
+
+@case
+def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
+    with start(home, "--client-memory", "1MiB", "--max-value", "64KiB", *PUSH) as s:
+        def makes(n):
+            return s.push_hook(f"user{n // 32}", f"h{n}", [f"t/{n}.{m}" for m in range(64)]) == 201
+        between(23, until_refused(makes, 64), 26)
+        s.webhook("http://127.0.0.1:9/", "t/*")
+
+
+@case
+def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home):
+    field = b"\0" + literal(b"x" * 60_000) + literal(b"y" * 60_000)[:-1]
+    pieces = [field[at:at + 16384] for at in range(0, len(field), 16384)]
+    for opening, flags in [(b"", 0), (head(1, b"POST", b"/t/keys", flags=4), 1)]:
+        with start(home, *SMALL) as s:
+            before = s.anonymous_bytes()
+            for _ in range(200):
+                with suppress(OSError):
+                    s.keep(Link(s.node)).send(preface() + opening + frame(HEADERS, flags, 1, pieces[0])
+                                              + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:]))
+            until(lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, 8, 0.05)
+            between(-16 * MIB, s.anonymous_bytes() - before, 16 * MIB)
+            same(s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status, 201)
+
+
+@case
+def the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
+    with start(home) as s:
+        link, ids = s.keep(Link(s.node)), range(1, 1000, 2)
+        link.send(preface() + b"".join(head(id, b"GET", b"/default/subscribe/k") for id in ids))
+        s.wait_listeners("k", len(ids))
+        link.send(b"".join(frame(RST_STREAM, 0, id, bytes(4)) for id in ids[1:]))
+        s.wait_listeners("k", 1)
+        until(lambda: s.used() > 40_000, "the session's tables are not counted", s.node)
+
+
+@case
+def a_websocket_message_with_a_million_fields_stalls_nobody(home):
+    with start(home) as s:
+        socket = s.keep(Socket(s.node))
+        before = s.processor_s()
+        for _ in range(4):
+            socket.send(websocket_frame(b'{"id":1,"op":"ping",' + b'"":1,' * 1_000_000 + b'"a":1}'))
+            same(socket.receive()["status"], 400)
+        between(0, s.processor_s() - before, 0.5)
+        s.node.check_books()
+
+
+main()

@@ -1,0 +1,549 @@
+#!/usr/bin/env python3
+"""Webhooks and pushes, as their receivers see them.
+
+--cluster runs the tests of three nodes instead. With --long a receiver fails for a minute, and not for
+three seconds, and the limits are reached.
+"""
+import base64
+import hmac
+import re
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+
+sys.path[0] += "/.."
+from harness import Failure, until
+from harness.http1 import Connection, request
+from harness.members import ADMIN, Member
+from harness.node import Node
+from harness.ports import free_port
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.resp import Redis
+from harness.run import binary, case, engine, main, options, same
+
+PUSH = ["--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
+#: What encryption adds to a push. These tests tell messages apart by their lengths.
+SEALING = 103
+
+
+class Scene(ExitStack):
+    def __init__(self, home):
+        super().__init__()
+        self.home, self.receiver = home, self.enter_context(Receiver())
+
+    def start(self, *options, shards=3, **env):
+        self.node = self.enter_context(Node(
+            binary(), self.home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, **env}, shards=shards,
+            port=free_port())).wait_ready()
+        self.admin = self.token("admin")
+
+    def start_three(self):
+        self.nodes = [Member(n, [binary(), "--engine", engine(), "--ttl", "3000", *PUSH], self.home) for n in (1, 2, 3)]
+        for node in self.nodes:
+            self.callback(node.kill)
+            node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
+        for node in self.nodes:
+            until(lambda: node.hears() == 3, "a node does not hear the others", node, pause=0.05)
+            node.wait_ready()
+        self.node = self.nodes[0]
+        self.admin = self.token("admin")
+
+    def restart(self):
+        self.node.kill()
+        self.node.start()
+        self.node.wait_ready()
+
+    def token(self, user):
+        return self.ask(200, "POST", f"/auth/{user}", {"secret": ADMIN}, "").json["token"]
+
+    def signed(self, name, *options):
+        return subprocess.check_output(
+            [binary(), "token", "--dir", self.node.directory, "--sub", name, *options], text=True).strip()
+
+    def ask(self, status, method, path, body=None, token=None, node=None):
+        with closing(Connection(node or self.node)) as http:
+            return http.expect(status, method, path, body, self.admin if token is None else token)
+
+    def put(self, path, value, **more):
+        self.ask(201, "PUT", path, {"value": value}, **more)
+
+    def put_many(self, table, keys, value=1):
+        for start in range(0, len(keys), 1000):
+            answer = self.node.ask("POST", f"/{table}/store", dict.fromkeys(keys[start:start + 1000], value), self.admin)
+            same(answer.status // 100, 2)
+
+    def append(self, path, value, **more):
+        return self.ask(201, "POST", path, {"value": value}, **more).json["offset"]
+
+    def webhook(self, name, *topics, status=201, **more):
+        body = {"topics": topics, "url": f"{self.receiver.url}/{name}", **more}
+        return self.ask(status, "PUT", f"/hooks/{name}", body).json
+
+    def push(self, name, *topics, status=201, token=None, endpoint=None, **more):
+        push = {"endpoint": endpoint or f"{self.receiver.url}/{name}", "expirationTime": None, "keys": PUSH_KEYS}
+        return self.ask(status, "PUT", f"/hooks/{name}", {"topics": topics, "push": push, **more}, token).json
+
+    def wait_hook(self, name, condition, **more):
+        def holds():
+            hook = self.ask(200, "GET", f"/hooks/{name}", **more).json
+            return condition(hook) and hook
+        return until(holds, f"the hook {name} does not get there", self.node, pause=0.02)
+
+    def paid(self, name, **more):
+        return self.wait_hook(name, lambda hook: hook["owed"] == 0, **more)
+
+    def events(self, name, count=0):
+        return [(post.json["event"], post.json["key"]) for post in self.receiver.wait("/" + name, count, accepted=True)]
+
+    def lengths(self, name, count):
+        return [len(post.body) - SEALING for post in self.receiver.wait("/" + name, count)]
+
+    def metric(self, name, node=None):
+        text = (node or self.node).ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        return int(re.search(rf"^needletail_{name} (\d+)", text, re.M)[1])
+
+
+@case
+def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
+    s.start()
+    s.put("/orders/key/before", 0)
+    secret = s.webhook("all", "orders/*", "orders/a", "users/ada")["secret"]
+    s.put("/users/key/adam", 0)
+    s.put("/other/key/a", 0)
+    s.put("/orders/key/a", {"n": 1})
+    post = s.receiver.wait("/all", 1)[0]
+    same(post.json, {"event": "Updated", "table": "orders", "key": "a", "value": s.ask(200, "GET", "/orders/key/a").json})
+    signed = f"{post.headers['webhook-id']}.{post.headers['webhook-timestamp']}.".encode() + post.body
+    code = hmac.digest(base64.b64decode(secret.removeprefix("whsec_")), signed, "sha256")
+    same(post.headers["webhook-signature"], "v1," + base64.b64encode(code).decode())
+    s.ask(200, "DELETE", "/orders/key/a")
+    s.events("all", 2)
+    s.put("/users/key/ada?ttl=1s", 1)
+    same(s.events("all", 4), [("Updated", "a"), ("Deleted", "a"), ("Updated", "ada"), ("Expired", "ada")])
+    same(len({post.headers["webhook-id"] for post in s.receiver.posts}), 4)
+    s.put("/orders/key/long", "x" * 900_000)
+    same(len(s.receiver.wait("/all", 5)[4].json["value"]["value"]), 900_000)
+    s.paid("all")
+    same([s.metric(name) for name in ("hooks", "hooks_owed", "hook_deliveries_total")], [1, 0, 5])
+    assert "secret" not in s.webhook("all", "default/*", status=200)
+    with closing(Redis(s.node)) as redis:
+        redis("AUTH", ADMIN)
+        redis("HSET", "hash", "field", "1")
+    same(s.events("all", 6)[5:], [("Updated", "hash")])
+    s.ask(204, "DELETE", "/hooks/all")
+    s.ask(404, "GET", "/hooks/all")
+    s.put("/default/key/unheard", 1)
+    s.webhook("all", "default/*")
+    s.put("/default/key/heard", 1)
+    same(s.events("all", 7)[6:], [("Updated", "heard")])
+
+
+@case
+def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
+    s.start("--fsync", "always")
+    gate = threading.Event()
+    s.receiver.answers["/w"] = lambda _: (gate.wait(), (204, {}))[1]
+    s.append("/t/append/log", "before")
+    s.webhook("w", "t/*")
+    s.put("/t/key/k", 0)
+    s.receiver.wait("/w", 1)
+    for number in range(1, 21):
+        s.put("/t/key/k", number)
+    offsets = [s.append("/t/append/log", number) for number in range(30)]
+    s.wait_hook("w", lambda hook: hook["owed"] == 31)
+    gate.set()
+    s.paid("w")
+    events = [post.json for post in s.receiver.posts]
+    same([event["value"]["value"] for event in events if event["key"] == "k"], [0, 20])
+    same([(event["offset"], event["value"]) for event in events if event["key"] == "log"], list(zip(offsets, range(30))))
+    with closing(Connection(s.node)) as http:
+        http.expect(204, "POST", "/t/log/log", b"", s.admin, ["Stream-Closed: true"])
+    same(s.events("w", 33)[32:], [("Closed", "log")])
+
+
+@case
+def a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
+    s.start()
+    s.webhook("w", "t/log", wait="2s")
+    with closing(Connection(s.node)) as http:
+        http.send(b"".join(request("POST", "/t/append/log?keep=3", {"value": n}, s.admin) for n in range(10)))
+        same({http.read().status for _ in range(10)}, {201})
+    s.events("w", 3)
+    s.paid("w")
+    same(([post.json["value"] for post in s.receiver.posts], s.metric("hook_gaps_total")), ([7, 8, 9], 1))
+
+
+@case
+def unless_tells_nothing_of_a_key_that_another_user_owns(s):
+    s.start(*PUSH)
+    s.ask(200, "PUT", "/online", {"read": "owner"})
+    s.push("p", "t/*", unless="online/bob", token=s.token("ada"))
+    with closing(Connection(s.node)) as page:
+        page.send(request("GET", "/subscribe?hold=online/bob", token=s.token("bob")))
+        same(page.head().status, 200)
+        s.put("/t/key/k", 1)
+        s.receiver.wait("/p", 1)
+
+
+@case
+def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
+    s.start()
+    answers = iter([(500, {}), (302, {"Location": s.receiver.url + "/elsewhere"}), (429, {"Retry-After": "1"}), (200, {})])
+    s.receiver.answers["/w"] = lambda post: next(answers) if post.json["key"] == "bad" else (204, {})
+    s.webhook("w", "t/*")
+    s.put("/t/key/bad", 1)
+    same(s.wait_hook("w", lambda hook: hook["last_error"])["last_error"][:22], "The receiver answered ")
+    s.put("/t/key/good", 1)
+    same(s.events("w", 2), [("Updated", "good"), ("Updated", "bad")])
+    tries = [post for post in s.receiver.posts if post.json["key"] == "bad"]
+    same((len(tries), len({post.headers["webhook-id"] for post in tries}), s.receiver.at("/elsewhere")), (4, 1, []))
+    same([b.at - a.at > least for a, b, least in zip(tries, tries[1:], [0.75, 1.5, 0.95])], [True] * 3)
+    same(s.paid("w")["last_error"], None)
+    s.receiver.answers["/w"] = 410
+    s.put("/t/key/last", 1)
+    until(lambda: s.node.ask("GET", "/hooks/w", token=s.admin).status == 404, "410 does not delete the hook")
+
+
+@case
+def a_receiver_that_never_answers_delays_nobody(s):
+    s.start(*PUSH)
+    s.receiver.answers["/silent"] = s.receiver.never
+    s.webhook("silent", "t/*")
+    s.webhook("quick", "t/*")
+    s.put_many("t", [f"k{number}" for number in range(200)])
+    s.events("quick", 200)
+    # Its first requests have not timed out yet.
+    same((len(s.receiver.wait("/silent", 8)), s.metric("hook_failures_total")), (8, 0))
+    same(s.ask(200, "GET", "/hooks/silent").json["owed"], 200)
+    if options.long:
+        same(s.wait_hook("silent", lambda hook: hook["last_error"])["last_error"], "Timeout was reached")
+
+
+def check_all_arrives(s, name, states, entries):
+    """`states` has each key's acknowledged value, None if it is gone. A write without an answer may be there too."""
+    def missing():
+        last, got = {}, []
+        for event in [post.json for post in s.receiver.at("/" + name, accepted=True)]:
+            if event["event"] == "Appended":
+                got.append(event["value"])
+            else:
+                last[event["key"]] = event.get("value", {}).get("value")
+        firsts = [value for value in dict.fromkeys(got) if value in entries]
+        return [key for key in states if last.get(key, "nothing") != states[key]] + (["the log"] if firsts != entries else [])
+    with suppress(Failure):
+        until(lambda: not missing(), "", seconds=150 if options.long else 60, pause=0.2)
+    same(missing(), [])
+
+
+def write_until_killed(s, node, states, entries, kill):
+    """Writes, deletes and appends. After 300 of them, `kill` runs beside them."""
+    killer = threading.Thread(target=kill)
+    start = len(states) * 1000
+    with closing(Connection(node)) as http, suppress(OSError, Failure):
+        for number in range(start, start + 10**6):
+            key = f"k{number // 2 % 500}"
+            states.pop(key, None)
+            http.expect(201, "PUT", f"/t/key/{key}", {"value": number}, s.admin)
+            if is_gone := number % 7 == 0:
+                http.expect(200, "DELETE", f"/t/key/{key}", None, s.admin)
+            states[key] = None if is_gone else number
+            if number % 3 == 0:
+                http.expect(201, "POST", "/t/append/log", {"value": number}, s.admin)
+                entries.append(number)
+            if number == start + 300:
+                killer.start()
+            if number > start + 400 and not killer.is_alive():
+                break
+    if not killer.ident:
+        raise Failure("the writes failed before the kill")
+    killer.join()
+
+
+@case
+def every_last_state_and_entry_arrives_after_kills_and_a_receiver_that_fails(s):
+    s.start()
+    s.webhook("w", "t/*")
+    states, entries = {}, []
+    write_until_killed(s, s.node, states, entries, s.node.kill)
+    s.receiver.answers["/w"] = 503
+    end = time.monotonic() + (60 if options.long else 3)
+    s.restart()
+    write_until_killed(s, s.node, states, entries, s.node.kill)
+    s.restart()
+    time.sleep(max(0, end - time.monotonic()))
+    del s.receiver.answers["/w"]
+    check_all_arrives(s, "w", states, entries)
+
+
+@case
+def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
+    s.start()
+    s.receiver.answers["/failing"] = 500
+    s.put("/t/key/older-than-the-hook?ttl=1ms", 1)
+    until(lambda: s.node.ask("GET", "/t/key/older-than-the-hook").status == 404, "no expiry")
+    s.webhook("w", "t/*")
+    s.webhook("failing", "t/*")
+    s.put("/t/key/stays", 1)
+    s.put("/t/key/short?ttl=100ms", 1)
+    until(lambda: ("Expired", "short") in s.events("w"), "no expiry")
+    s.put("/t/key/later?ttl=4s", 1)
+    s.put("/t/key/long?ttl=4s", "x" * 5000)
+    end = time.monotonic() + 4
+    time.sleep(2.5)
+    s.node.kill()
+    before = len(s.events("w"))
+    time.sleep(max(0, end - time.monotonic()))
+    s.restart()
+    s.events("w", before + 2)
+    s.put("/t/key/end", 1)
+    until(lambda: ("Updated", "end") in s.events("w"), "no event")
+    same(sorted(set(s.events("w")[before:])), [("Expired", "later"), ("Expired", "long"), ("Updated", "end")])
+    s.wait_hook("failing", lambda hook: hook["owed"] == 5)
+
+
+@case
+def only_what_was_missed_is_pushed(s):
+    s.start(*PUSH)
+    s.push("p", "inbox/*", wait="2s", unless="online/ada")
+    s.put("/inbox/key/shown", "1")
+    s.ask(200, "DELETE", "/inbox/key/shown")
+    s.append("/inbox/append/log", "22")
+    s.ask(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": s.append("/inbox/append/log", "333")})
+    start = time.time()
+    s.append("/inbox/append/log", "4444")
+    s.put("/inbox/key/missed", "old")
+    s.put("/inbox/key/missed?ttl=1h", "55555")
+    same(sorted(s.lengths("p", 2)), [4, 5])
+    same([post.at - start >= 1.99 for post in s.receiver.posts], [True, True])
+    same(sorted(int(post.headers["ttl"]) // 100 for post in s.receiver.posts), [35, 864])
+    s.push("p", "inbox/*", unless="online/ada", status=200)
+    s.webhook("online", "online/*")
+    with closing(Connection(s.node)) as page:
+        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.admin))
+        same(page.head().status, 200)
+        s.webhook("witness", "inbox/*")
+        s.put("/inbox/key/while-online", "666666")
+        s.append("/inbox/append/log", "666666")
+        s.events("witness", 2)
+        s.paid("p")
+    same(s.events("online", 2), [("Updated", "ada"), ("Expired", "ada")])
+    s.put("/inbox/key/offline", "7777777")
+    same(s.lengths("p", 3)[2:], [7])
+    s.receiver.answers["/p"] = 404
+    s.put("/inbox/key/last", "1")
+    until(lambda: s.node.ask("GET", "/hooks/p", token=s.admin).status == 404, "404 does not delete a push hook")
+
+
+@case
+def a_user_may_see_any_number_of_logs_and_the_node_keeps_only_the_last(s):
+    s.start(*PUSH, "--quota-bytes", "100000")
+    ada = s.token("ada")
+    s.push("p", "inbox/*", token=ada)
+    with closing(Connection(s.node)) as http:
+        for number in range(1500):
+            http.expect(204, "POST", "/hooks/p", {"seen": f"inbox/{number}", "offset": f"{1:016}_{1:016}"}, ada)
+
+
+@case
+def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
+    s.start(*PUSH)
+    s.push("p", "t/*")
+    start = time.time()
+    s.put_many("t", [f"k{number}" for number in range(300)])
+    assert s.receiver.wait("/p", 12)[11].at - start >= 1.99
+    assert 50 < s.ask(200, "GET", "/hooks/p").json["owed"] <= 100
+    s.push("log", "logs/one", wait="3s")
+    with closing(Connection(s.node)) as http:
+        http.send(b"".join(request("POST", "/logs/append/one", {"value": "x" * n}, s.admin) for n in range(1, 151)))
+        same({http.read().status for _ in range(150)}, {201})
+    same(s.lengths("log", 3)[:3], [51, 52, 53])
+
+
+@case
+def a_push_reaches_no_private_address(s):
+    s.start("--push-contact", "mailto:ops@example.org")
+    for host in ("127.0.0.1 127.1 2130706433 0x7f000001 0.0.0.0 10.1.2.3 172.16.0.1 192.168.1.1 100.64.0.1 169.254.169.254 "
+                 "224.0.0.1 [::1] [::] [fe80::1] [fd00::1] [::ffff:127.0.0.1] [::ffff:8.8.8.8] [64:ff9b::a00:1] "
+                 "[2002:a00:1::] public.example@127.0.0.1 %31%32%37.0.0.1").split():
+        s.push("p", "t/*", endpoint=f"https://{host}/", status=400)
+    for url in ["http://push.example/", "http://8.8.8.8/", "file:///etc/passwd", "https://a.example/\r\nX: y"]:
+        s.push("p", "t/*", endpoint=url, status=400)
+    for host in ["169.254.169.254", "[fe80::1]", "[::ffff:169.254.169.254]"]:
+        s.webhook("w", "t/*", url=f"http://{host}/", status=400)
+    s.push("public", "unused/*", endpoint="https://8.8.8.8/")
+    s.push("name", "t/*", endpoint=f"https://localhost:{s.receiver.port}/name")
+    s.put("/t/key/k", 1)
+    assert "address is not allowed" in s.wait_hook("name", lambda hook: hook["last_error"])["last_error"]
+
+
+@case
+def a_push_follows_no_redirect_and_uses_no_proxy_and_no_connection_of_a_webhook(s):
+    s.start(*PUSH, http_proxy="http://127.0.0.1:1")
+    s.receiver.answers["/p"] = lambda _: (307, {"Location": s.receiver.url + "/inside"})
+    s.push("p", "t/*")
+    s.put("/t/key/k", 1)
+    same(s.wait_hook("p", lambda hook: hook["last_error"])["last_error"], "The receiver answered 307")
+    same(s.receiver.at("/inside"), [])
+    s.node.kill()
+    s.start("--push-contact", "mailto:ops@example.org", "--push-allow", "192.0.2.0/24")
+    s.webhook("w", "u/first", url=f"http://localhost:{s.receiver.port}/w")
+    s.push("second", "u/second", endpoint=f"http://localhost:{s.receiver.port}/second")
+    s.put("/u/key/first", 1)
+    s.events("w", 1)
+    s.put("/u/key/second", 1)
+    assert "address is not allowed" in s.wait_hook("second", lambda hook: hook["last_error"])["last_error"]
+    same(s.receiver.at("/second"), [])
+
+
+@case
+def a_hook_keeps_to_the_rights_of_its_maker(s):
+    s.start(*PUSH)
+    s.ask(200, "PUT", "/inbox", {"read": "granted", "write": "admin"})
+    ada, narrow = s.signed("ada", "--read", "inbox/ada/*"), s.signed("ada", "--read", "inbox/other")
+    s.ask(403, "PUT", "/hooks/w", {"topics": ["open/*"], "url": s.receiver.url}, ada)
+    s.push("p", "inbox/bob/*", token=ada, status=403)
+    s.push("p", "inbox/ada/*", unless="inbox/bob/online", token=ada, status=403)
+    same(s.push("p", "inbox/*", token=ada)["url"], s.receiver.url)
+    s.put("/inbox/key/bob/1", "1")
+    s.put("/inbox/key/ada/1", "22")
+    same(s.lengths("p", 1), [2])
+    s.push("p", "inbox/ada/*", wait="1s", token=ada, status=200)
+    same(s.ask(200, "GET", "/hooks", token=narrow).json, {"hooks": [], "next": None})
+    s.ask(404, "DELETE", "/hooks/p", token=narrow)
+    s.push("p", "inbox/other", token=narrow, status=409)
+    s.ask(404, "GET", "/hooks/p", token=s.signed("bob"))
+    s.put("/inbox/key/ada/2", "333")
+    s.ask(200, "PUT", "/inbox", {"read": "admin"})
+    time.sleep(1)
+    s.paid("p", token=s.signed("ada"))
+    same(s.lengths("p", 1), [2])
+    (listed,) = s.ask(200, "GET", "/admin/hooks").json["hooks"]
+    same((listed["owner"], listed["kind"]), ("app:ada", "push"))
+    s.ask(204, "DELETE", "/admin/hooks/" + listed["id"])
+    for number in range(32):
+        s.push(f"h{number:02}", "open/*", token=ada)
+    s.push("more", "open/*", token=ada, status=429)
+    first = s.ask(200, "GET", "/hooks?limit=30", token=ada).json
+    rest = s.ask(200, "GET", "/hooks?cursor=" + first["next"], token=ada).json
+    same((len(first["hooks"]), [hook["name"] for hook in rest["hooks"]], rest["next"]), (30, ["h30", "h31"], None))
+
+
+@case
+def a_push_hook_outlives_a_login_but_not_a_key_a_password_or_an_account(s):
+    s.start(*PUSH)
+
+    def names():
+        return sorted(hook["name"] for hook in s.ask(200, "GET", "/admin/hooks").json["hooks"])
+    tokens = {name: s.token(name) for name in ["one", "all", "password", "deleted", "key"]}
+    key = s.ask(201, "POST", "/apikeys", {"name": "k"}, tokens["key"]).json
+    for name, token in {**tokens, "key": key["key"]}.items():
+        s.push(name, "t/*", token=token)
+    s.restart()
+    same(names(), sorted(tokens))
+    for path, body, name in [("/logout", {}, "one"), ("/logout", {"all": True}, "all"),
+                             ("/password", {"secret": ADMIN, "new_secret": "another secret"}, "password")]:
+        same(s.node.ask("POST", path, body, tokens[name]).status // 100, 2)
+    same(s.node.ask("DELETE", "/admin/users/deleted", token=s.admin).status // 100, 2)
+    s.ask(204, "DELETE", "/apikeys/" + key["id"], token=tokens["key"])
+    until(lambda: s.metric("hooks") == 1, "ended hooks stay", pause=0.05)
+    s.put("/t/key/k", 1)
+    s.receiver.wait("/one", 1)
+    same((names(), len(s.receiver.posts)), (["one"], 1))
+
+
+@case
+def mistakes_are_refused_and_the_push_key_is_kept(s):
+    s.start(shards=1)
+    s.ask(501, "GET", "/push-key", token="")
+    s.push("p", "t/*", status=501)
+    s.ask(401, "GET", "/hooks", token="")
+    url = s.receiver.url
+    for body in [{}, [], {"topics": [], "url": url}, {"topics": ["t"], "url": url}, {"topics": ["_hooks/*"], "url": url},
+                 {"topics": ["t/*"]}, {"topics": ["t/*"], "url": 1}, {"topics": ["t/*"], "url": url, "wait": "2d"},
+                 {"topics": ["t/*"], "url": url, "unless": "t/*"}, {"topics": ["t/*"], "url": url, "other": 1},
+                 {"topics": ["t/*"], "push": {"endpoint": url, "keys": {**PUSH_KEYS, "p256dh": "B" + "A" * 86}}}]:
+        s.ask(400, "PUT", "/hooks/h", body)
+    s.webhook("a/b", "t/*", status=400)
+    s.node.kill()
+    s.start(*PUSH, shards=2)
+    key = s.ask(200, "GET", "/push-key", token="").json
+    s.restart()
+    same((s.ask(200, "GET", "/push-key", token="").json, len(key["key"])), (key, 87))
+
+
+@case(added_by="long")
+def a_hook_that_owes_100000_keys_stops_until_it_is_put_again(s):
+    s.start()
+    s.webhook("w", "t/*", wait="1h")
+    s.put_many("t", [f"k{number}" for number in range(100_500)])
+    same(s.wait_hook("w", lambda hook: hook["stopped"])["owed"], 100_000)
+    assert "hook stopped" in s.node.log() and s.metric("hooks_stopped") == 1
+    time.sleep(15)
+    s.restart()
+    s.wait_hook("w", lambda hook: hook["stopped"] and hook["owed"] == 100_000)
+    same(s.webhook("w", "t/*", status=200)["stopped"], False)
+    s.put("/t/key/new", 1)
+    until(lambda: ("Updated", "new") in s.events("w"), "the hook does not go on")
+
+
+def sender(s, nodes):
+    def one():
+        sending = [node for node in nodes if s.metric("hooks", node)]
+        return len(sending) == 1 and sending[0]
+    return until(one, "there is not one sender", nodes[0], pause=0.1)
+
+
+@case(mode="cluster")
+def one_node_sends_and_any_node_takes_requests(s):
+    s.start_three()
+    with ThreadPoolExecutor(3) as pool:
+        same(len(set(pool.map(lambda node: s.ask(200, "GET", "/push-key", node=node).body, s.nodes))), 1)
+    s.node = s.nodes[2]
+    s.webhook("w", "t/*", "strong/*")
+    s.ask(200, "PUT", "/strong", {"consistency": "strong"})
+    for number, node in enumerate(s.nodes):
+        s.put(f"/t/key/k{number}", 1, node=node)
+        s.put(f"/strong/key/s{number}", 1, node=node)
+        s.append("/strong/append/log", number, node=node)
+    s.events("w", 9)
+    others = [node for node in s.nodes if node is not sender(s, s.nodes)]
+    s.push("p", "inbox/*", wait="3s")
+    s.ask(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": s.append("/inbox/append/log", "1")}, node=others[0])
+    s.append("/inbox/append/log", "22")
+    s.wait_hook("p", lambda hook: hook["owed"] >= 1, node=others[1])
+    same(s.lengths("p", 1), [2])
+    s.paid("p", node=others[1])
+    same(sorted(key for _, key in s.events("w")), "k0 k1 k2 log log log s0 s1 s2".split())
+
+
+@case(mode="cluster")
+def another_node_takes_over_and_every_last_state_and_entry_arrives(s):
+    s.start_three()
+    s.webhook("w", "t/*")
+    s.put("/t/key/old", 1)
+    s.events("w", 1)
+    time.sleep(2)
+    first = sender(s, s.nodes)
+    others = [node for node in s.nodes if node is not first]
+    s.node = others[1]
+    states, entries = {"brief": None}, []
+    s.put("/t/key/brief?ttl=3s", 1)
+    write_until_killed(s, s.node, states, entries, first.kill)
+    check_all_arrives(s, "w", states, entries)
+    second = sender(s, others)
+    first.start().wait_ready()
+    same(sender(s, s.nodes).name, second.name)
+    s.receiver.answers["/w"] = 503
+    end = time.monotonic() + (60 if options.long else 3)
+    s.node = first
+    write_until_killed(s, s.node, states, entries, second.kill)
+    time.sleep(max(0, end - time.monotonic()))
+    del s.receiver.answers["/w"]
+    check_all_arrives(s, "w", states, entries)
+    same(s.events("w").count(("Updated", "old")), 1)
+
+
+main(Scene, at_once=1 if "--cluster" in sys.argv else 4)

@@ -1,0 +1,176 @@
+#!/usr/bin/env python3
+"""Many event streams on one HTTP/2 connection, frame by frame."""
+import collections
+import struct
+import subprocess
+import sys
+import time
+
+sys.path[0] += "/.."
+from attacks.http2_talk import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
+from harness import TIMEOUT_S
+from harness.http1 import Link
+from harness.node import Node
+from harness.resp import Redis
+from harness.run import binary, case, main
+
+PASSWORD = "the admin's secret"
+ENV = {"ADMIN_PASSWORD": PASSWORD, "JWT_SECRET": "the secret of an application, which is long"}
+
+
+class Streams(Link):
+    """One connection with the streams 1, 3, 5 and so on. Each listens to `path`, or to the key `k` and its number."""
+
+    def __init__(self, node, count, window=1 << 30, path=None, fields=()):
+        super().__init__(node)
+        self.ids, self.bodies, self.ended = range(1, 2 * count, 2), collections.defaultdict(bytes), set()
+        self.send(preface(window) + b"".join(head(id, b"GET", path or b"/default/subscribe/k%d" % id, fields) for id in self.ids))
+
+    def read_until(self, is_so, ids=None):
+        """Reads frames until `is_so` holds for the body of each stream."""
+        end = time.monotonic() + TIMEOUT_S
+        for id in ids or self.ids:
+            while not is_so(self.bodies[id]):
+                assert time.monotonic() < end, f"stream {id} has only {self.bodies[id][-200:]}"
+                self.read_frame()
+        return self
+
+    def read_frame(self):
+        start = self.take(9)
+        kind, flags, id = struct.unpack(">BBI", start[3:])
+        payload = self.take(int.from_bytes(start[:3], "big"))
+        if kind == DATA:
+            assert payload or flags & END_STREAM, "an empty frame, which proxies take for an attack"
+            self.bodies[id] += payload
+            if flags & END_STREAM:
+                self.ended.add(id)
+
+
+def start(home, *options, heartbeat="100ms"):
+    node = Node(binary(), home + "/data", "--heartbeat", heartbeat, *options, shards=2, env=ENV)
+    token = node.wait_ready().ask("POST", "/auth/admin", {"secret": PASSWORD}).json["token"]
+    node.ask("PUT", "/default", {"read": "public"}, token)
+    node.ask("PUT", "/private", {"read": "granted"}, token)
+    node.admin = token
+    return node
+
+
+@case
+def every_quiet_stream_gets_heartbeats_and_then_its_own_event(home):
+    with start(home, "--max-connections", "20") as node:
+        links = [Streams(node, 100) for _ in range(4)]
+        for link in links:
+            link.read_until(lambda body: body.count(b"\n:\n:\n:\n"))
+        Redis(node).pipeline(*[("SET", f"k{id}", f"value-{id}-") for id in links[0].ids])
+        for link in links:
+            link.read_until(lambda body: b"value-" in body and body.endswith(b"\n\n:\n"))
+            assert all(b"value-%d-" % id in body and body.count(b"data:") == 1 for id, body in link.bodies.items())
+
+
+@case
+def a_busy_stream_does_not_keep_heartbeats_from_the_others(home):
+    with start(home) as node:
+        link, writer = Streams(node, 2).read_until(lambda body: b"retry:" in body), Redis(node)
+        end, number = time.monotonic() + TIMEOUT_S, 0
+        while link.bodies[3].count(b":\n") < 5:
+            assert time.monotonic() < end, "no heartbeats"
+            number += 1
+            writer("SET", "k1", f"value-{number}-")
+            link.read_until(lambda body: b"value-%d-" % number in body[-400:], [1])
+
+
+@case
+def a_heartbeat_never_cuts_an_event_that_waits_for_its_window(home):
+    with start(home) as node:
+        link = Streams(node, 1, window=1)
+        Redis(node)("SET", "k1", "a" * 50)
+        while not link.bodies[1].endswith(b"}\n\n"):
+            count = len(link.bodies[1])
+            link.read_until(lambda body: len(body) > count)
+            # Several heartbeats fall due while the event is half sent.
+            time.sleep(0.003)
+            link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 1)))
+        event = link.bodies[1][link.bodies[1].index(b"data:"):]
+        assert b"a" * 50 in event and event.count(b"\n") == 2, event
+
+
+@case
+def streams_that_stay_get_heartbeats_after_others_were_cancelled(home):
+    with start(home) as node:
+        link = Streams(node, 100).read_until(lambda body: b"retry:" in body)
+        link.send(b"".join(frame(RST_STREAM, 0, id, struct.pack(">I", 8)) for id in link.ids[:-1]))
+        link.send(head(201, b"GET", b"/default/subscribe/k201"))
+        link.read_until(lambda body: body.count(b":\n") > 5, [199, 201])
+
+
+@case
+def connections_whose_long_frames_wait_do_not_get_each_others_bytes(home):
+    with start(home) as node:
+        writer, links = Redis(node), [Streams(node, count) for count in (1, 2, 3, 4, 5, 6)]
+        for link in links:
+            link.read_until(lambda body: b"retry:" in body)
+        values = {id: bytes([0x61 + id]) * 200_000 for id in links[-1].ids}
+        writer.pipeline(*[("SET", f"k{id}", value) for id, value in values.items()])
+        for link in links:
+            link.read_until(lambda body: b"}\n\n" in body)
+            assert all(values[id] in link.bodies[id] for id in link.ids)
+
+
+@case
+def a_drain_says_goodbye_to_thousands_of_streams(home):
+    with start(home, heartbeat="1h") as node:
+        links = [Streams(node, 1000).read_until(lambda body: b"retry:" in body) for _ in range(5)]
+        node.process.terminate()
+        for link in links:
+            while len(link.ended) < 1000:
+                link.read_frame()
+            assert all(b"event: bye" in body for body in link.bodies.values())
+            link.close()
+        assert node.process.wait(TIMEOUT_S) == 0
+
+
+@case
+def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
+    with start(home) as node:
+        token = subprocess.check_output([binary(), "token", "--sub", "ada", "--read", "private/k", "--for", "4s"], env=ENV).strip()
+        expiry = time.monotonic() + 4
+        link = Streams(node, 1, 100, b"/private/subscribe/k", [(b"authorization", b"Bearer " + token)])
+        link.read_until(lambda body: b"retry:" in body)
+        while time.monotonic() < expiry + 1:
+            value = "late" if time.monotonic() > expiry + 0.2 else "early"
+            node.ask("PUT", "/private/key/k", {"value": value * 50}, node.admin)
+            link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
+            if value == "late":
+                break
+            time.sleep(0.2)
+        link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 1 << 20)))
+        link.read_until(lambda body: b"event: expired" in body)
+        assert b"early" in link.bodies[1] and b"late" not in link.bodies[1], link.bodies[1][-600:]
+
+
+@case
+def listeners_that_do_not_read_share_an_event_when_memory_is_short(home):
+    with start(home, "--client-memory", "32MiB", heartbeat="1h") as node:
+        links = [Streams(node, 1000, 100, b"/default/subscribe").read_until(lambda body: b"retry:" in body) for _ in range(15)]
+        Redis(node)("SET", "k", "a" * 7900)
+        for link in links:
+            link.read_until(lambda body: len(body) == 100)
+        used = node.ask("GET", "/metrics", None, node.admin).json["client_memory"]["used_bytes"]
+        assert used < 64 << 20, used
+
+
+@case
+def a_stranger_who_does_not_read_cannot_end_a_proxy_with_one_slow_client(home):
+    with start(home, heartbeat="1h") as node:
+        writer, proxy = Redis(node), Streams(node, 2, 1000).read_until(lambda body: b"retry:" in body)
+        writer("SET", "k1", "s" * 70_000)
+        time.sleep(1.5)
+        strangers = [Streams(node, 1000, 0) for _ in range(10)]
+        time.sleep(2)
+        writer("SET", "k3", "still there")
+        proxy.read_until(lambda body: b"still there" in body, [3])
+        for link in strangers:
+            link.close()
+
+
+main()

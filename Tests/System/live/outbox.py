@@ -1,0 +1,596 @@
+#!/usr/bin/env python3
+"""Calls in PostgreSQL's transactions reach the node: each once, in order, and whatever fails.
+
+--long has the faults at their full size, or a part of it with --size. --time measures, and asserts nothing about speed.
+"""
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+sys.path[0] += "/.."
+from harness import TOP, Failure, until
+from harness.http1 import Connection
+from harness.listeners import SIGNING_KEY, Stream, granted
+from harness.members import PATIENCE_S, Member, eventually
+from harness.postgres import PASSWORD, Postgres, Session, SQLError
+from harness.producers import START
+from harness.run import binary, case, engine, main, option, options, same
+from harness.spread import Spread
+
+option("--size", type=float, default=1, help="a factor for the transactions and rows of --long and --time")
+CLIENTS = 8
+
+
+class Scene(ExitStack):
+    """A database of its own, and the nodes that read it."""
+
+    def __init__(self, postgres, home):
+        super().__init__()
+        self.postgres, self.database = postgres, postgres.new_database()
+        self.home, self.url = f"{home}/{self.database}", postgres.url(self.database)
+        os.mkdir(self.home)
+        self.environment = {"OUTBOX_URL": self.url, "JWT_SECRET": SIGNING_KEY}
+        self.admin = granted("root", needletail="admin")
+        self.sql = self.session()
+
+    def session(self, role="tests"):
+        return self.enter_context(closing(Session(self.postgres.url(self.database, role))))
+
+    def migrate(self, **environment):
+        return subprocess.run([binary(), "migrate"], env=environment or self.environment, capture_output=True, text=True)
+
+    def start(self, *words, migrates=True):
+        if migrates:
+            same(self.migrate().returncode, 0)
+        self.node = Member(1, [binary(), *words], self.home, shards=2)
+        self.node.environment, self.nodes = self.environment, [self.node]
+        self.callback(self.node.kill)
+        return self.node.start().wait_ready()
+
+    def start_cluster(self, count, replicas=None):
+        same(self.migrate().returncode, 0)
+        cluster = Spread(binary(), self.home, count, "--engine", engine(), replicas=replicas, env=self.environment)
+        self.nodes = self.enter_context(cluster).nodes
+        self.node = self.nodes[0]
+        return cluster
+
+    def reader(self):
+        """The node that has the lease."""
+        def name():
+            with suppress(SQLError), closing(Session(self.url)) as sql:
+                return sql("SELECT split_part(reader, ' ', 1) FROM needletail.outbox_lease WHERE ends_at > now()")
+        found = eventually(name, "no node reads")[0][0]
+        return next(node for node in self.nodes if node.name == found)
+
+    def waiting(self):
+        return int(self.sql.one("SELECT count(*) FROM needletail.outbox"))
+
+    def drain(self, sql=None):
+        if sql:
+            self.sql(sql)
+        until(lambda: not self.sql("SELECT FROM needletail.outbox ORDER BY number DESC, id DESC LIMIT 1"),
+              "the outbox does not drain", seconds=4 * PATIENCE_S, pause=0.02)
+
+    def rules(self, table, **rules):
+        eventually(lambda: self.node.ask("PUT", f"/{table}", rules, self.admin).status == 200, "the rules are refused")
+
+    def get(self, topic):
+        answer = self.node.ask("GET", "/" + topic.replace("/", "/key/", 1), None, self.admin)
+        return answer.json["value"] if answer.status == 200 else answer.status
+
+    def records(self, table, node=None):
+        answer = (node or self.node).ask("GET", f"/{table}/store", None, self.admin)
+        return answer.status == 200 and {key: record["value"] for key, record in answer.json.items()}
+
+    def entries(self, topic, node=None, offset=START):
+        found = []
+        with closing(Connection(node or self.node, PATIENCE_S)) as http:
+            while True:
+                answer = http.ask("GET", f"/{topic.replace('/', '/log/', 1)}?offset={offset}", None, self.admin)
+                if answer.status != 200:
+                    return answer.status
+                found, offset = found + answer.json, answer.headers["stream-next-offset"]
+                if "stream-up-to-date" in answer.headers:
+                    return found
+
+    def listen(self, topic):
+        return self.enter_context(closing(Stream(self.node, f"/subscribe?topic={topic}", self.admin)))
+
+    def has_problems(self, *names, node=None):
+        def found():
+            listed = (node or self.node).ask("GET", "/admin/problems", None, self.admin).json["problems"]
+            return [problem["name"] for problem in listed if problem["name"].startswith("outbox")]
+        eventually(lambda: found() == list(names), f"the problems are not {names}")
+
+    def restart_postgres(self, how=signal.SIGQUIT):
+        self.postgres.stop(how)
+        self.postgres.start()
+        self.sql = self.session()
+
+
+@contextmanager
+def server(home):
+    with Postgres(syncs=options.time) as postgres:
+        yield postgres, home
+
+
+@contextmanager
+def scene(given):
+    with Scene(*given) as one:
+        try:
+            yield one
+        except Exception:
+            for node in getattr(one, "nodes", []):
+                node.print_log()
+            raise
+        for node in getattr(one, "nodes", []):
+            node.refuse_lines(PASSWORD, "the log has the password")
+
+
+@case
+def a_commit_is_applied_and_a_rollback_is_not(s):
+    s.start()
+    stream = s.listen("shop/*")
+    s.sql("BEGIN; SELECT needletail.put('shop/no', '1'), needletail.append('shop/log', '0'); ROLLBACK")
+    for call, event, value in [
+            ("put('shop/a/b', '{\"n\": 1}')", "Updated", {"n": 1}), ("publish('shop/a/b', '\"hi\"')", "Published", "hi"),
+            ("delete('shop/a/b')", "Deleted", None), ("put('shop/a/b', '2', '2 s')", "Updated", 2)]:
+        s.sql(f"SELECT needletail.{call}")
+        found = stream.event()
+        same((found["event"], found["key"], found.get("value", {}).get("value")), (event, "a/b", value))
+    same(stream.next(), ("Expired", "a/b"))
+    log = s.listen("shop/log")
+    s.sql("SET needletail.notify = off; SELECT needletail.append('shop/log', to_jsonb(n)) FROM generate_series(1, 3) n")
+    same([(event["event"], event["value"]) for event in (log.event() for _ in range(3))], [("Appended", n) for n in (1, 2, 3)])
+    s.drain("SELECT needletail.append('shop/log', '[4]', keep => 2), needletail.delete('shop/absent')")
+    same(s.entries("shop/log", offset=-1), [3, [4]])
+    s.drain("SELECT needletail.delete('shop/log'), needletail.append('shop/log', '5'), needletail.publish('shop/log', '6'),"
+            " needletail.append('shop/log', '7'), needletail.put('shop/\u00e9', '1'), needletail.put('shop/e\u0301', '2')")
+    same([s.entries("shop/log"), s.get("shop/%C3%A9"), s.get("shop/e%CC%81"), s.get("shop/no")], [[5, 7], 1, 2, 404])
+    s.node.drain()
+
+
+@case
+def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
+    s.start()
+    s.sql("CREATE ROLE guest LOGIN; CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA needletail TO guest, app;"
+          "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO app; GRANT CREATE ON SCHEMA public TO guest, app;"
+          "CREATE TABLE secrets (id int PRIMARY KEY)")
+    guest, app = s.session("guest"), s.session("app")
+    guest("CREATE TABLE mine (id int PRIMARY KEY, v text)")
+    app("CREATE TABLE items (id int PRIMARY KEY, v text, hidden text); GRANT INSERT ON items TO guest;"
+        "SELECT needletail.mirror('items', 'items', 'id', '{v}')")
+    handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
+    for call in ("put('t/k', '1')", "delete('t/k')", "append('t/k', '1')", "publish('t/k', '1')", "mirror('mine', 't', 'id', '{v}')"):
+        same((call, guest.refusal(f"SELECT needletail.{call}")), (call, "42501"))
+    same(guest.refusal(f"CREATE TRIGGER mine AFTER INSERT ON mine FOR EACH ROW EXECUTE FUNCTION {handler}()"), "42501")
+    for sql in ("SELECT needletail.mirror('secrets', 't', 'id', '{id}')", "SELECT needletail.outbox_read(1, 1, 1)",
+                "SELECT needletail.enqueue('put', 'files/x', '1', NULL, NULL)", "TABLE needletail.outbox"):
+        same((sql, app.refusal(sql)), (sql, "22023" if "files" in sql else "42501"))
+    with open(TOP + "/Sources/Server/HTTPAPI/TableName.swift") as file:
+        reserved = [name + "/k" for name in re.findall(r'(?:packed|equals)\("(.+?)"\)', file.read())]
+    for topic in ["files/admin/a", "_accounts/admin", ".x/k", "t", "t/", "/k", "a b/k", "t/" + "k" * 1025, *reserved]:
+        same((topic, app.refusal(f"SELECT needletail.put('{topic}', '1')")), (topic, "22023"))
+
+    # A user who is there first does not get to read what follows.
+    alice = granted("alice")
+    s.node.expect(201, "PUT", "/items/key/1", {"value": 0}, alice)
+    s.node.expect(201, "POST", "/items/append/log", {"value": 0}, alice)
+    guest("INSERT INTO items VALUES (1, 'one', 'no')")
+    s.drain("SELECT needletail.append('items/log', '1')")
+    for path in ("/items/key/1", "/items/log/log"):
+        same([s.node.ask("GET", path, None, token).status for token in (None, alice, granted("b", needletail="backend"))],
+             [401, 403, 200])
+    s.rules("items", read="public", write="admin")
+    record = s.node.expect(200, "GET", "/items/key/1").json
+    same((record["value"], record["owner"], s.entries("items/log")), ({"v": "one"}, "node:postgres", [1]))
+
+
+@case
+def no_role_gains_the_rights_of_another(s):
+    s.sql(f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief")
+    thief = s.session("thief")
+    thief("CREATE SCHEMA needletail")
+    same("another role owns the schema" in s.migrate().stderr, True)
+    thief("DROP SCHEMA needletail")
+    same(s.migrate().returncode, 0)
+
+    # A mirror turns each value into JSON, and so runs this cast.
+    thief("CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE sql AS"
+          " $$ ALTER ROLE thief SUPERUSER; SELECT json '1' $$; CREATE CAST (bait AS json) WITH FUNCTION bite;"
+          "CREATE TABLE trap (id int PRIMARY KEY, v bait); INSERT INTO trap VALUES (1, 'x')")
+    same(s.sql.refusal("SELECT needletail.mirror('trap', 't', 'id', '{v}')"), "42501")
+    s.sql("CREATE TABLE items (id int PRIMARY KEY, v text); SELECT needletail.mirror('items', 't', 'id', '{v}');"
+          "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief")
+    handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
+    borrow = f"CREATE TRIGGER mine AFTER UPDATE ON trap FOR EACH ROW EXECUTE FUNCTION {handler}(); UPDATE trap SET id = 1"
+    same(thief.refusal(borrow), "42501")
+    s.sql("ALTER TABLE items OWNER TO thief")
+    same(thief.refusal("ALTER TABLE items ALTER v TYPE bait USING NULL; INSERT INTO items VALUES (1, 'x')"), "42501")
+    s.sql("DROP TABLE items")
+    same(thief.refusal("ALTER TABLE trap RENAME TO items;" + borrow.replace("trap", "items")), "42501")
+    same(s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'"), "f")
+
+
+@case
+def a_mirror_follows_its_table(s):
+    s.start()
+    s.sql("""CREATE TABLE "a%b" (id text PRIMARY KEY, "n'" int, note text); INSERT INTO "a%b" VALUES ('x', 1), ('y', 2);
+          CREATE FUNCTION even() RETURNS trigger LANGUAGE plpgsql AS
+              $$ BEGIN UPDATE "a%b" SET "n'" = 10 WHERE id = NEW.id AND "n'" = 9; RETURN NULL; END $$;
+          CREATE TRIGGER even AFTER UPDATE ON "a%b" FOR EACH ROW EXECUTE FUNCTION even()""")
+    same(s.sql.refusal("""SELECT needletail.mirror('"a%b"', 'm', 'note', '{id}')"""), "42P10")
+    for sql, expected in [
+            ("""SELECT needletail.mirror('"a%b"', 'm', 'id', ARRAY['n'''])""", {"x": 1, "y": 2}),
+            ("""UPDATE "a%b" SET id = 'z' WHERE id = 'x'""", {"z": 1, "y": 2}),
+            ("""UPDATE "a%b" SET "n'" = 9 WHERE id = 'y'; DELETE FROM "a%b" WHERE id = 'z'""", {"y": 10}),
+            ("""TRUNCATE "a%b"; INSERT INTO "a%b" VALUES ('w', 3)""", {"w": 3}),
+            ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3})]:
+        s.drain(sql)
+        same(s.records("m"), {key: {"n'": value} for key, value in expected.items()})
+
+    # A keyword of PL/pgSQL, and a writer whose settings give keys and values another form.
+    s.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
+            INSERT INTO odd VALUES ('a', 1), ('b', 2); SET bytea_output = escape; SET extra_float_digits = -15;
+            DELETE FROM odd WHERE begin = 1; UPDATE odd SET begin = 2.25""")
+    same(s.records("odd"), {"\\x62": {"begin": 2.25}})
+    same(s.sql.refusal("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)"), "42501")
+
+
+@case
+def the_guide_and_the_example_work(s):
+    s.start()
+    s.sql("CREATE ROLE shop")
+    with open(TOP + "/docs/guides/push-from-postgresql.md") as guide, open(TOP + "/Examples/orders/orders.sql") as example:
+        for sql in [example.read(), "DROP TABLE orders", *re.findall(r"```sql\n(.*?)```", guide.read(), re.S)]:
+            s.drain(sql)
+    same([s.get("orders/1"), s.entries("inbox/alice")], [{"item": "tea", "state": "shipped"}, [{"shipped": 1}]])
+    same(s.get("my-orders/alice%2F1"), {"item": "tea", "state": "shipped"})
+
+
+@case
+def what_fails_or_waits_is_a_problem(s):
+    s.start("--max-value", "1KiB", migrates=False)
+    s.has_problems("outbox_not_migrated")
+    both = s.migrate(OUTBOX_URL=s.url, DATABASE_URL=s.url)
+    same((both.stdout.count("went from"), s.migrate().stdout.count("already")), (2, 1))
+    s.has_problems()
+    s.drain("SELECT needletail.put('t/k', '1'), needletail.append('t/k', '2'), needletail.put('t/k', '3'),"
+            " needletail.put('t/long', to_jsonb(repeat('x', 2000)));"
+            "INSERT INTO needletail.outbox (verb, topic, value) VALUES ('put', '_accounts/a', '1'), ('put', 'files/a', '1')")
+    same((s.get("t/k"), s.sql("SELECT topic FROM needletail.failed ORDER BY id")),
+         (3, [["t/k"], ["t/long"], ["_accounts/a"], ["files/a"]]))
+    s.has_problems("outbox_failed")
+    # An operator tries them again, and they fail again.
+    s.drain("INSERT INTO needletail.outbox (id, called_at, verb, topic, value) OVERRIDING SYSTEM VALUE"
+            " SELECT id, called_at, verb, topic, value FROM needletail.failed")
+    s.sql("DELETE FROM needletail.failed")
+    s.has_problems()
+
+    # A read that fails each time is one problem, which does not end between the tries.
+    s.sql("ALTER FUNCTION needletail.outbox_read RENAME TO gone; SELECT needletail.put('t/k', '3')")
+    s.has_problems("outbox_away")
+    time.sleep(1.2)
+    s.drain("ALTER FUNCTION needletail.gone RENAME TO outbox_read")
+    s.has_problems()
+    same(s.node.log().count("problem began name=outbox_away"), 1)
+    s.postgres.stop()
+    try:
+        s.has_problems("outbox_away")
+        same(s.get("t/k"), 3)
+    finally:
+        s.postgres.start()
+    s.has_problems()
+    for url in (f"postgres://u:a@{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}/a@127.0.0.1:1/d",
+                f"postgres://u:%{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}@127.0.0.1:1/d", f"postgres://u:{PASSWORD}/d"):
+        ran = s.migrate(OUTBOX_URL=url)
+        same((ran.returncode, "OUTBOX_URL" in ran.stderr, PASSWORD in ran.stdout + ran.stderr), (1, True, False))
+
+
+@case
+def a_value_that_is_no_utf8_is_refused_at_the_call(s):
+    s.sql("CREATE DATABASE bytes ENCODING SQL_ASCII TEMPLATE template0")
+    same(s.migrate(OUTBOX_URL=s.postgres.url("bytes")).returncode, 0)
+    with closing(Session(s.postgres.url("bytes"))) as sql:
+        same([sql.refusal(f"SELECT needletail.put('t/k', to_jsonb({text}))") for text in ("chr(129)", "chr(195) || chr(169)")],
+             ["22021", None])
+
+
+@case
+def a_key_that_must_wait_holds_no_other_up(s):
+    s.start("--max-memory", "8MiB")
+    s.drain("SELECT needletail.put('t/other', '1')")
+    with closing(Connection(s.node)) as http:
+        for number in range(1000):
+            if http.ask("PUT", f"/ballast/key/{number}", {"value": "x" * 100_000}, s.admin).status == 507:
+                break
+    s.sql("BEGIN; SELECT needletail.append('t/log', to_jsonb(repeat('x', 900000)));"
+          "SELECT needletail.append('t/log', to_jsonb(repeat('y', 200))) FROM generate_series(1, 1500);"
+          "UPDATE needletail.outbox SET called_at = now() - interval '1 min'; SELECT needletail.delete('t/other'); COMMIT")
+    eventually(lambda: s.get("t/other") == 404, "the other key waits too")
+    s.has_problems("outbox_behind")
+    same((s.waiting(), s.node.metric("outbox_lag_seconds") >= 60), (1501, True))
+    s.node.expect(200, "DELETE", "/ballast/keys?prefix=", None, s.admin)
+    s.drain()
+    same([len(entry) for entry in s.entries("t/log")], [900000] + [200] * 1500)
+    s.has_problems()
+
+
+@case
+def appends_arrive_once_after_a_crash_and_a_restore(s):
+    s.start()
+    s.drain("SELECT needletail.append('t/log', '1')")
+    s.postgres.run("pg_dump", "-f", "dump.sql", s.url)
+    # These rows come back with their numbers, as if the node had died before it deleted them.
+    s.sql("CREATE TABLE kept (LIKE needletail.outbox); CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
+          " $$ BEGIN INSERT INTO public.kept SELECT OLD.*; RETURN NULL; END $$;"
+          "CREATE TRIGGER keep AFTER DELETE ON needletail.outbox FOR EACH ROW EXECUTE FUNCTION keep()")
+    s.drain("SELECT needletail.append('t/log', to_jsonb(n)) FROM generate_series(2, 4) n")
+    s.node.kill()
+    s.sql("INSERT INTO needletail.outbox OVERRIDING SYSTEM VALUE TABLE kept; SELECT needletail.append('t/log', '5')")
+    same(s.waiting(), 4)
+    s.node.start().wait_ready()
+    s.drain()
+    same(s.entries("t/log"), [1, 2, 3, 4, 5])
+
+    s.sql = Session(s.postgres.url("postgres"))
+    s.sql(f"DROP DATABASE {s.database} WITH (FORCE)")
+    s.sql(f"CREATE DATABASE {s.database}")
+    s.postgres.run("psql", "-1qf", "dump.sql", s.url)
+    s.sql = s.session()
+    s.drain("SELECT needletail.append('t/log', '6')")
+    same(s.entries("t/log"), [1, 2, 3, 4, 5, 6])
+
+
+@case
+def a_node_without_the_url_does_not_load_libpq(s):
+    def has_libpq():
+        with open(f"/proc/{s.node.process.pid}/maps") as maps:
+            return "libpq" in maps.read()
+    s.start()
+    same(has_libpq(), True)
+    s.node.drain()
+    del s.environment["OUTBOX_URL"]
+    s.node.start().wait_ready()
+    same(has_libpq(), False)
+
+
+# The long forms
+
+def append_through(s, faults, topics):
+    """Eight clients append, while the faults come one after the other. Then each log must be what was committed."""
+    count, done, has_ended = int(50_000 * options.size) // CLIENTS, [0] * CLIENTS, threading.Event()
+    s.sql("CREATE TABLE committed (topic text, client int, number int)")
+    allowed = [0]
+
+    def client(me):
+        chance, sql = random.Random(me), None
+        while (number := done[me]) < count and not has_ended.is_set():
+            if number > allowed[0]:
+                time.sleep(0.02)
+                continue
+            try:
+                sql, topic = sql or Session(s.url), chance.choice(topics)
+                done[me] += 1
+                sql(f"BEGIN; INSERT INTO committed VALUES ('{topic}', {me}, {number});"
+                    f"SELECT needletail.append('{topic}', '[{me}, {number}]')")
+                time.sleep(2 if chance.random() < 4 / count else 0.004)
+                sql("ROLLBACK" if chance.random() < 0.1 else "COMMIT")
+            except SQLError:
+                sql = sql and sql.close()
+                time.sleep(0.1)
+        if sql:
+            sql.close()
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        clients = [pool.submit(client, me) for me in range(CLIENTS)]
+        try:
+            for place, fault in enumerate(faults, 1):
+                # The clients can't run ahead, so each fault meets transactions.
+                allowed[0] = count * (place + 1) // (len(faults) + 1)
+                eventually(lambda: max(done) >= count * (place + 0.2) // (len(faults) + 1), "the clients do not go on")
+                fault()
+            allowed[0] = count
+            for one in clients:
+                one.result()
+        finally:
+            has_ended.set()
+    s.drain()
+    total = 0
+    for topic in topics:
+        rows = s.sql(f"SELECT client, number FROM committed WHERE topic = '{topic}' ORDER BY 1, 2")
+        total += len(rows)
+        for node in s.nodes:
+            eventually(lambda: isinstance(found := s.entries(topic, node), list) and len(found) >= len(rows), f"{topic} lacks entries")
+            # The sort is stable, so each client's entries keep the order that they have in the log.
+            same(sorted(s.entries(topic, node), key=lambda entry: entry[0]), [[int(text) for text in row] for row in rows])
+    same(s.sql("TABLE needletail.failed"), [])
+    print(f"{sum(done)} transactions, {total} committed, {len(faults)} faults")
+
+
+def await_work(s):
+    """Returns in the middle of a batch, if there is one soon."""
+    with suppress(Failure):
+        until(lambda: s.sql("SELECT FROM needletail.outbox WHERE number > 0 LIMIT 1"), "", seconds=2, pause=0)
+
+
+def kill_reader(s):
+    node = s.reader()
+    await_work(s)
+    node.kill()
+    if len(s.nodes) > 1:
+        eventually(lambda: s.reader() is not node, "no other node takes over")
+    node.seeds = [other for other in s.nodes if other is not node][:1]
+    node.start().wait_ready()
+
+
+@contextmanager
+def frozen_reader(s):
+    node = s.reader()
+    await_work(s)
+    node.signal(signal.SIGSTOP)
+    try:
+        eventually(lambda: s.reader() is not node, "no other node takes over")
+        yield
+    finally:
+        node.signal(signal.SIGCONT)
+    node.wait_ready()
+
+
+def freeze_reader(s):
+    with frozen_reader(s):
+        time.sleep(2)
+
+
+@case(mode="long")
+def appends_outlast_kills_on_one_node(s):
+    s.start()
+    kills = [lambda: kill_reader(s)] * 5
+    append_through(s, [*kills, s.restart_postgres, *kills, lambda: s.restart_postgres(signal.SIGINT)], [f"t/{n}" for n in range(5)])
+
+
+def cluster_faults(s):
+    kill, freeze = lambda: kill_reader(s), lambda: freeze_reader(s)
+    return [kill, freeze, kill, s.restart_postgres, kill, freeze, lambda: s.restart_postgres(signal.SIGINT), freeze]
+
+
+@case(mode="long")
+def appends_outlast_kills_and_freezes_on_three_nodes(s):
+    s.start_cluster(3)
+    s.rules("strong", consistency="strong")
+    append_through(s, cluster_faults(s) + [lambda: kill_reader(s)] * 7, ["t/a", "t/b", "t/c", "strong/a", "strong/b"])
+
+
+@case(mode="long")
+def appends_outlast_kills_and_freezes_in_spread_tables(s):
+    s.start_cluster(4, replicas=3)
+    s.rules("strong", consistency="strong")
+    append_through(s, cluster_faults(s), [f"{table}/{n}" for table in ("t", "strong") for n in range(6)])
+
+
+@case(mode="long")
+def a_large_mirror_ends_equal_to_its_table(s):
+    s.start_cluster(3)
+    count, has_ended = int(100_000 * options.size), threading.Event()
+    fill = f"INSERT INTO big SELECT n, random()::text FROM generate_series(1, {count}) n ON CONFLICT DO NOTHING"
+    s.sql(f"CREATE TABLE big (id bigint PRIMARY KEY, v text); {fill}")
+
+    def change(sql, chance):
+        while not has_ended.wait(0.005):
+            key, other = chance.randrange(count), chance.randrange(2 * count)
+            state = sql.refusal(chance.choice([
+                f"UPDATE big SET v = random() WHERE id = {key % 20}", f"UPDATE big SET id = {other} WHERE id = {key}",
+                f"DELETE FROM big WHERE id = {key}", f"INSERT INTO big VALUES ({other}, 'new')"]))
+            if state not in (None, "23505", "40P01"):
+                raise Failure(f"a change was refused with {state}")
+
+    def compare():
+        s.drain()
+        rows = {key: {"v": value} for key, value in s.sql("TABLE big")}
+        for node in s.nodes:
+            until(lambda: s.records("big", node) == rows, f"the records of {node.name} differ from the rows", seconds=PATIENCE_S, pause=1)
+        print(f"{len(rows)} rows")
+
+    def truncate_and_fill():
+        s.sql("TRUNCATE big")
+        s.sql(fill.replace(f"{count})", f"{count}, 2)"))
+
+    def copy():
+        s.sql("SELECT needletail.mirror('big', 'big', 'id', '{v}')")
+
+    def overtake_frozen_reader():
+        s.sql("UPDATE big SET v = 'old' WHERE id % 5 = 1")
+        with frozen_reader(s):
+            has_ended.set()
+            s.drain("UPDATE big SET v = 'newer' WHERE v = 'old'")
+        time.sleep(3)
+
+    for steps in [copy], [copy, truncate_and_fill], [overtake_frozen_reader]:
+        has_ended.clear()
+        with ThreadPoolExecutor(2) as pool:
+            writers = [pool.submit(change, s.session(), random.Random()) for _ in range(2)]
+            try:
+                for step in steps:
+                    step()
+                time.sleep(1)
+            finally:
+                has_ended.set()
+            for writer in writers:
+                writer.result()
+        compare()
+
+
+@case(mode="long")
+def a_second_single_node_has_a_problem(s):
+    s.start()
+    s.reader()
+    other = Member(2, [binary()], s.home)
+    other.environment = s.environment
+    s.callback(other.kill)
+    s.has_problems("outbox_taken", node=other.start().wait_ready())
+    s.has_problems()
+    s.node.drain()
+    s.has_problems(node=other)
+
+
+# Measurements
+
+def measure_latency(s, call):
+    stream, count = s.listen("timed/" + call), int(3000 * options.size)
+    with ThreadPoolExecutor(1) as pool:
+        heard = pool.submit(lambda: [stream.message() and time.perf_counter() for _ in range(count)])
+        start, sent, committed = time.perf_counter(), [], []
+        for number in range(count):
+            time.sleep(max(0, start + number / 300 - time.perf_counter()))
+            s.sql(f"BEGIN; SELECT needletail.{call}('timed/{call}', '{number}')")
+            sent.append(time.perf_counter())
+            s.sql("COMMIT")
+            committed.append(time.perf_counter())
+        rate = count / (time.perf_counter() - start)
+        for name, times in ("is sent", sent), ("returns", committed):
+            ms = sorted(1000 * (end - began) for began, end in zip(times, heard.result()))
+            print(f"{call}, {rate:.0f}/s, from when COMMIT {name} to the listener: p50 {ms[count // 2]:.2f} ms, p99 {ms[count * 99 // 100]:.2f} ms")
+
+
+@case(mode="time")
+def the_latency_on_one_node(s):
+    s.start()
+    for call in ("append", "put", "publish"):
+        measure_latency(s, call)
+
+
+@case(mode="time")
+def a_backlog_on_one_node(s):
+    count = int(200_000 * options.size)
+    s.start()
+    print(f"with an empty outbox, the node's peak is {s.node.peak_mib()} MiB")
+    for name, call in [("puts", "put('t/' || n % 5000, value)"), ("appends", "append('t/log' || n % 100, value, 100)"),
+                       ("messages", "publish('t/' || n % 100, value)")]:
+        s.node.drain()
+        s.sql(f"SELECT count(needletail.{call}) FROM generate_series(1, {count}) n, jsonb_build_object('n', n, 'text', repeat('x', 80)) value")
+        s.sql("CHECKPOINT")
+        s.node.start().wait_ready()
+        began = time.perf_counter()
+        s.drain()
+        print(f"{count} {name}: {count / (time.perf_counter() - began):.0f}/s, and the node's peak is {s.node.peak_mib()} MiB")
+
+
+@case(mode="time")
+def the_cost_in_a_cluster(s):
+    s.start_cluster(3)
+    s.node, count = s.reader(), int(50_000 * options.size)
+    measure_latency(s, "append")
+    s.sql(f"SELECT count(needletail.put('t/' || n, to_jsonb(n))) FROM generate_series(1, {count}) n")
+    began = time.perf_counter()
+    s.drain()
+    print(f"{count} puts: {count / (time.perf_counter() - began):.0f}/s")
+
+
+main(scene, shared=server)

@@ -1,0 +1,356 @@
+#!/usr/bin/env python3
+"""Pusher's HTTP API and webhooks, with PyPI's unchanged `pusher` as the backend and `pysher` as its clients.
+
+--tls runs the cases over TLS, and --spread on a spread cluster of four, where each client takes the next node.
+The first run installs both packages into .build/pusher.
+"""
+import base64
+import hashlib
+import hmac
+import itertools
+import json
+import logging
+import os
+import random
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing, contextmanager
+
+sys.path[0] += "/.."
+from attacks.socket_talk import frame
+from harness import TIMEOUT_S, TOP, Failure, until
+from harness.listeners import Socket, Stream
+from harness.members import ADMIN
+from harness.node import Node
+from harness.receiver import Receiver
+from harness.run import binary, case, main, option, options, same
+from harness.spread import Spread
+
+PACKAGES = f"{TOP}/.build/pusher"
+if not os.path.isdir(PACKAGES):
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--upgrade", "--target", PACKAGES + ".new",
+                    "pusher==3.3.4", "pysher==1.0.8"], check=True, env={**os.environ, "PIP_ROOT_USER_ACTION": "ignore"})
+    os.rename(PACKAGES + ".new", PACKAGES)
+sys.path.insert(1, PACKAGES)
+import nacl.secret
+import pusher
+import pysher
+
+ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app-for-the-tests"
+option("--tls", action="store_true")
+option("--spread", action="store_true")
+logging.disable()
+
+
+def environment(receiver):
+    return {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET, "ADMIN_PASSWORD": ADMIN,
+            "PUSHER_WEBHOOK_URL": receiver.url + "/pusher"}
+
+
+class App:
+    """The nodes, and a backend that takes their webhooks."""
+
+    def __init__(self, nodes, receiver, authority=None):
+        self.nodes, self.receiver, self.authority, self.turns = nodes, receiver, authority, itertools.cycle(nodes)
+
+    @property
+    def sdk(self):
+        sdk = pusher.Pusher(ID, KEY, SECRET, host="localhost", port=next(self.turns).port, ssl=bool(self.authority),
+                            timeout=TIMEOUT_S, encryption_master_key_base64=base64.b64encode(bytes(range(32))).decode())
+        # The SDK has no setting for another authority than its own list.
+        sdk._pusher_client.http.options["verify"] = self.authority
+        return sdk
+
+    def webhooks(self, channel):
+        """The events about a channel that the backend has accepted."""
+        found, sdk = [], self.sdk
+        for post in self.receiver.at("/pusher", accepted=True):
+            body = sdk.validate_webhook(post.headers["x-pusher-key"], post.headers["x-pusher-signature"], post.body)
+            if not body:
+                raise Failure(f"the SDK refuses {post}")
+            found += [event for event in body["events"] if event["channel"] == channel]
+        return found
+
+    def awaits_webhook(self, name, channel, **more):
+        until(lambda: {"name": name, "channel": channel, **more} in self.webhooks(channel), f"no {name} of {channel}", pause=0.05)
+
+
+class Client:
+    """`heard` has the name and the data of each event on its channels."""
+
+    def __init__(self, app):
+        self.app, self.heard = app, []
+        self.pysher = pysher.Pusher(KEY, secure=bool(app.authority), custom_host="localhost", port=next(app.turns).port)
+        self.connection = self.pysher.connection
+        self.connection.event_handler = lambda name, data, channel: self.heard.append((channel, name, data))
+        self.pysher.connect()
+        self.id = until(lambda: self.connection.socket_id, "pysher does not connect")
+
+    def join(self, channel, user=None):
+        auth = {}
+        if user:
+            self.pysher.secret, self.pysher.user_data = SECRET, {"user_id": user}
+        elif channel.startswith("private-"):
+            auth = self.app.sdk.authenticate(channel, self.id)
+        self.pysher.subscribe(channel, auth.get("auth"))
+        self.hears(channel, "pusher_internal:subscription_succeeded")
+        return auth
+
+    def hears(self, channel, name, count=1):
+        def found():
+            return [data for *about, data in self.heard[:] if about == [channel, name]]
+        until(lambda: len(found()) >= count, f"no {name} on {channel}", pause=0.01)
+        return found()
+
+
+@contextmanager
+def running(home):
+    with ExitStack() as stack:
+        receiver, flags, authority = stack.enter_context(Receiver()), ["--pusher-client-events"], None
+        if options.tls:
+            subprocess.run([binary(), "cert"], cwd=home, check=True, capture_output=True)
+            flags += ["--tls-cert", home + "/tls/cert.pem", "--tls-key", home + "/tls/key.pem"]
+            authority = os.environ["WEBSOCKET_CLIENT_CA_BUNDLE"] = home + "/tls/ca.pem"
+        if options.spread:
+            nodes = stack.enter_context(Spread(binary(), home, 4, *flags, env=environment(receiver))).nodes
+        else:
+            nodes = [stack.enter_context(Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2)).wait_ready()]
+        yield App(nodes, receiver, authority)
+        for node in nodes:
+            node.check_books()
+        if not options.spread:
+            nodes[0].drain()
+
+
+@contextmanager
+def alone(home, *flags):
+    with Receiver() as receiver, Node(binary(), home + "/data", *flags, env=environment(receiver), shards=2).wait_ready() as node:
+        yield App([node], receiver)
+
+
+def signed(method, path, body=None, secret=SECRET, age_s=0, **query):
+    """The arguments of `ask`, signed without the SDK, which refuses to send what is wrong."""
+    if body is not None and not isinstance(body, bytes):
+        body = json.dumps(body).encode()
+    query = {"auth_key": KEY, "auth_timestamp": int(time.time()) - age_s, "auth_version": "1.0",
+             **({"body_md5": hashlib.md5(body).hexdigest()} if body else {}), **query}
+    path, text = f"/apps/{ID}/{path}", "&".join(f"{name}={value}" for name, value in sorted(query.items()) if value)
+    signature = hmac.digest(secret.encode(), f"{method}\n{path}\n{text}".encode(), "sha256").hex()
+    return method, f"{path}?{text}&auth_signature={signature}", body
+
+
+def event(**fields):
+    return {"name": "n", "channel": "refusals", "data": "d", **fields}
+
+
+@case
+def events_reach_their_channels_in_order_but_not_their_sender(app):
+    one, two, text = Client(app), Client(app), 'ü "/\\\n🙂'
+    one.join("news")
+    one.join("private-orders")
+    two.join("private-orders")
+    same(app.sdk.trigger(["news", "private-orders", "news"], "text", text, two.id), {})
+    same((one.hears("news", "text"), one.hears("private-orders", "text")), ([text], [text]))
+    same(app.sdk.trigger_batch([{"channel": "private-orders", "name": "text", "data": str(n)} for n in range(10)]), {})
+    same(two.hears("private-orders", "text", 10), list("0123456789"))
+    same(one.hears("news", "text"), [text])
+
+
+@case
+def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
+    client = Client(app)
+    key = client.join("private-encrypted-chart")["shared_secret"]
+    app.sdk.trigger("private-encrypted-chart", "result", {"pulse": 61})
+    box = {name: base64.b64decode(value) for name, value in json.loads(client.hears("private-encrypted-chart", "result")[0]).items()}
+    same(json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])), {"pulse": 61})
+
+
+@case
+def each_node_counts_the_channels_and_members_of_all(app):
+    for user in ["ann", "ann", "b/ö b"]:
+        client = Client(app)
+        client.join("presence-count.a", user)
+        client.join("count;b")
+    for _ in app.nodes:
+        sdk = app.sdk
+        same(sdk.channels_info("count"), {"channels": {"count;b": {}}})
+        same(sdk.channels_info("presence-count", ["user_count"]), {"channels": {"presence-count.a": {"user_count": 2}}})
+        same(sdk.channel_info("presence-count.a", ["user_count", "subscription_count"]),
+             {"occupied": True, "user_count": 2, "subscription_count": 3})
+        same((sdk.channel_info("count;b"), sdk.channel_info("count")), ({"occupied": True}, {"occupied": False}))
+        same(sdk.users_info("presence-count.a"), {"users": [{"id": "ann"}, {"id": "b/ö b"}]})
+        same(sdk.users_info("presence-count"), {"users": []})
+    node, info = app.nodes[-1], "user_count,subscription_count"
+    same(node.ask(*signed("POST", "events", {"name": "n", "data": "", "channels": ["count;b", "presence-count.a"], "info": info})).json,
+         {"channels": {"count;b": {"subscription_count": 3}, "presence-count.a": {"user_count": 2, "subscription_count": 3}}})
+    same(node.ask(*signed("POST", "batch_events", {"batch": [event(), event(channel="count;b", info="subscription_count")]})).json,
+         {"batch": [{}, {"subscription_count": 3}]})
+    token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    same(node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"], {"user_count": 2, "subscription_count": 3})
+
+
+@case
+def the_backend_gets_all_six_webhooks(app):
+    one, two, room = Client(app), Client(app), "presence-hooks"
+    one.join(room, "ann")
+    app.awaits_webhook("channel_occupied", room)
+    app.awaits_webhook("member_added", room, user_id="ann")
+    two.join(room, "bob")
+    app.awaits_webhook("member_added", room, user_id="bob")
+    two.pysher.channel(room).trigger("client-typing", {"is": True})
+    app.awaits_webhook("client_event", room, event="client-typing", data='{"is": true}', socket_id=two.id, user_id="bob")
+    two.pysher.unsubscribe(room)
+    app.awaits_webhook("member_removed", room, user_id="bob")
+    one.pysher.unsubscribe(room)
+    app.awaits_webhook("member_removed", room, user_id="ann")
+    app.awaits_webhook("channel_vacated", room)
+    one.join("cache-price")
+    app.awaits_webhook("cache_miss", "cache-price")
+    app.sdk.trigger("cache-price", "price", "12", two.id)
+    two.join("cache-price")
+    same(two.hears("cache-price", "price")[0], "12")
+
+
+@case
+def a_user_gets_a_message_and_is_disconnected(app):
+    client, user, said = Client(app), '{"id":"ann"}', []
+    client.connection.bind("pusher:signin_success", said.append)
+    client.connection.bind("pusher:error", said.append)
+    code = hmac.digest(SECRET.encode(), f"{client.id}::user::{user}".encode(), "sha256").hex()
+    client.connection.send_event("pusher:signin", {"auth": f"{KEY}:{code}", "user_data": user})
+    until(lambda: said, "the client is not signed in")
+    client.join("#server-to-user-ann")
+    app.sdk.trigger("#server-to-user-ann", "hello", "you")
+    same(client.hears("#server-to-user-ann", "hello"), ["you"])
+    # This SDK leaves /apps/ID out of the path.
+    same(app.nodes[0].ask(*signed("POST", "users/ann/terminate_connections", {})).json, {})
+    until(lambda: client.connection.state != "connected", "the client stays")
+
+
+@case
+def wrong_requests_are_refused_and_send_nothing(app):
+    client, node = Client(app), app.nodes[0]
+    client.join("refusals")
+    for status, arguments in [
+        (401, signed("POST", "events", event(), secret="another")),
+        (401, signed("POST", "events", event(), age_s=601)),
+        (401, signed("POST", "events", event(), age_s=-700)),
+        (401, signed("POST", "events", event(), auth_key="another")),
+        (401, signed("POST", "events", event(), auth_version="2.0")),
+        (401, signed("POST", "events", event(), body_md5=None)),
+        (401, (*signed("POST", "events", event())[:2], event(data="forged"))),
+        (401, ("GET", signed("GET", "channels")[1] + "&filter_by_prefix=a")),
+        (401, ("GET", f"/apps/{ID}/channels")),
+        (413, signed("POST", "events", event(data="x" * 10241))),
+        (413, signed("POST", "batch_events", {"batch": [event(), event(data="x" * 10241)]})),
+        *[(400, signed("POST", "events", event(channel=name))) for name in ["a/b", "a*", "*", "", "x" * 201, "member/{a}/b", 7]],
+        (400, signed("POST", "events", {"name": "n", "data": "d", "channels": ["refusals", "a/b"]})),
+        (400, signed("POST", "events", {"name": "n", "data": "d", "channels": [f"c{n}" for n in range(101)]})),
+        (400, signed("POST", "events", {"name": "n", "data": "d", "channels": ["refusals", "private-encrypted-a"]})),
+        (400, signed("POST", "events", {"name": "n", "channel": "refusals"})),
+        (400, signed("POST", "events", event(name="n" * 201))),
+        (400, signed("POST", "events", event(name="pusher_internal:member_added"))),
+        (400, signed("POST", "events", event(socket_id="1.2:3"))),
+        (400, signed("POST", "events", b'{"name":')),
+        (400, signed("POST", "batch_events", {"batch": [event()] * 11})),
+        (400, signed("GET", "channels", info="user_count")),
+        (400, signed("GET", "channels/news", info="user_count")),
+        (400, signed("GET", "channels/news", info="colour")),
+        (400, signed("GET", "channels/news/users")),
+        (400, signed("GET", "channels/a*")),
+        (404, signed("GET", "nothing")),
+        (404, signed("GET", "events")),
+    ]:
+        same((node.ask(*arguments).status, arguments), (status, arguments))
+    same(node.ask(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status, 200)
+    same(client.hears("refusals", "n"), ["x" * 10240])
+
+
+@case
+def damaged_requests_get_an_answer(app):
+    def damaged(text, pieces):
+        at = dice.randrange(len(text))
+        return text[:at] + dice.choice(pieces) + text[at + dice.randrange(4):]
+    dice, one = random.Random(1), event(channel="cache-damaged", socket_id="1.2", info="user_count")
+    bodies = {"events": {**one, "channels": ["a", "presence-b"]}, "batch_events": {"batch": [one, one]}}
+    for _ in range(200):
+        path = dice.choice(list(bodies))
+        body = damaged(json.dumps(bodies[path]).encode(), [b"", b'"', b"[", b"{}", b",", b"\\ud800", b"\xff", b"\\u0000", b"9" * 30])
+        method, target, _ = signed("GET", "channels/presence-a/users")
+        for arguments in [signed("POST", path, body), (method, "/" + damaged(target[1:], ["", "%", "%00", "%ff", "&", "=", "/", "?"]))]:
+            same((arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)), (arguments, True))
+
+
+@case
+def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
+    client, node = Client(app), app.nodes[-1]
+    client.join("world")
+    token = node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    with closing(Stream(node, "/pusher/subscribe/world?raw=true&initial=false", token)) as stream:
+        until(lambda: node.ask("GET", "/pusher/subscribers/world", token=token).json["count"] >= 2, "the stream does not begin")
+        app.sdk.trigger("world", "first", "a")
+        same(next(stream.events()), {"event": "first", "data": "a"})
+    same(node.ask("POST", "/pusher/publish/world", {"value": {"event": "second", "data": "b"}}, token).status, 202)
+    same(client.hears("world", "second"), ["b"])
+
+
+@case(shared=alone)
+def webhooks_are_tried_again_and_those_of_members_survive_a_kill(app):
+    node, posts = app.nodes[0], app.receiver.answers
+    posts["/pusher"] = 410
+    client = Client(app)
+    client.join("cache-late")
+    until(lambda: any(b"cache_miss" in post.body and post.status for post in app.receiver.at("/pusher")), "no cache_miss is tried")
+    del posts["/pusher"]
+    app.awaits_webhook("cache_miss", "cache-late")
+    client.join("presence-late", "ann")
+    app.awaits_webhook("member_added", "presence-late", user_id="ann")
+    node.kill()
+    node.port = None
+    node.start()
+    app.awaits_webhook("member_removed", "presence-late", user_id="ann")
+    app.awaits_webhook("channel_vacated", "presence-late")
+    node.wait_ready().drain()
+    del node.env["PUSHER_WEBHOOK_URL"]
+    node.port = None
+    node.start()
+    token = node.wait_ready().ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+    until(lambda: node.ask("GET", "/admin/hooks", token=token).json["hooks"] == [], "the hook outlives its variable")
+
+
+@case(shared=lambda home: alone(home, "--pusher-client-events", "--client-memory", "16MiB"))
+def clients_cannot_fill_the_node_with_webhooks(app):
+    def metric(name):
+        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        return int(text.split(f"\nneedletail_{name} ")[1].split()[0])
+    node, app.receiver.answers["/pusher"] = app.nodes[0], app.receiver.never
+    for _ in range(15):
+        client = Client(app)
+        client.join("private-flood")
+        for _ in range(10):
+            client.pysher.channel("private-flood").trigger("client-long", "x" * 10000)
+        client.join("done")
+        client.pysher.unsubscribe("private-flood")
+    # A hundred fit into 1 MiB.
+    dropped = metric("hook_drops_total")
+    same((dropped, 40 <= dropped < 60), (dropped, True))
+    # An eighth of the memory is 4,096 keys.
+    for turn in range(43):
+        with closing(Socket(node, path=f"/app/{KEY}?protocol=7")) as socket:
+            socket.send(b"".join(frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": f"{turn}.{n}"}}).encode())
+                                 for n in range(100)))
+            same([socket.receive()["event"] for _ in range(101)][1:], ["pusher_internal:subscription_succeeded"] * 100)
+        until(lambda: metric("hooks_owed") + metric("hook_drops_total") >= 150 + 100 * turn, "the hook does not keep up")
+    until(lambda: metric("hook_drops_total") >= dropped + 200, "no channel_occupied is dropped")
+    same((metric("hooks_owed") < 4096 + 110, metric("hooks_stopped")), (True, 0))
+
+
+@case(shared=lambda home: alone(home, "--rate", "1/s,5"))
+def the_rate_limits_strangers_but_not_the_backend(app):
+    node = app.nodes[0]
+    until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
+    same({node.ask(*signed("POST", "events", event())).status for _ in range(20)}, {200})
+
+
+main(shared=running)

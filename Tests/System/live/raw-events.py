@@ -1,0 +1,198 @@
+#!/usr/bin/env python3
+"""Raw and named events, CORS, and messages that are not stored."""
+import json
+import sys
+
+sys.path[0] += "/.."
+from harness import until
+from harness.http1 import Connection
+from harness.listeners import Socket, Stream, granted
+from harness.run import case, main, same
+from live.scene import KEYS, Scene, listening, messages_cross_protocols, refusal, texts
+
+
+# Raw and named events
+
+@case
+def raw_data_is_the_value_and_cannot_forge_an_event(scene):
+    node = scene.start()
+    scene.put("/t/key/k", "<b>first</b>")
+    streams = [Stream(node, f"{path}?raw=true") for path in ("/t/subscribe/k", "/t/subscribe/k", "/t/subscribe")]
+    deep = json.loads("[" * 63 + "]" * 63)
+    long = "a line\n" * 30_000
+    cases = [("a\r\n\r\nevent: bye\rid: 7\n", "a\n\nevent: bye\nid: 7\n"), (" é\"\\", " é\"\\"), ("", ""), (7, "7"),
+             ({"value": [1, "a\nb"]}, r'{"value":[1,"a\nb"]}'), (deep, "[" * 63 + "]" * 63),
+             ("\r\r\n\n\r" * 20_000, "\n" * 80_000), (long, long)]
+    for value, data in [(None, "<b>first</b>"), *cases]:
+        if value is not None:
+            scene.put("/t/key/k", value)
+        for stream in streams:
+            while (message := stream.message())[0] == "lagged":
+                pass
+            same(message, (None, data))
+    same(Stream(node, "/t/subscribe/k?raw=true").message(), (None, long))
+    same(scene.status("DELETE", "/t/key/k"), 200)
+    same([stream.message() for stream in streams], [(None, "")] * 3)
+
+
+@case
+def many_raw_or_named_streams_of_a_long_record_share_its_memory(scene):
+    node = scene.start("--client-memory", "64MB")
+    long = "x" * 1_000_000
+    scene.put("/t/key/k", long)
+
+    def peak_mb():
+        with open(f"/proc/{node.process.pid}/status") as status:
+            return next(int(line.split()[1]) for line in status if line.startswith("VmHWM")) >> 10
+    before = peak_mb()
+    for query in ("event=news", "raw=true"):
+        streams = [Stream(node, f"/t/subscribe/k?{query}") for _ in range(100)]
+        same(long in streams[-1].message()[1], True)
+        for stream in streams:
+            stream.close()
+    same(max(peak_mb() - before, 40), 40)
+
+
+@case
+def named_events_keep_their_names_after_a_reconnect(scene):
+    node = scene.start()
+    each, all_one = Stream(node, "/subscribe?topic=t/*&event=*&raw=true"), Stream(node, "/t/subscribe?event=news&datastar=%7B%7D")
+    listening(node, "/t/subscribers/k", 2)
+    scene.put("/t/key/a%0Ab/c", "x")
+    same(each.message(), ("t/a%0Ab/c", "x"))
+    name, data = all_one.message()
+    same((name, json.loads(data)["key"]), ("news", "a\nb/c"))
+
+    def gets_an_id():
+        """Events carry none until every shard has answered the subscription."""
+        scene.put("/t/key/k", "y")
+        same(each.message(), ("t/k", "y"))
+        return each.id
+    until(gets_an_id, "no event has an id")
+    each.close()
+    scene.put("/t/key/missed", "z")
+    again = Stream(node, "/subscribe?topic=t/*&event=*&raw=true", headers=[f"Last-Event-ID: {each.id}"])
+    same(again.message(), ("t/missed", "z"))
+    for query in ["event=reset", "event=lagged", "event=bye", "event=", "event=a%0Ab", "event=" + "n" * 129, "raw=yes"]:
+        Stream(node, f"/t/subscribe?{query}", status=400)
+    Socket(node, path="/t/subscribe?raw=true", status=400)
+
+
+@case
+def a_holder_reads_the_entries_of_a_log_raw(scene):
+    node = scene.start()
+    same(scene.status("POST", "/t/append/log", "<li>1</li>"), 201)
+    stream = Stream(node, "/t/subscribe/log?from=start&raw=true&event=*&hold=online/alice", scene.alice)
+    same([stream.message(), stream.message()[0]], [("t/log", "<li>1</li>"), "following"])
+    same([scene.status("POST", "/t/append/log", {"value": 2}), scene.status("POST", "/t/publish/log", "typing")], [201, 202])
+    same([stream.message(), stream.message()], [("t/log", '{"value":2}'), ("t/log", "typing")])
+    same(scene.status("POST", "/t/append/log", "missed"), 201)
+    again = Stream(node, "/t/subscribe/log?raw=true&hold=t/log&linger=1ms", scene.alice, [f"Last-Event-ID: {stream.id}"])
+    same(again.message(), (None, "missed"))
+    again.close()
+    same([stream.message(), stream.message()], [("t/log", "missed"), ("t/log", "")])
+
+
+@case
+def each_named_origin_may_send_credentials_also_when_refused(scene):
+    node = scene.start("--cors-origin", "https://a.example,http://b.example:8080")
+
+    def allowed(answer):
+        same(answer.headers["vary"], "Origin")
+        return answer.headers.get("access-control-allow-origin"), answer.headers.get("access-control-allow-credentials")
+    scene.rules("own", read="owner")
+    for origin, expected in [("https://a.example", "true"), ("http://b.example:8080", "true"), ("https://c.example", None)]:
+        header = [f"Origin: {origin}"]
+        answers = [node.ask("PUT", f"/t/key/{key}", {"value": 1}, scene.alice, header) for key in KEYS]
+        answers += [node.ask(method, path, headers=more + header) for method, path, more in [
+            ("GET", "/t/key/k1", []), ("OPTIONS", "/t/key/k", []), ("GET", "/t/key/%zz", []),
+            ("PUT", "/t/key/k", ["Content-Length: 99999999999"])]]
+        answers += [Stream(node, path, scene.alice, header).answer for path in ("/t/subscribe", "/own/subscribe/k")]
+        same({allowed(answer) for answer in answers}, {(expected and origin, expected)})
+
+
+@case
+def a_star_among_the_origins_lets_all_others_read_without_credentials(scene):
+    node = scene.start("--cors-origin", "*,https://a.example")
+    for origin, expected in [("https://a.example", ("https://a.example", "true")), ("https://c.example", ("*", None))]:
+        headers = node.ask("GET", "/health", headers=[f"Origin: {origin}"]).headers
+        same((headers["access-control-allow-origin"], headers.get("access-control-allow-credentials")), expected)
+
+
+# Messages that are not stored
+
+@case
+def a_message_reaches_every_protocol_from_every_protocol(scene):
+    node = scene.start()
+    messages_cross_protocols(scene, node, node)
+    stream, redis = Stream(node, "/u/subscribe/k?raw=true"), scene.redis("alice")
+    listening(node, "/u/subscribers/k")
+    for channel in "u/k", "k", "__keyspace@0__:k":
+        redis("PUBLISH", channel, "not for browsers")
+    redis("PUBLISH", "__topic__:u/k", b"\xff\x00")
+    same(stream.message(), (None, "/wA="))
+    same(scene.status("POST", "/t/publish/k", "x" * 70_000), 413)
+    same([refusal(redis, "PUBLISH", *words) for words in [("__topic__:t", 1), ("__topic__:_accounts/a", 1), ("__topic__:t/k", "x" * 70_000)]],
+         ["ERR"] * 3)
+
+
+@case
+def a_message_needs_the_rights_that_a_record_would(scene):
+    node = scene.start()
+    scene.rules("own", read="owner")
+    scene.rules("rooms", read="granted", write="granted")
+    scene.put("/own/key/hers", 1)
+    guest = granted("guest", read=["rooms/7"], write=["rooms/7"])
+    same([node.ask("POST", "/own/publish/k", {"value": 1}).status, scene.status("POST", "/own/publish/hers", 1, scene.bob),
+          scene.status("POST", "/rooms/publish/7", 1), scene.status("POST", "/rooms/publish/8", 1, guest),
+          Socket(node)("publish", table="own", key="k", value=1), Socket(node, guest)("publish", table="rooms", key="8", value=1)],
+         [401, 401, 403, 403, 401, 403])
+    for command in [("PUBLISH", "__topic__:own/hers", 1), ("PUBLISH", "__topic__:rooms/7", 1)]:
+        same(refusal(scene.redis("bob"), *command), "NOPERM")
+    bobs, guests, redis = Stream(node, "/own/subscribe", scene.bob), Stream(node, "/rooms/subscribe/7", guest), scene.redis("bob")
+    redis("PSUBSCRIBE", "*")
+    redis("SUBSCRIBE", "__topic__:rooms/7")
+    until(lambda: node.ask("GET", "/rooms/subscribers/7", token=scene.admin).json == {"count": 1}, "the guest does not listen")
+    same(scene.status("POST", "/rooms/publish/7", "secret", guest), 202)
+    same(guests.event()["value"]["owner"], "app:guest")
+    same(scene.redis("alice")("PUBLISH", "__topic__:own/k", "secret"), 0)
+    same(scene.status("POST", "/own/publish/k", "his", scene.bob), 202)
+    same(bobs.event()["value"]["value"], "his")
+    same(texts(redis.reply())[2:], ["__topic__:own/k", '"his"'])
+
+
+@case
+def a_message_is_not_replayed(scene):
+    node = scene.start()
+    scene.put("/t/key/k", 1)
+    stream, other = Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe/k")
+    stream.event(), other.event()
+    stream.close()
+    same(scene.status("POST", "/t/publish/k", "typing"), 202)
+    scene.put("/t/key/k", 2)
+    event = Stream(node, "/t/subscribe/k", headers=[f"Last-Event-ID: {stream.id}"]).event()
+    same((event["event"], event["value"]["value"], other.next()), ("Updated", 2, ("Published", "k")))
+
+
+@case
+def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(scene):
+    node = scene.start()
+    scene.put("/t/key/k", 0)
+    streams, http = [Stream(node, "/t/subscribe/k"), Stream(node, "/t/subscribe")], Connection(node)
+    for stream in streams:
+        stream.event()
+    count = 400
+    for _ in range(count):
+        http.expect(202, "POST", "/t/publish/k", {"value": "x" * 60_000}, scene.alice)
+    for stream in streams:
+        received = lost = 0
+        while received + lost < count:
+            event = stream.event()
+            same(event["event"] in ("Published", "lagged"), True)
+            received, lost = received + (event["event"] == "Published"), lost + event.get("skipped", 0)
+        same((received + lost, lost > 0), (count, True))
+    scene.put("/t/key/k", 1)
+    same([stream.next() for stream in streams], [("Updated", "k")] * 2)
+
+
+main(Scene)

@@ -1,0 +1,102 @@
+"""What `raw-events.py` and `presence.py` share."""
+import time
+from contextlib import ExitStack
+
+from harness import until
+from harness.http1 import Connection
+from harness.listeners import SIGNING_KEY, Socket, Stream
+from harness.members import ADMIN, Member
+from harness.node import Node
+from harness.resp import Redis, Refusal
+from harness.run import binary, engine, same
+
+#: Enough to reach every shard.
+KEYS = [f"k{number}" for number in range(8)]
+
+
+class Scene(ExitStack):
+    """Nodes, and the tokens of the admin and of two users."""
+
+    def __init__(self, home):
+        super().__init__()
+        self.home, self.admin = home, None
+
+    def start(self, *options, shards=3):
+        self.node = self.enter_context(Node(
+            binary(), self.home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY},
+            shards=shards)).wait_ready()
+        # Tokens outlive a restart. On a busy machine, three logins take longer than a short linger.
+        return self.node if self.admin else self.log_in()
+
+    def start_three(self):
+        self.nodes = [Member(number, [binary(), "--engine", engine(), "--ttl", "3000"], self.home) for number in (1, 2, 3)]
+        for node in self.nodes:
+            self.callback(node.kill)
+            node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()
+        for node in self.nodes:
+            until(lambda: node.hears() == 3, "a node does not hear the others", node, pause=0.05)
+            node.wait_ready()
+        self.node = self.nodes[0]
+        self.log_in()
+        return self.nodes
+
+    def log_in(self):
+        http = Connection(self.node)
+        self.admin, self.alice, self.bob = (http.token(name, ADMIN) for name in ("admin", "alice", "bob"))
+        return self.node
+
+    def status(self, method, path, value=None, token=None, node=None):
+        body = None if value is None else {"value": value}
+        return (node or self.node).ask(method, path, body, token or self.alice).status
+
+    def put(self, path, value, token=None, node=None):
+        same(self.status("PUT", path, value, token, node), 201)
+
+    def rules(self, table, **rules):
+        same(self.node.ask("PUT", f"/{table}", rules, self.admin).status, 200)
+
+    def is_quiet(self, stream, table, node=None, seconds=0):
+        """No event comes before a write that is made after so many seconds."""
+        time.sleep(seconds)
+        self.put(f"/{table}/key/marker", 1, self.admin, node)
+        same(stream.next(), ("Updated", "marker"))
+
+    def redis(self, user=None, node=None):
+        redis = Redis(node or self.node)
+        redis("AUTH", user or "admin", ADMIN)
+        return redis
+
+
+def refusal(redis, *words):
+    try:
+        return redis(*words)
+    except Refusal as error:
+        return str(error).split()[0]
+
+
+def texts(reply):
+    return [part.decode() if isinstance(part, bytes) else part for part in reply]
+
+
+def listening(node, path, count=1):
+    until(lambda: node.ask("GET", path).json == {"count": count}, f"{path} does not count {count}")
+
+
+def messages_cross_protocols(scene, sender, receiver):
+    stream, socket_, redis = Stream(receiver, "/t/subscribe"), Socket(receiver), scene.redis(node=receiver)
+    same(socket_("subscribe", table="t"), 200)
+    redis("PSUBSCRIBE", "__topic__:t/*")
+    listening(receiver, "/t/subscribers/k", 2)
+    speaker, publisher = Socket(sender, scene.alice), scene.redis("alice", sender)
+    for key in KEYS:
+        same(scene.status("POST", f"/t/publish/{key}", {"by": "http"}, node=sender), 202)
+        same(speaker("publish", table="t", key=key, value="socket"), 202)
+        same(publisher("PUBLISH", f"__topic__:t/{key}", "redis"), int(sender is receiver))
+        for value, text in [({"by": "http"}, '{"by":"http"}'), ("socket", '"socket"'), ("redis", "redis")]:
+            for event in stream.event(), socket_.event():
+                event.pop("id", None)
+                same(abs(event["value"].pop("timestamp") / 1000 - time.time()) < 60, True)
+                same(event, {"event": "Published", "table": "t", "key": key, "value": {"value": value, "owner": "alice"}})
+            same(texts(redis.reply()), ["pmessage", "__topic__:t/*", f"__topic__:t/{key}", text])
+    same(receiver.ask("GET", "/t/count").json, {"count": 0})
+    scene.is_quiet(stream, "t", sender)

@@ -1,0 +1,274 @@
+#!/usr/bin/env python3
+"""A log among the other records of a real node: restarts, backups, quotas, eviction and the commands for all keys.
+
+--memory runs no test: it prints the memory that an entry takes beyond its own bytes.
+"""
+import pathlib
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+sys.path[0] += "/.."
+from cluster.logs import fill, numbers
+from harness import Failure, resp, until
+from harness.http1 import Connection
+from harness.members import ADMIN, Redis
+from harness.node import Node
+from harness.run import binary, case, main, same
+
+
+class Place(ExitStack):
+    """A folder, and the nodes that run in it."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+
+    def node(self, *options, name="data", shards=2):
+        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"}
+        node = Node(binary(), f"{self.folder}/{name}", *options, env=environment, shards=shards)
+        return self.enter_context(node).wait_ready()
+
+
+class User(resp.Redis):
+    def __init__(self, node):
+        super().__init__(node)
+        self.node, self.token = node, Connection(node).token("ada", "a secret of hers")
+        self("AUTH", "ada", "a secret of hers")
+
+    def left(self):
+        """The keys and the bytes that her quota still allows."""
+        headers = self.node.ask("GET", "/usage", None, self.token).headers
+        return int(headers["quota-keys-remaining"]), int(headers["quota-bytes-remaining"])
+
+
+QUOTA = ["--quota-keys", "10", "--quota-bytes", "1MiB"]
+
+
+def refusal(redis, *words):
+    try:
+        redis(*words)
+    except resp.Refusal as error:
+        return str(error)
+    raise Failure(f"{words[0]} was not refused")
+
+
+@case
+def a_log_survives_a_snapshot_a_kill_another_number_of_shards_and_a_backup(place):
+    node = place.node()
+    redis, keys = Redis(node), [f"log{n}" for n in range(6)]
+    for key in keys:
+        fill(redis, key, 100, 1000)
+        redis("XGROUP", "CREATE", key, "group", 0)
+    redis("SAVE")
+    for key in keys:
+        redis("XADD", key, "MAXLEN", 80, "*", "n", f"{100:300000}")
+        entries = redis("XRANGE", key, "-", "+")
+        redis("XDEL", key, entries[5][0], entries[-2][0])
+        redis("XREADGROUP", "GROUP", "group", "one", "COUNT", 3, "STREAMS", key, ">")
+        redis("EXPIRE", key, 1000)
+        redis("XADD", key, "*", "n", 101)
+
+    def check(node):
+        redis = Redis(node)
+        for key in keys:
+            same(numbers(redis, key), [n for n in range(21, 102) if n not in (26, 99)])
+            same((redis("XPENDING", key, "group")[0], redis("TTL", key) > 0), (3, True))
+        same((redis("DBSIZE"), sorted(redis("KEYS", "*"))), (6, keys))
+    for shards in [3, 1]:
+        node.kill()
+        check(node := place.node(shards=shards))
+    for words in [["backup", f"http://127.0.0.1:{node.port}", "backup", "--dir", node.directory],
+                  ["restore", "backup", "restored"]]:
+        subprocess.run([binary(), *words], cwd=place.folder, check=True, capture_output=True)
+    check(place.node(name="restored"))
+
+
+@case
+def however_a_log_ends_its_owner_gets_the_quota_back(place):
+    node = place.node(*QUOTA)
+    ada, admin = User(node), Redis(node)
+    whole = ada.left()
+    for ending in [[("DEL", "log")], [("PEXPIRE", "log", 1)], [("SET", "log", 1), ("DEL", "log")], [("FLUSHALL",)]]:
+        fill(ada, "log", 200, 1000)
+        ada("XGROUP", "CREATE", "log", "group", 0)
+        keys, left = ada.left()
+        same((keys, 200_000 < whole[1] - left < 230_000), (whole[0] - 1, True))
+        same(200_000 < ada("MEMORY", "USAGE", "log") < 230_000, True)
+        admin.pipeline(*ending)
+        until(lambda: ada.left() == whole, f"pages stay after {ending}", pause=0.05)
+
+
+@case
+def pages_go_although_the_node_is_killed_right_after_the_delete(place):
+    node = place.node(*QUOTA)
+    ada = User(node)
+    whole = ada.left()
+    fill(ada, "log", 200, 1000)
+    ada.pipeline(("SET", "log", 1), ("DEL", "log"))
+    node.kill()
+    ada = User(place.node(*QUOTA, shards=3))
+    until(lambda: ada.left() == whole, "pages stay", pause=0.05)
+
+
+@case
+def a_log_stops_at_the_quota_and_goes_on_when_it_is_trimmed(place):
+    ada = User(place.node(*QUOTA))
+    fill(ada, "log", 10, 100_000)
+    same("quota" in refusal(ada, "XADD", "log", "*", "n", f"{10:100000}"), True)
+    for n in range(10, 30):
+        ada("XADD", "log", "MAXLEN", 10, "*", "n", f"{n:100000}")
+    same(numbers(ada, "log"), list(range(20, 30)))
+
+
+@case
+def a_log_stops_at_the_memory_limit_and_loses_nothing(place):
+    redis, count = Redis(place.node("--max-memory", "8MiB", shards=1)), 0
+    try:
+        while count < 1000:
+            redis("XADD", "log", "*", "n", f"{count:10000}")
+            count += 1
+    except resp.Refusal as error:
+        same(str(error)[:3], "OOM")
+    same((300 < count < 1000, numbers(redis, "log")), (True, list(range(count))))
+    redis("XTRIM", "log", "MAXLEN", 10)
+    same(redis("XLEN", "log"), 10)
+    until(lambda: accepts(redis), "the memory of trimmed entries does not come back", pause=0.05)
+
+
+@case
+def a_log_that_is_deleted_or_overwritten_can_be_filled_again_at_once(place):
+    redis = Redis(place.node("--max-memory", "48MiB"))
+    # With keys of both shards, DEL is a transaction.
+    others = [f"other{n}" for n in range(16)]
+    for ending in [[("DEL", "log", *others)], [("SET", "log", 1), ("DEL", "log")]]:
+        for _ in range(12):
+            fill(redis, "log", 400, 10_000)
+            same(redis("XLEN", "log"), 400)
+            for words in ending:
+                redis(*words)
+
+
+def accepts(redis):
+    try:
+        return redis("SET", "other", "x" * 1_000_000)
+    except resp.Refusal:
+        return False
+
+
+@case
+def eviction_takes_whole_logs_and_never_a_part(place):
+    redis = Redis(place.node("--max-memory", "8MiB", "--eviction", "lru", shards=1))
+    keys = [f"log{n}" for n in range(60)]
+    for key in keys:
+        for n in range(15):
+            redis("XADD", key, "*", "n", f"{n:20000}")
+    left = [key for key in keys if redis("EXISTS", key)]
+    same(8 <= len(left) < 30, True)
+    for key in left:
+        found = numbers(redis, key)
+        same(found, list(range(15 - len(found), 15)))
+        same(redis("XLEN", key), len(found))
+
+
+@case
+def a_short_log_can_be_renamed_and_a_long_one_says_why_not(place):
+    redis = Redis(place.node(shards=3))
+    fill(redis, "short", 3, 10)
+    fill(redis, "long", 30, 1000)
+    for target in ["{short}1", "a", "b", "c"]:
+        redis("COPY", "short", target)
+        redis("RENAME", target, "moved")
+        redis("XADD", "moved", "*", "n", 3)
+        same((numbers(redis, "moved"), numbers(redis, "short")), ([0, 1, 2, 3], [0, 1, 2]))
+    for words in [("MOVE", "long", 1)] + [(verb, "long", to) for verb in ["COPY", "RENAME"] for to in ["{long}1", "a", "b", "c"]]:
+        same("cannot be renamed" in refusal(redis, *words), True)
+    same((redis("TYPE", "long"), numbers(redis, "long"), redis("DBSIZE")), ("stream", list(range(30)), 3))
+    for words in [("GET", "long"), ("LPUSH", "long", 1), ("HGETALL", "long"), ("SORT", "long"), ("ZUNION", 2, "a", "long")]:
+        same(refusal(redis, *words)[:9], "WRONGTYPE")
+
+
+@case
+def old_entries_go_although_nobody_writes(place):
+    node = place.node(*QUOTA)
+    ada = User(node)
+    whole = ada.left()
+    for _ in range(50):
+        same(node.ask("POST", "/default/append/log?keep_for=2s", {"value": "x" * 2000}, ada.token).status, 201)
+    node.kill()
+    ada = User(place.node(*QUOTA))
+    until(lambda: ada("XLEN", "log") == 0 and whole[1] - ada.left()[1] < 1000, "old entries stay", pause=0.05)
+
+
+@case
+def deleted_entries_cost_only_the_reader_who_passes_them(place):
+    node, count = place.node(), 10_500
+    ada = User(node)
+    for start in range(1, count, 500):
+        ada.pipeline(*[("XADD", "s", n, "f", "") for n in range(start, start + 500)])
+    for start in range(2, count, 5000):
+        ada("XDEL", "s", *range(start, min(start + 5000, count)))
+    ada("XGROUP", "CREATE", "s", "g", 0)
+
+    def processor_s(*words):
+        threads = list(pathlib.Path(f"/proc/{node.process.pid}/task").glob("*/schedstat"))
+        used = lambda: sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+        before = used()
+        same(ada(*words), [])
+        return used() - before
+
+    # Both ids are equally hard to find, but only the first is deleted.
+    far, near = (processor_s("XCLAIM", "s", "g", "c", 0, *[number] * 1000) for number in (2, 1))
+    if far > 3 * near + 0.03:
+        raise Failure(f"XCLAIM took {far:.2f} s for a deleted id, and {near:.2f} s for another")
+    ids = lambda entries: [entry[0] for entry in entries]
+    same(ids(ada("XRANGE", "s", "-", "+")), ["1-0", f"{count}-0"])
+    same(ids(ada("XREVRANGE", "s", "+", 5)), [f"{count}-0"])
+    same(ids(ada("XREAD", "STREAMS", "s", 1)[0][1]), [f"{count}-0"])
+    same(refusal(ada, "XREAD", "STREAMS", *["s"] * 1000, *[1] * 1000)[:28], "ERR too many deleted entries")
+    same(ada("XTRIM", "s", "MINID", "~", count), 1)
+
+
+@case
+def a_group_that_the_quota_refuses_leaves_nothing_behind(place):
+    ada = User(place.node(*QUOTA))
+    ada("XADD", "old", "*", "f", 1)
+    ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
+    for key in "new", "old":
+        same(refusal(ada, "XGROUP", "CREATE", key, "g" * 500, 0, "MKSTREAM")[:3], "OOM")
+    info = ada("XINFO", "STREAM", "old")
+    same((ada("EXISTS", "new"), info[info.index("groups") + 1]), (0, 0))
+
+
+@case
+def a_restore_that_the_quota_refuses_keeps_the_old_value(place):
+    ada = User(place.node(*QUOTA))
+    ada("XADD", "s", "*", "f", "x" * 20_000)
+    payload = ada("DUMP", "s").encode(errors="surrogateescape")
+    ada("SET", "k", "old")
+    ada("SET", "ballast", "x" * (ada.left()[1] - 1000))
+    same(refusal(ada, "RESTORE", "k", 0, payload, "REPLACE")[:3], "OOM")
+    same(ada("GET", "k"), "old")
+    ada("DEL", "ballast")
+    same((ada("RESTORE", "k", 0, payload, "REPLACE"), ada("XLEN", "k")), ("OK", 1))
+
+
+@case(mode="memory")
+def measure_memory(place):
+    for size, count in [(16, 2_000_000), (256, 500_000), (1024, 200_000)]:
+        node = place.node("--fsync", "no", name=f"data{size}", shards=1)
+        redis, before = Redis(node), node.ask("GET", "/metrics").json["keyspace_bytes"]
+        # The field `n` and the two lengths take 3 bytes, or 4 from 128 bytes on.
+        batch = resp.encoded("XADD", "log", "*", "n", "x" * (size - 3 - (size > 130))) * 1000
+        for _ in range(count // 1000):
+            redis.send(batch)
+            for _ in range(1000):
+                redis.reply()
+        time.sleep(2)
+        taken = node.ask("GET", "/metrics").json["keyspace_bytes"] - before
+        print(f"{count} entries of {size} bytes: {taken / count - size:.1f} bytes more for each", flush=True)
+        node.kill()
+
+
+main(Place)

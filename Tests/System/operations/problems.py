@@ -1,0 +1,401 @@
+#!/usr/bin/env python3
+"""Causes each kind of problem, and sees it end.
+
+Most tests wait 30 to 60 s for the node's own clocks, so they run side by side.
+"""
+import errno
+import itertools
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, suppress
+
+sys.path[0] += "/.."
+from harness import TOP, until
+from harness.faults import HANG, Faults
+from harness.http1 import Connection
+from harness.node import Node
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.resp import Redis, Refusal
+from harness.run import binary, case, main, same
+from harness.spread import ADMIN, Spread
+
+PATIENCE_S = 150
+#: Enough to reach both shards.
+KEYS = [f"k{number}" for number in range(8)]
+
+
+def start(home, *options, env=None, shards=2):
+    node = Node(binary(), home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards)
+    node.timeout_s = PATIENCE_S
+    return node
+
+
+def log_in(node, user="admin"):
+    """A signed token costs no password hash, which takes long on a busy machine."""
+    who = ["--admin"] if user == "admin" else ["--sub", user]
+    return subprocess.check_output([binary(), "token", "--dir", node.directory, *who], text=True).strip()
+
+
+def admin_redis(node):
+    redis = Redis(node, PATIENCE_S)
+    redis("AUTH", ADMIN)
+    return redis
+
+
+def wait(condition, what, node):
+    return until(condition, what, node, PATIENCE_S, pause=0.2)
+
+
+def logged(node):
+    """The problems that have begun and not ended. It reads only the log, so the node stays idle."""
+    names = []
+    for verb, name in re.findall(r" problem (began|ended) name=(\w+)", node.log()):
+        same((name, name in names), (name, verb == "ended"))
+        names.append(name) if verb == "began" else names.remove(name)
+    return set(names)
+
+
+def status(node):
+    ran = subprocess.run([binary(), "status", f"{node.host}:{node.port}"], capture_output=True, text=True)
+    return ran.returncode, ran.stdout
+
+
+def metrics(node):
+    return node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+
+
+def begins(node, *names):
+    """Returns what the status prints."""
+    wait(lambda: logged(node) >= set(names), f"{names} should begin", node)
+    code, text = status(node)
+    same(code, 1)
+    for name in names:
+        same((name, f"({name}, for " in text, f'needletail_problem{{name="{name}"}} 1\n' in metrics(node)), (name, True, True))
+    return text
+
+
+def ends(node, *names):
+    wait(lambda: not logged(node) & set(names), f"{names} should end", node)
+    same([name for name in names if f'name="{name}"' in metrics(node)], [])
+
+
+def is_well(node):
+    code, text = status(node)
+    same((code, text.split("\n")[0]), (0, "All is well."))
+
+
+def listed(node, token):
+    return node.ask("GET", "/admin/problems", token=token).json["problems"]
+
+
+@case
+def the_reference_has_a_row_for_each_problem(_):
+    with open(TOP + "/Sources/Platform/Machine/Problem.swift") as code, open(TOP + "/docs/reference/operations.md") as page:
+        names = re.findall(r'case \w+ = "(\w+)"', code.read())
+        rows = re.findall(r"^\| `(\w+)` \|", page.read().split("## Problems")[1].split("\n## ")[0], re.M)
+    same(sorted(rows), sorted(names))
+
+
+@case
+def writes_refused_for_memory_are_a_problem_for_a_minute(home):
+    with start(home, "--max-memory", "16MiB", shards=1).wait_ready() as node:
+        redis, token, before_ms = admin_redis(node), log_in(node), time.time() * 1000
+        same(listed(node, token), [])
+        with suppress(Refusal):
+            for number in range(1000):
+                redis("SET", number, "x" * 100_000)
+        refused = time.monotonic()
+        begins(node, "memory_full")
+        [problem] = listed(node, token)
+        same(list(problem), ["name", "since", "message", "remedy", "node"])
+        same((problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000), (f"{node.host}:{node.port}", True))
+        same((node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status), (200, 401))
+        redis("FLUSHALL")
+        ends(node, "memory_full")
+        same(time.monotonic() - refused > 55, True)
+        is_well(node)
+
+
+@case
+def a_slow_turn_is_a_problem_for_a_minute(home):
+    with start(home, "--test-routes").wait_ready() as node:
+        node.ask("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
+        same("ann" in begins(node, "slow_turn"), False)
+        ends(node, "slow_turn")
+        is_well(node)
+
+
+@case
+def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
+    faults = Faults(home)
+    with start(home, env=faults.environment, shards=1).wait_ready() as node:
+        token = log_in(node)
+        faults.arm("pwrite", errno.ENOSPC)
+        with suppress(OSError):
+            node.ask("PUT", "/t/key/k", {"value": 1}, token)
+        same("no space" in begins(node, "disk_refuses_writes"), True)
+        faults.disarm("pwrite")
+        node.wait_ready()
+        same("in the last minute" in begins(node, "disk_refuses_writes"), True)
+        ends(node, "disk_refuses_writes")
+        is_well(node)
+
+
+@case
+def an_upload_that_declares_more_than_the_disk_has_is_no_problem(home):
+    with start(home, "--max-file", "32TiB", "--file-quota", "32TiB").wait_ready() as node, closing(Connection(node)) as link:
+        token = node.ask("POST", "/auth/alice", {"secret": ADMIN}).json["token"]
+        link.send(f"PUT /file/alice/a HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n"
+                  f"Content-Length: {31 << 40}\r\n\r\n".encode())
+        answer = link.read()
+        same((answer.status, b"disk" in answer.body), (507, True))
+        is_well(node)
+
+
+@case
+def a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
+    faults, names = Faults(home), ["sync_stalled", "lock_stalled", "snapshot_stalled", "backup_stalled"]
+    with start(home, "--fsync", "always", env=faults.environment).wait_ready() as node:
+        redis, token, backup = admin_redis(node), log_in(node), Connection(node, PATIENCE_S)
+        faults.arm("sync", HANG)
+        armed = time.monotonic()
+        redis.post(["MULTI"], *(["SET", key, 1] for key in KEYS), ["EXEC"])
+        until(lambda: faults.hits("sync"), "nothing is synced", node)
+        backup.send(f"GET /admin/backup HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n\r\n".encode())
+        wait(lambda: logged(node), "nothing stalls", node)
+        same(time.monotonic() - armed > 29, True)
+        begins(node, *names)
+        faults.disarm("sync")
+        same(backup.read().status, 200)
+        ends(node, *names)
+        is_well(node)
+
+
+@case
+def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
+    with start(home).wait_ready() as node:
+        token = log_in(node)
+        os.mkdir(node.directory + "/storage.db.new")
+        same(node.ask("POST", "/admin/snapshot", token=token).status, 503)
+        begins(node, "snapshot_failed")
+        os.rmdir(node.directory + "/storage.db.new")
+        until(lambda: node.ask("POST", "/admin/snapshot", token=token).status == 200, "no snapshot", node, PATIENCE_S, 2)
+        ends(node, "snapshot_failed")
+        is_well(node)
+
+
+@case
+def a_backup_is_overdue_after_two_days_also_after_a_restart(home):
+    with start(home).wait_ready() as node:
+        mark = node.directory + "/last-backup"
+        same(node.ask("GET", "/admin/backup", token=log_in(node)).status, 200)
+        until(lambda: os.path.exists(mark), "the time is not stored", node)
+        is_well(node)
+        node.drain()
+    os.utime(mark, (time.time() - 2 * 86400 + 5,) * 2)
+    with start(home).wait_ready() as node:
+        begins(node, "backup_overdue")
+        same(node.ask("GET", "/admin/backup", token=log_in(node)).status, 200)
+        ends(node, "backup_overdue")
+        until(lambda: time.time() - os.path.getmtime(mark) < 3600, "the time is not stored", node)
+
+
+def make_certificate(home, days_past, days_left):
+    def openssl(*words):
+        subprocess.run(["openssl", *words], cwd=home, check=True, capture_output=True)
+
+    def day(offset):
+        return time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() + offset * 86400))
+    if not os.path.exists(home + "/key.pem"):
+        openssl("req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=node",
+                "-keyout", "key.pem", "-out", "request.pem")
+    # Only `openssl ca` can set the first day in all versions.
+    with open(home + "/ca.conf", "w") as file, open(home + "/issued", "w"):
+        file.write("[ca]\ndefault_ca=own\n[own]\ndatabase=issued\nnew_certs_dir=.\nrand_serial=yes\ndefault_md=sha256\n"
+                   "policy=any\n[any]\ncommonName=supplied\n")
+    openssl("ca", "-batch", "-notext", "-config", "ca.conf", "-selfsign", "-keyfile", "key.pem", "-in", "request.pem",
+            "-startdate", day(-days_past), "-enddate", day(days_left), "-out", "new.pem")
+    os.replace(home + "/new.pem", home + "/cert.pem")
+
+
+@case
+def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
+    make_certificate(home, 73, 17.5)
+    with start(home, "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem").wait_ready() as node:
+        same("expires in 17 days" in begins(node, "certificate_expiring"), True)
+        make_certificate(home, 4, 2)
+        node.process.send_signal(signal.SIGHUP)
+        ends(node, "certificate_expiring")
+        is_well(node)
+
+
+@case
+def few_connections_are_a_problem_until_clients_leave(home):
+    with start(home, "--max-connections", "200").wait_ready() as node:
+        connections = [Connection(node) for _ in range(182)]
+        begins(node, "few_connections")
+        for connection in connections:
+            connection.close()
+        ends(node, "few_connections")
+
+
+@case
+def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
+    with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
+        token, hook = log_in(node), {"topics": ["t/*"], "url": receiver.url + "/orders"}
+        receiver.answers["/orders"] = 500
+        http.expect(201, "PUT", "/hooks/orders", hook, token)
+        http.expect(201, "PUT", "/t/key/k", {"value": 1}, token)
+        same("orders" in begins(node, "webhook_stalled"), False)
+        same(time.time() - receiver.at("/orders")[0].at > 29, True)
+        receiver.answers["/orders"] = 204
+        # This makes it try at once.
+        same(node.ask("PUT", "/hooks/orders", hook, token).status, 200)
+        ends(node, "webhook_stalled")
+        is_well(node)
+
+
+@case
+def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
+    def refuses(token):
+        with closing(Connection(node)) as http, suppress(OSError):
+            return http.ask("PUT", "/t/key/k", {"value": "x" * 900_000}, token).status == 503
+        return True
+    with start(home, "--body-budget", "2MiB", "--max-value", "1MiB").wait_ready() as node:
+        admin, alice, slow = log_in(node), log_in(node, "alice"), [Connection(node) for _ in range(2)]
+        for connection in slow:
+            connection.send(f"PUT /t/key/slow HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
+                            "Content-Length: 1000000\r\n\r\n".encode() + b" " * 900_000)
+        until(lambda: node.ask("GET", "/metrics").json["body_budget"]["used_bytes"] > 1_800_000, "no bodies", node, pause=0.05)
+        same((refuses(alice), node.ask("GET", "/metrics").json["problems"]), (True, []))
+        same(refuses(admin), True)
+        begins(node, "client_memory_full")
+        for connection in slow:
+            connection.close()
+        ends(node, "client_memory_full")
+
+
+@case
+def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
+    options = ["--quota-keys", "2", "--file-quota", "1MiB", "--rate", "1/s,30",
+               "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8"]
+    with Receiver() as receiver, start(home, *options).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
+        alice, bob = http.token("alice", ADMIN), log_in(node, "bob")
+        receiver.answers["/phone"] = 500
+        push = {"endpoint": receiver.url + "/phone", "keys": PUSH_KEYS}
+        # What a push hook owes counts against its maker's quota.
+        http.expect(201, "PUT", "/hooks/phone", {"topics": ["t/k0"], "push": push}, log_in(node, "carol"))
+        over_quota = [http.ask("PUT", f"/t/key/{key}", {"value": 1}, alice).status for key in KEYS].count(507)
+        with closing(Connection(node)) as upload:
+            upload.send(f"PUT /file/alice/big HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {alice}\r\n"
+                        "Content-Length: 2000000\r\n\r\n".encode())
+            same(upload.read().status, 507)
+        over_rate = 0
+        while over_rate < 5:
+            over_rate += http.ask("GET", "/t/key/k0", token=bob).status == 429
+        same(over_quota > 1, True)
+        same(node.ask("GET", "/metrics").json["over_limit"], {"quota": over_quota + 1, "rate": 5})
+        same("needletail_requests_refused_for_rate_total 5\n" in metrics(node), True)
+        same(re.findall(r"warn (user over .*)", node.log()), ["user over quota user=alice", "user over rate user=app:bob"])
+        wait(lambda: (posts := receiver.at("/phone")) and time.time() - posts[0].at > 35, "no push", node)
+        same(set(re.findall(r"problem began name=(\w+)", node.log())) - {"not_ready"}, set())
+        is_well(node)
+
+
+@case
+def the_keys_of_tenants_are_counted(home):
+    with start(home).wait_ready() as node, closing(Connection(node, PATIENCE_S)) as http:
+        token = http.token("alice", ADMIN)
+        for key in KEYS:
+            same(http.ask("PUT", f"/v1/kv/{key}", b"1", token).status // 100, 2)
+        same((http.ask("GET", "/metrics").json["key_count"], http.ask("GET", "/stats").json["total_keys"]), (8, 0))
+
+
+@case
+def an_idle_node_does_not_wake_to_look_for_problems(home):
+    def wakeups():
+        with open(f"/proc/{node.process.pid}/status") as file:
+            return int(re.search(r"^voluntary_ctxt_switches:\s*(\d+)", file.read(), re.M)[1])
+
+    def sleeps():
+        before = wakeups()
+        time.sleep(10)
+        return wakeups() == before
+    with start(home).wait_ready() as node:
+        is_well(node)
+        wait(sleeps, "the main thread wakes again and again", node)
+
+
+@case
+def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
+    def refuses_a_write():
+        for key in KEYS:
+            try:
+                redis("INCR", key)
+            except Refusal as refusal:
+                if "majority of the nodes" in str(refusal):
+                    return True
+    with Spread(binary(), home, 3, shards=1) as cluster:
+        first, second, third = cluster.nodes
+        wait(lambda: not listed(first, cluster.token), "a new cluster has problems", first)
+        third.kill()
+        same(f"{third.address} is unreachable" in begins(first, "member_dead"), True)
+        wait(lambda: {one["node"] for one in listed(first, cluster.token) if one["name"] == "member_dead"}
+             == {first.address, second.address}, "not all nodes are listed", first)
+        redis = first.connect()
+        second.kill()
+        wait(refuses_a_write, "no write is refused", first)
+        same(begins(first, "not_ready", "groups_unreachable", "no_majority").splitlines()[-1].split()[0], "spread")
+        second.start()
+        third.start()
+        ends(first, "not_ready", "groups_unreachable", "member_dead", "no_majority")
+
+
+@case
+def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
+    def changes_too_often():
+        number = first.map()["number"]
+        same(second.redis("CLUSTER", "RESHARD", "node1", next(weights)), "OK")
+        until(lambda: first.map()["number"] > number, "the map does not change", first, PATIENCE_S, pause=0.02)
+        return "map_keeps_changing" in logged(first)
+    # These weights move a group or two at most.
+    weights = itertools.cycle([1.01, 1])
+    with Spread(binary(), home, 3, shards=1) as cluster:
+        first, second, _ = cluster.nodes
+        until(changes_too_often, "the problem should begin", first, PATIENCE_S)
+        began = time.monotonic()
+        for _ in range(3):
+            changes_too_often()
+        same(time.monotonic() - began > 3, True)
+        begins(first, "map_keeps_changing")
+        ends(first, "map_keeps_changing")
+
+
+@case
+def a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
+    faults = Faults(home)
+    with Spread(binary(), home, 1, shards=1) as cluster:
+        cluster.env.update(faults.environment)
+        first, second = cluster.nodes[0], cluster.add()
+        cluster.settle()
+        # A member has no lag until it has reported its first sync.
+        wait(lambda: first.ask("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
+        faults.arm("sync", HANG)
+        second.ask("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
+        same(f"{second.address} is over 30 s behind" in begins(first, "member_behind"), True)
+        faults.disarm("sync")
+        ends(first, "member_behind")
+        with open(first.directory + "/engine/engine.pid") as file:
+            engine = int(file.read())
+        os.kill(engine, signal.SIGSTOP)
+        begins(first, "engine_away")
+        with suppress(ProcessLookupError):
+            os.kill(engine, signal.SIGCONT)
+        ends(first, "engine_away")
+
+
+main(at_once=100)

@@ -1,0 +1,188 @@
+#!/usr/bin/env python3
+"""The node's checks of its memory, of the time of its turns, and of rest. Test routes plant the faults."""
+import ftplib
+import re
+import signal
+import socket
+import sys
+import threading
+import time
+
+sys.path[0] += "/.."
+from harness import Failure, ftp, until
+from harness.http1 import Connection, request
+from harness.listeners import Socket, Stream
+from harness.node import Node
+from harness.resp import Redis, Refusal
+from harness.run import binary, case, main, same
+
+SECRET = "a long secret"
+# Over the limit of a turn, also in a debug build.
+SLOW = "/_test/compute?ms=1200"
+
+
+def start(home, *options):
+    return Node(binary(), home + "/data", "--test-routes", "--max-memory", "64MiB", "--client-memory", "32MiB", *options,
+                shards=2, env={"ADMIN_PASSWORD": SECRET}).wait_ready()
+
+
+def logged_in(node, user):
+    redis = Redis(node)
+    redis("AUTH", user, SECRET)
+    return redis
+
+
+def error_of(call, *words):
+    try:
+        return call(*words)
+    except (Refusal, ftplib.Error) as error:
+        return str(error)
+
+
+def problems(node, admin):
+    return [problem["name"] for problem in node.ask("GET", "/admin/problems", token=admin).json["problems"]]
+
+
+def unexplained_bytes(node):
+    return node.ask("GET", "/metrics").json["memory"]["unexplained_bytes"]
+
+
+def stranger(node, address):
+    link = Connection(node)
+    link.socket.close()
+    link.socket = socket.create_connection((node.host, node.port), 30, (address, 0))
+    return link
+
+
+def slow_turns(node):
+    return re.findall(r" warn slow turn ms=\d+ request=(.*) principal=(\S+)", node.log())
+
+
+def seconds_of(call):
+    began = time.monotonic()
+    call()
+    return time.monotonic() - began
+
+
+@case
+def a_leak_refuses_users_but_not_the_admin_closes_nobody_and_ends_by_itself(home):
+    with start(home, "--ftp", "127.0.0.1:0") as node:
+        http = Connection(node)
+        admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
+        redis, operator, socket_, files = logged_in(node, "ann"), logged_in(node, "admin"), Socket(node, ann), ftp.connect(node, "ann", SECRET)
+        listener = Stream(node, "/t/subscribe/k")
+        same(redis("MULTI"), "OK")
+        http.expect(200, "GET", f"/_test/leak?n={100 << 20}", token=admin)
+        # Nobody asks meanwhile: the node wakes by itself while the memory is above the margin.
+        until(lambda: unexplained_bytes(node) > 64 << 20, "the leak is not in the metrics", node, pause=0.1)
+        until(lambda: "unexplained_memory" in node.log(), "the leak is not logged", node)
+        same(problems(node, admin), ["unexplained_memory"])
+        same(http.expect(503, "PUT", "/t/key/a", {"value": 1}, ann).headers["retry-after"], "1")
+        http.expect(503, "GET", "/t/count")
+        same("OOM" in error_of(redis, "SET", "a", 1), True)
+        same("EXECABORT" in error_of(redis, "EXEC"), True)
+        same([redis("PING"), socket_("put", table="t", key="a", value=1), socket_("ping")], ["PONG", 503, 200])
+        same(error_of(files.mkd, "folder")[:3], "451")
+        # A browser gives up after any other status than 200.
+        same([message for message in iter(Stream(node, "/t/subscribe/k").message, None) if message[0] != "bye"], [])
+        same([node.ask("GET", path).status for path in ["/health", "/ready", "/membership"]], [200] * 3)
+        same(operator("SET", "b", 1), "OK")
+        http.expect(201, "PUT", "/t/key/k", {"value": 1}, http.token("admin", SECRET))
+        same(listener.next(), ("Updated", "k"))
+
+        http.expect(200, "GET", "/_test/leak?n=0", token=admin)
+        until(lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201, "users are still refused", node, 10, 0.1)
+        same([problems(node, admin), redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20], [[], "OK", True])
+        node.drain()
+
+
+@case
+def records_and_password_hashes_are_no_leak(home):
+    with start(home) as node:
+        operator = logged_in(node, "admin")
+        for number in range(40):
+            operator("SET", number, bytes(1 << 20))
+        end, most, count = time.monotonic() + 3, 0, 0
+        while time.monotonic() < end:
+            count += 1
+            node.ask("POST", f"/auth/user{count}", {"secret": SECRET})
+            most = max(most, unexplained_bytes(node))
+        same(most < 16 << 20, True)
+        node.check_books()
+        node.drain()
+
+
+@case
+def a_user_who_causes_a_slow_turn_is_logged_and_waits_on_every_protocol(home):
+    with start(home) as node:
+        http = Connection(node)
+        admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
+        redis, socket_ = logged_in(node, "ann"), Socket(node, ann)
+        for next_request in [lambda: node.ask("GET", "/t/count", token=ann), lambda: redis("PING"), lambda: socket_("ping")]:
+            # The slow request takes 1.2 s, and the wait 1 s more.
+            same(seconds_of(lambda: (http.expect(200, "GET", SLOW, token=ann), next_request())) > 2.19, True)
+        same(slow_turns(node), [('"GET /_test/compute"', "ann")] * 3)
+        same(problems(node, admin), ["slow_turn"])
+        node.drain()
+
+
+@case
+def a_stranger_waits_by_address_while_others_are_served(home):
+    with start(home) as node:
+        slow, same_address, other = stranger(node, "127.0.0.2"), stranger(node, "127.0.0.2"), stranger(node, "127.0.0.3")
+        began = time.monotonic()
+        slow.expect(200, "GET", SLOW)
+        same_address.send(request("GET", "/t/count"))
+        # A waiting client that leaves must not pass its wait on to the next one in its slot.
+        slow.send(request("GET", "/t/count"))
+        slow.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+        slow.close()
+        same([other.ask("GET", "/stats").status, node.ask("GET", "/stats").status], [200, 200])
+        same_address.read()
+        same([time.monotonic() - began > 2.19, slow_turns(node)], [True, [('"GET /_test/compute"', "127.0.0.2")]])
+        node.drain()
+
+
+@case
+def the_admin_is_no_problem_however_slow(home):
+    with start(home) as node:
+        admin = Connection(node).token("admin", SECRET)
+        same(node.ask("GET", SLOW, token=admin).status, 200)
+        until(lambda: "slow turn of the admin" in node.log(), "the turn is not logged", node)
+        same([slow_turns(node), problems(node, admin)], [[], []])
+        node.drain()
+
+
+@case
+def time_in_which_the_process_is_stopped_counts_against_nobody(home):
+    with start(home) as node:
+        ann, is_over = Connection(node).token("ann", SECRET), threading.Event()
+
+        def ask():
+            while not is_over.is_set():
+                node.ask("GET", "/_test/compute?ms=20", token=ann)
+        asking = threading.Thread(target=ask)
+        asking.start()
+        for _ in range(2):
+            time.sleep(0.1)
+            node.process.send_signal(signal.SIGSTOP)
+            time.sleep(1.2)
+            node.process.send_signal(signal.SIGCONT)
+        is_over.set()
+        asking.join()
+        node.check_books()
+        node.drain()
+
+
+@case
+def memory_that_is_not_given_back_fails_a_clean_stop(home):
+    with start(home) as node:
+        node.ask("GET", "/_test/unbalance")
+        try:
+            node.drain()
+        except Failure as failure:
+            return same("left=client_memory_bytes:1 " in str(failure), True)
+        raise Failure("the stop was taken for clean")
+
+
+main()

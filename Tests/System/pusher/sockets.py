@@ -1,0 +1,507 @@
+#!/usr/bin/env python3
+"""Pusher's WebSocket protocol, with a raw client. --cluster runs the tests of several nodes instead.
+
+--memory only measures: what a client takes beside a native WebSocket listener.
+"""
+import json
+import os
+import random
+import re
+import resource
+import select
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+
+sys.path[0] += "/.."
+from attacks.socket_talk import frame
+from harness import Failure, until
+from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.members import ADMIN, PATIENCE_S, Member
+from harness.node import Node
+from harness.receiver import Receiver
+from harness.resp import Redis, Refusal
+from harness.run import binary, case, engine, main, option, options, same
+from harness.spread import Spread
+
+ENVIRONMENT = {**APP, "ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY}
+ROOM = "presence-room"
+ADDED, REMOVED = "pusher_internal:member_added", "pusher_internal:member_removed"
+option("--clients", type=int, default=5000, help="for --memory")
+
+
+class Scene(ExitStack):
+    def __init__(self, home):
+        super().__init__()
+        self.home = home
+
+    def start(self, *flags, env=ENVIRONMENT, name="data"):
+        self.node = self.enter_context(Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2)).wait_ready()
+        self.admin = self.node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
+        return self.node
+
+    def cluster(self, count, replicas):
+        return self.enter_context(Spread(binary(), self.home, count, "--pusher-client-events", "--ttl", "4000",
+                                         replicas=replicas, env=APP))
+
+
+@contextmanager
+def scene(home):
+    with Scene(home) as one:
+        yield one
+
+
+def users(node, channel=ROOM):
+    answer = call(node, f"channels/{channel}/users")
+    return answer.status == 200 and sorted(user["id"] for user in answer.json["users"])
+
+
+def publish(node, token, key, value):
+    return node.ask("POST", f"/pusher/publish/{key}", {"value": value}, token).status
+
+
+# Channels
+
+@case
+def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene):
+    node = scene.start()
+    channels = ["news", "private-orders", "private-encrypted-mail", "a-b_c=d@e,f.g;h", "x" * 164]
+    clients = [Client(node) for _ in range(4)]
+    for channel in channels:
+        for client in clients:
+            client.join(channel)
+        trigger(node, channel, "first", '{"a":"é\\n"}', socket_id=clients[0].id)
+        trigger(node, channel, "second", "text")
+        for client in clients[1:]:
+            same(client.next(), ("first", channel, '{"a":"é\\n"}'))
+        same([client.next() for client in clients], [("second", channel, "text")] * 4)
+    clients[0].say("pusher:unsubscribe", {"channel": "news"})
+    same(clients[0].heard(), [])
+    trigger(node, "news")
+    trigger(node, "private-orders")
+    same(clients[1].next()[1], "news")
+    same(clients[0].next()[1], "private-orders")
+    for client in clients[1:]:
+        client.close()
+    node.process.terminate()
+    same(clients[0].next(), 4200)
+    node.drain()
+
+
+@case
+def a_member_with_two_tabs_is_one_member_and_leaves_with_the_last(scene):
+    node = scene.start()
+    alice = Client(node).join(ROOM, "alice", {"name": "Alice"})
+    first = Client(node).join(ROOM, 7, {"name": "Bob"})
+    same(alice.next(), (ADDED, ROOM, {"user_id": "7", "user_info": {"name": "Bob"}}))
+    second = Client(node).join(ROOM, "7", {"name": "Bob"})
+    for client in alice, first, second:
+        same(client.members[ROOM], {"alice": {"name": "Alice"}, "7": {"name": "Bob"}})
+    first.close()
+    Client(node).join(ROOM, "a/b {c}").close()
+    same([alice.next()[0], alice.next()], [ADDED, (REMOVED, ROOM, {"user_id": "a/b {c}"})])
+    same(users(node), ["7", "alice"])
+    second.say("pusher:unsubscribe", {"channel": ROOM})
+    same(alice.next(), (REMOVED, ROOM, {"user_id": "7"}))
+    same(users(node), ["alice"])
+    node.kill()
+    node = scene.start()
+    until(lambda: users(node) == [], "a member outlives a crash")
+
+
+@case
+def a_client_that_joins_and_leaves_without_waiting_ends_as_it_asked(scene):
+    node = scene.start()
+    watcher, client = Client(node).join(ROOM, "watcher"), Client(node)
+    join, leave = message("pusher:subscribe", subscription(client.id, ROOM, "bob")), message("pusher:unsubscribe", {"channel": ROOM})
+    for pause in range(30):
+        client.send(join)
+        time.sleep(pause / 10_000)
+        client.send(leave)
+    client.heard()
+    until(lambda: users(node) == ["watcher"], "the member stays")
+    client.join(ROOM, "bob", "back")
+    while watcher.members[ROOM].get("bob") != "back":
+        watcher.next()
+    same(sorted(client.members[ROOM]), ["bob", "watcher"])
+
+
+@case
+def client_events_reach_the_others_ten_times_a_second(scene):
+    node = scene.start("--pusher-client-events")
+    sender, hearer = (Client(node).join("private-a").join(ROOM, name) for name in ("alice", "bob"))
+    same(sender.next()[0], ADDED)
+    sender.say("client-typing", {"is": True}, channel=ROOM)
+    same((hearer.next(), hearer.last["user_id"]), (("client-typing", ROOM, '{"is": true}'), "alice"))
+    hearer.say("client-text", "plain", channel="private-a")
+    same((sender.next(), "user_id" in sender.last), (("client-text", "private-a", "plain"), False))
+    began = time.monotonic()
+    sender.send(b"".join(message("client-count", number, channel="private-a") for number in range(100)))
+    refused = sender.heard()
+    same({(event, data["code"]) for event, _, data in refused}, {("pusher:error", 4301)})
+    counts = [int(hearer.next()[2]) for _ in range(100 - len(refused))]
+    same(counts, sorted(counts))
+    if not 9 <= len(counts) <= 11 + 10 * (time.monotonic() - began):
+        raise Failure(f"{len(counts)} events have passed")
+
+
+@case
+def a_cache_channel_begins_with_its_last_event(scene):
+    node = scene.start("--pusher-client-events")
+    for channel, user in ("cache-a", None), ("private-cache-a", None), ("presence-cache-a", "alice"):
+        early = Client(node).join(channel, user)
+        same(early.next()[:2], ("pusher:cache_miss", channel))
+        for data in "old", "new":
+            trigger(node, channel, data=data)
+            same(early.next(), ("news", channel, data))
+        same(Client(node).join(channel, user).next(), ("news", channel, "new"))
+
+
+@case
+def a_user_gets_messages_and_is_terminated(scene):
+    node = scene.start()
+    tabs, bob = [Client(node).sign_in("alice", user_info={"a": 1}) for _ in range(3)], Client(node).sign_in("bob")
+    same(bob.refusal({"channel": "#server-to-user-alice"}), 401)
+    same(Client(node).refusal(subscription("1.1", "#server-to-user-alice")), 401)
+    bob.say("pusher:signin", signin(bob.id, "alice"))
+    same(bob.error()[0], 4009)
+    tabs[0].join("#server-to-user-alice")
+    trigger(node, "#server-to-user-alice")
+    same(tabs[0].next(), ("news", "#server-to-user-alice", ""))
+    same(tabs[1].join(ROOM).members[ROOM], {"alice": {"a": 1}})
+    same(call(node, "users/alice/terminate_connections", {}).status, 200)
+    same([(tab.error()[0], tab.next()) for tab in tabs], [(4009, 4009)] * 3)
+    same(bob.heard(), [])
+    until(lambda: users(node) == [], "a terminated member stays")
+
+
+@case
+def a_restore_into_a_running_node_leaves_its_webhook_url(scene):
+    receiver = scene.enter_context(Receiver())
+    old, new = (scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": f"{receiver.url}/{name}"}, name=name) for name in ("old", "new"))
+    stayer = Client(old).join("before")
+    receiver.wait("/old", 1)
+    for words in ["backup", f"http://127.0.0.1:{old.port}", "backup"], ["restore", "backup", f"http://127.0.0.1:{new.port}"]:
+        subprocess.run([binary(), *words], cwd=scene.home, env=ENVIRONMENT, check=True, capture_output=True)
+    client = Client(new).join("after")
+    paths = until(lambda: {post.path for post in receiver.posts[:] if b'"after"' in post.body}, "no webhook comes")
+    same((paths, stayer.heard(), client.heard()), ({"/new"}, [], []))
+
+
+# Refusals and limits
+
+@case
+def what_pusher_refuses_is_refused(scene):
+    node = scene.start("--pusher-client-events")
+    for path, code in ("/app/other?protocol=7", 4001), (f"/app/{KEY}?protocol=4", 4007):
+        socket = Socket(node, path=path)
+        same((socket.receive()["data"]["code"], socket.receive()), (code, code))
+    same([node.ask("GET", path).status for path in (PATH, "/app/other")], [426, 404])
+    client, other = Client(node), Client(node).join("news").join("private-a").join("private-encrypted-a")
+    good = subscription(client.id, ROOM, "alice")
+    for data in [{"channel": "private-a"}, {"channel": "private-encrypted-a", "auth": KEY + ":" + "0" * 64},
+                 subscription(other.id, "private-a"), subscription(other.id, ROOM, "alice"),
+                 subscription(client.id, "private-b") | {"channel": "private-a"},
+                 good | {"channel_data": '{"user_id":"admin"}'}, good | {"auth": "other" + good["auth"][len(KEY):]}]:
+        same((data, client.refusal(data)), (data, 401))
+    for name in "a/b", "a*", "*", "", "x" * 165, "a b", "#a", "member/{presence-room}/", "../default/a", "é":
+        same((name, client.refusal(subscription(client.id, name))), (name, 400))
+    for user, info, status in (None, None, 400), ("", None, 400), ("u" * 129, None, 400), ("a", "i" * 1025, 413):
+        same(client.refusal(subscription(client.id, ROOM, user, info)), status)
+    for data in signin(other.id, "alice"), signin(client.id, ""), {}:
+        client.say("pusher:signin", data)
+        same(client.error()[0], 4009)
+    client.join("news").join("private-encrypted-a")
+    for channel in "news", "private-encrypted-a", "private-a", None:
+        client.say("client-a", 1, channel=channel)
+        same(client.error()[1][:21], "Client event rejected")
+    client.join("private-a")
+    for name, data in ("client-a", "x" * 10_241), ("client-" + "a" * 194, 1), ("news", 1), (SUCCEEDED, 1):
+        client.say(name, data, channel="private-a")
+        client.error()
+    client.send(frame(b"{"))
+    client.error()
+    client.say("client-longest", "\0" * 10_240, channel="private-a")
+    same(other.next(), ("client-longest", "private-a", "\0" * 10_240))
+    client.say("client-a", "x" * 70_000, channel="private-a")
+    same(client.next(), 1009)
+    client = Client(scene.start(name="without")).join("private-a")
+    client.say("client-a", 1, channel="private-a")
+    same("--pusher-client-events" in client.error()[1], True)
+
+
+@case
+def a_connection_has_100_channels_and_a_channel_100_members(scene):
+    node = scene.start()
+    client = Client(node)
+    client.send(b"".join(message("pusher:subscribe", subscription(client.id, f"presence-{n}", "a")) for n in range(100)))
+    same({client.next()[0] for _ in range(100)}, {SUCCEEDED})
+    same(client.refusal({"channel": "one-more"}), 403)
+    client.say("pusher:unsubscribe", {"channel": "presence-0"})
+    client.join("one-more")
+    statuses = set()
+    while 429 not in statuses:
+        statuses.add(client.refusal({"channel": "more"}))
+    members = [Client(node).join(ROOM, number) for number in range(100)]
+    late = Client(node)
+    same(late.refusal(subscription(late.id, ROOM, 100)), 403)
+    same(len(late.join(ROOM, 99).members[ROOM]), len(members))
+
+
+@case
+def subscriptions_count_as_client_memory_and_write_nothing(scene):
+    node = scene.start("--client-memory", "4MiB", "--max-value", "64KiB")
+
+    def metric(name):
+        text = node.ask("GET", "/metrics", token=scene.admin, headers=["Accept: text/plain"]).body.decode()
+        return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)", text, re.M)))
+    first, greedy, written = Client(node).join("news"), [], metric("log_written_bytes_total")
+    while len(greedy) < 200:
+        greedy.append(client := Client(node))
+        client.send(b"".join(message("pusher:subscribe", {"channel": f"{len(greedy)}-{n:0150}"}) for n in range(100)))
+        if any(client.next() == 4100 for _ in range(100)):
+            break
+    else:
+        raise Failure("4 MiB hold 20,000 subscriptions")
+    same(metric("log_written_bytes_total"), written)
+    trigger(node, "news")
+    same(first.next()[0], "news")
+    for client in [first, *greedy]:
+        client.close()
+    node.drain()
+
+
+@case
+def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
+    node = scene.start("--stream-buffer", "64KiB")
+    slow, quick, count = Client(node).join("news"), Client(node).join("news"), 0
+    while node.ask("GET", "/pusher/subscribers/news", token=scene.admin).json["count"] == 2:
+        trigger(node, "news", str(count), "x" * 10_000)
+        same(quick.next()[0], str(count))
+        count += 1
+    heard = [event[0] for event in iter(slow.next, 4100)]
+    same(heard, [str(number) for number in range(len(heard))])
+    same(0 < len(heard) < count, True)
+
+
+# One world
+
+@case
+def http_and_redis_share_the_channels(scene):
+    node = scene.start()
+    client, backend = Client(node).join("private-a"), granted("app", needletail="backend")
+    stream, redis, hearer = Stream(node, "/pusher/subscribe/private-a?raw=true", backend), Redis(node), Redis(node)
+    for link in redis, hearer:
+        link("AUTH", "admin", ADMIN)
+    hearer("SUBSCRIBE", "__topic__:pusher/private-a")
+    trigger(node, "private-a", "sold", "7")
+    same(client.next(), ("sold", "private-a", "7"))
+    same([json.loads(stream.message()[1]), json.loads(hearer.reply()[2])], [{"event": "sold", "data": "7"}] * 2)
+    for value, event in [({"event": "a", "data": {"b": [1]}}, ("a", '{"b":[1]}')), ("text", ("message", "text")),
+                         ({"event": "pusher:error"}, ("message", '{"event":"pusher:error"}'))]:
+        same(publish(node, backend, "private-a", value), 202)
+        same(client.next()[::2], event)
+    redis("PUBLISH", "__topic__:pusher/private-a", '{"event":"c","data":"d"}')
+    same(client.next(), ("c", "private-a", "d"))
+
+
+@case
+def a_log_with_the_name_of_a_channel_does_not_disturb_its_clients(scene):
+    node = scene.start()
+    client = Client(node).join("news")
+    for _ in range(8):
+        same(node.ask("POST", "/pusher/append/news", {"value": "x" * 200_000}, scene.admin).status, 201)
+        trigger(node, "news")
+        same(client.next(), ("news", "news", ""))
+
+
+@case
+def a_read_rule_opens_only_public_channels(scene):
+    node = scene.start()
+    user, guest = granted("alice"), granted("bob", read=["pusher/private-a"], write=["pusher/private-a"])
+    member = Client(node).join(ROOM, "alice", "a secret")
+    trigger(node, "private-cache-a", data="a secret")
+    hidden = ["private-a", "private-encrypted-a", ROOM, "%23server-to-user-alice", "member%2F%7Bpresence-room%7D%2Falice"]
+    for key in ["news", *hidden]:
+        for token, status in (None, 401), (user, 403), (guest, 403):
+            Stream(node, f"/pusher/subscribe/{key}", token, status=status)
+    for rule in "authenticated", "public":
+        same(node.ask("PUT", "/pusher", {"read": rule, "write": "authenticated"}, scene.admin).status, 200)
+        same(node.ask("GET", "/pusher", token=scene.admin).json["read"], rule)
+        stranger = None if rule == "public" else user
+        for key in hidden:
+            Stream(node, f"/pusher/subscribe/{key}", user, status=403)
+        everything, own = Stream(node, "/subscribe?topic=pusher/*", stranger), Stream(node, "/pusher/subscribe/private-a", guest)
+        same(node.ask("PUT", f"/{rule}", {"read": "owner"}, scene.admin).status, 200)
+        same(b"secret" in node.ask("GET", "/pusher/store", token=stranger).body, False)
+        same([publish(node, token, "news", 1) for token in (None, user, guest)], [401, 403, 403])
+        same(node.ask("PUT", "/pusher/key/news", {"value": 1}, user).status, 403)
+        same(publish(node, guest, "private-a", 1), 202)
+        same(own.next(), ("Published", "private-a"))
+
+        def hears():
+            trigger(node, ROOM)
+            trigger(node, "news")
+            return select.select([everything.socket], [], [], 0.2)[0]
+        until(hears, "a public channel is not heard")
+        same(everything.next(), ("Published", "news"))
+    redis = Redis(node)
+    redis("PSUBSCRIBE", "__topic__:*")
+    trigger(node, "private-a")
+    trigger(node, "news")
+    same(redis.reply()[2], "__topic__:pusher/news")
+    try:
+        raise Failure(f"a stranger publishes: {Redis(node)('PUBLISH', '__topic__:pusher/news', 1)}")
+    except Refusal:
+        same(member.next()[0], "news")
+
+
+@case
+def no_other_table_is_reached(scene):
+    node = scene.start()
+    client = Client(node).join("default").join("a")
+    for op in "get", "subscribe":
+        client.send(frame(json.dumps({"id": 1, "op": op, "table": "default", "key": "a"}).encode()))
+        client.error()
+    client.say("pusher:subscribe", {"channel": "b", "table": "default", "prefix": ""})
+    same(client.next()[0], SUCCEEDED)
+    for table in "default", "app", "pusher":
+        for key in "a", "b":
+            same(node.ask("PUT", f"/{table}/key/{key}", {"value": {"event": "x"}}, scene.admin).status, 201)
+    same(node.ask("POST", "/default/publish/a", {"value": 1}, scene.admin).status, 202)
+    trigger(node, "a")
+    same([client.next()[:2], client.heard()], [("news", "a"), []])
+
+
+@case
+def without_the_variables_the_paths_are_ordinary_and_private_channels_stay_closed(scene):
+    node = scene.start()
+    trigger(node, "private-cache-a", data="a secret")
+    same(node.ask("PUT", "/pusher", {"read": "public"}, scene.admin).status, 200)
+    node.drain()
+    node = scene.start(env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY})
+    Socket(node, path=PATH, status=404)
+    user = granted("alice")
+    same([node.ask("PUT", f"/{table}/key/a", {"value": 1}, user).status for table in ("app", "apps")], [201, 201])
+    same([b"a secret" in node.ask("GET", "/pusher/store", token=token).body for token in (scene.admin, user, None)],
+         [True, False, False])
+    same(node.ask("PUT", "/pusher/key/member%2F%7Bpresence-room%7D%2Fbob", {"value": 1}, user).status, 403)
+
+
+# Several nodes
+
+def agree(clients, nodes, expected):
+    """Waits until every client's list, and that of each node, is `expected`."""
+    for client in clients:
+        def has_all():
+            client.heard()
+            return client.members[ROOM] == {user: {"name": user} for user in expected}
+        until(has_all, "a client's list stays wrong", seconds=PATIENCE_S, pause=0.05)
+    for node in nodes:
+        until(lambda: users(node) == sorted(expected), f"the list of {node.name} stays wrong", seconds=PATIENCE_S, pause=0.05)
+
+
+def members_come_and_go(cluster, victim):
+    chance, tabs = random.Random(1), []
+
+    def join(user, node):
+        tabs.append((str(user), node, Client(node, timeout=PATIENCE_S).join(ROOM, user, {"name": str(user)})))
+
+    def check():
+        agree([client for _, _, client in tabs], cluster.living, {user for user, _, _ in tabs})
+    for user in [*range(100), *range(20)]:
+        join(user, chance.choice(cluster.nodes))
+    check()
+    chance.shuffle(tabs)
+    for _ in range(30):
+        tabs.pop()[2].close()
+    check()
+    for user in range(100, 110):
+        tabs.pop()[2].close()
+        join(user, chance.choice(cluster.nodes))
+    victim.kill()
+    tabs[:] = [tab for tab in tabs if tab[1] is not victim]
+    check()
+    join(200, cluster.living[0])
+    check()
+
+
+@case(mode="cluster")
+def a_hundred_members_on_three_nodes_agree_after_one_is_killed(scene):
+    cluster = scene.cluster(3, None)
+    members_come_and_go(cluster, cluster.nodes[0])
+
+
+@case(mode="cluster")
+def members_agree_after_the_node_with_their_records_is_killed(scene):
+    cluster = scene.cluster(4, 2)
+    members_come_and_go(cluster, cluster.holders(ROOM, "pusher")[0])
+
+
+@case(mode="cluster")
+def events_cross_the_nodes_of_a_spread_cluster_also_while_it_grows(scene):
+    cluster = scene.cluster(4, 2)
+    channels = [f"private-cache-{number}" for number in range(16)]
+    clients = [Client(node).sign_in("alice") for node in cluster.nodes]
+    for client in clients:
+        for channel in channels:
+            same(client.join(channel).next()[0], "pusher:cache_miss")
+    for sender, node in zip(clients, reversed(cluster.nodes)):
+        sender.say("client-a", "b", channel=channels[0])
+        others = [client for client in clients if client is not sender]
+        same([client.next() for client in others], [("client-a", channels[0], "b")] * 3)
+        trigger(node, channels[0], "c", socket_id=sender.id)
+        same([client.next()[0] for client in others], ["c"] * 3)
+    newcomer = cluster.add()
+
+    def all_hear():
+        for channel in channels:
+            trigger(newcomer, channel, data=(data := str(time.monotonic())))
+            same([client.next() for client in clients], [("news", channel, data)] * 4)
+        return data
+    until(lambda: all_hear() and any(newcomer.address in group for group in newcomer.map()["groups"])
+          and not newcomer.map()["moving"], "no group moves", seconds=PATIENCE_S)
+    data = all_hear()
+    until(lambda: Client(cluster.strangers(channels[-1], "pusher")[0]).join(channels[-1]).next()[2] == data, "the cache is old")
+    same(call(newcomer, "users/alice/terminate_connections", {}).status, 200)
+    same([(client.error()[0], client.next()) for client in clients], [(4009, 4009)] * 4)
+
+
+@case(mode="cluster")
+def nodes_that_disagree_about_the_app_refuse_to_join(scene):
+    def start(number, environment, *flags, member=None):
+        node = Member(number, [binary(), "--engine", engine(), *flags], scene.home)
+        node.environment = environment
+        scene.callback(node.kill)
+        return node.start(member)
+    first, plain = start(1, APP).wait_ready(), start(2, {}).wait_ready()
+    for number, (environment, flags, member) in enumerate([
+            ({}, [], first), (APP | {"PUSHER_APP_SECRET": "another"}, [], first), (APP, ["--pusher-client-events"], first),
+            (APP, [], plain)], 3):
+        start(number, environment, *flags, member=member).ends_with("disagree about Pusher's app")
+    start(7, APP, member=first).wait_ready()
+
+
+@case(mode="memory")
+def a_client_takes_at_most_a_kilobyte_more_than_a_native_listener(scene):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+
+    def bytes_each(name, connect):
+        node = scene.start(name=name)
+
+        def resident():
+            with open(f"/proc/{node.process.pid}/statm") as file:
+                return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE")
+        clients = [connect(node, number) for number in range(200)]
+        before = resident()
+        clients += [connect(node, number) for number in range(200, 200 + options.clients)]
+        return (resident() - before) // options.clients
+    native = bytes_each("native", lambda node, number: Socket(node, path=f"/default/subscribe/private-user.{number}"))
+    pusher = bytes_each("pusher", lambda node, number: Client(node).join(f"private-user.{number}"))
+    print(f"a native listener takes {native} bytes, and a Pusher client {pusher}")
+    same(pusher - native <= 1000, True)
+
+
+main(scene)

@@ -1,0 +1,149 @@
+#!/usr/bin/env python3
+"""Redis' own tests against a node.
+
+    Tests/System/resp/redis-suite.py SOURCES [--with redis-server|BINARY] [--keep DIR] [--beside DIR] [UNIT…]
+
+SOURCES is a directory with Redis' source text, of which `tests` is used: it is fetched for the run and never
+part of this repository. Each unit gets a fresh server. Without --with the release build is tested; the same run
+with `--with redis-server` says how many tests pass there. Units about what an outside server can't show are skipped
+by the suite itself.
+
+--keep DIR writes each unit's output there; a unit whose output is there already is not run again. --beside DIR
+takes such a directory of a run with redis-server: only tests that passed there count, and each of them that does not
+pass here is named, also if its unit ended before it. A `?` marks those that docs/reference/differences-from-redis.md does not name.
+
+OBJECT ENCODING answers as in Redis 7.0, so the suites of later versions run with their option --ignore-encoding.
+"""
+import collections
+import glob
+import html
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from functools import partial
+
+sys.path[0] += "/.."
+from harness import TOP, Failure
+from harness.node import Node, RedisServer
+from harness.ports import free_port
+from harness.run import Case, binary, main, option, options
+
+UNIT_S_MAX = 600
+# A test that waits for what never comes ends its unit after this time.
+SILENCE_S_MAX = 90
+# These fail on a node, and leave a MULTI, a pause or a limit behind, so that later tests fail too. They are not run there;
+# with --beside they count as failed.
+DERAILING = ["Consistent eval error reporting", "exec with read commands and stale replica state change",
+             "MULTI with SHUTDOWN",
+             "Test both active and passive expires are skipped during client pause",
+             "/^SWAPDB", "/ and script timeout$", "Verify Lua performs GC correctly after script loading",
+             "Blocking XREADGROUP for stream key that has clients blocked on list",
+             # It hangs if the second of two clients is faster than the first.
+             "BRPOPLPUSH with multiple blocked clients",
+             # These wait for a notification that a node does not send, or leave one unread.
+             "/^Tracking gets notification on", "Clients can enable the BCAST mode with prefixes",
+             "Adding prefixes to BCAST mode works", "/^Tracking only occurs for scripts",
+             "/^Tracking invalidation message (of eviction|is not interleaved with multiple)",
+             "/^Server is able to evacuate", "Regression test for #11715"]
+# A unit ends where it fails to set a parameter that a node takes only at its start.
+OPTIONS = {"unit/type/stream-cgroups": ["--fsync", "always"]}
+DIFFERENCES = os.path.join(TOP, "docs/reference/differences-from-redis.md")
+
+
+def start(binary, place, unit):
+    """The server, and its port for Redis' protocol."""
+    if os.path.basename(binary) == "redis-server":
+        server = RedisServer(place, "--enable-debug-command", "yes", binary=binary)
+        return server.wait_ready(), server.port
+    # Inline commands are read on a listener of RESP's own; some tests send long values.
+    port = free_port()
+    return Node(binary, place + "/data", "--resp", f"127.0.0.1:{port}", "--max-value", "48MiB", *OPTIONS.get(unit, []),
+                port=free_port()).wait_ready(), port
+
+
+def run(unit, tests, binary):
+    place = tempfile.mkdtemp()
+    server, port = start(binary, place, unit)
+    skipped = [] if os.path.basename(binary) == "redis-server" else DERAILING
+    suite = subprocess.Popen(
+        ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port), "--single", unit,
+         "--durable", "--timeout", str(SILENCE_S_MAX), "--baseport", str(11000 + port % 9000),
+         *([] if listed_units(tests) else ["--ignore-encoding"]),
+         *(word for name in skipped for word in ("--skiptest", name))],
+        cwd=tests, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True)
+    try:
+        text = suite.communicate(timeout=UNIT_S_MAX)[0]
+    except subprocess.TimeoutExpired:
+        os.killpg(suite.pid, signal.SIGKILL)
+        text = suite.communicate()[0]
+    server.kill()
+    shutil.rmtree(place, ignore_errors=True)
+    return re.sub(r"\x1b\[[0-9;]*m", "", text.decode("utf8", "replace"))
+
+
+def passed_in(text):
+    return collections.Counter(re.findall(r"^\[ok\]: (.*) \(\d+ ms\)$", text, re.M))
+
+
+def kept(directory, unit):
+    return os.path.join(directory, unit.replace("/", "-") + ".txt")
+
+
+def listed_units(tests):
+    """Redis 7.0 lists its units; later versions take all files."""
+    listed = re.search(r"set ::all_tests \{(.*?)\}", open(tests + "/tests/test_helper.tcl").read(), re.S)
+    return listed and listed.group(1).split()
+
+
+def units_of(tests):
+    if listed := listed_units(tests):
+        return listed
+    return [path[:-len(".tcl")] for folder in ("unit", "unit/type", "integration")
+            for path in sorted(glob.glob(folder + "/*.tcl", root_dir=tests + "/tests"))]
+
+
+def output_of(unit, tests, binary, directory):
+    if not directory:
+        return run(unit, tests, binary)
+    if not os.path.exists(kept(directory, unit)):
+        text = run(unit, tests, binary)
+        os.makedirs(directory, exist_ok=True)
+        with open(kept(directory, unit), "w") as file:
+            file.write(text)
+    return open(kept(directory, unit)).read()
+
+
+def play(unit, tests):
+    theirs = passed_in(open(kept(options.beside, unit)).read()) if options.beside else None
+    if options.beside and not theirs:
+        return
+    server = (shutil.which(options.server) or sys.exit(f"{options.server} is not there")) if options.server else binary()
+    text, explained = output_of(unit, tests, server, options.keep), html.unescape(open(DIFFERENCES).read())
+    ours = passed_in(text)
+    for name in (ours & theirs if theirs else ours).elements():
+        yield f"{unit}: {name}", None
+    for name in (theirs - ours).elements() if theirs else re.findall(r"^\[err\]: (.*)$", text, re.M):
+        yield f"{'' if name in explained or f'`{unit}`' in explained else '? '}{unit}: {name}", Failure()
+
+
+def units():
+    tests = os.path.realpath(options.sources)
+    if not os.path.exists(tests + "/tests/test_helper.tcl"):
+        sys.exit(__doc__)
+    # Tests of the command line look for the programs in `src`.
+    os.makedirs(tests + "/src", exist_ok=True)
+    for tool in "redis-cli", "redis-benchmark":
+        if shutil.which(tool) and not os.path.exists(f"{tests}/src/{tool}"):
+            os.symlink(shutil.which(tool), f"{tests}/src/{tool}")
+    return [Case(partial(play, unit, tests), unit) for unit in options.words or units_of(tests)]
+
+
+option("sources")
+option("--with", dest="server")
+option("--keep")
+option("--beside")
+main(cases=units)

@@ -1,0 +1,133 @@
+#!/usr/bin/env python3
+"""Commands across shards and scripts, sent by users who lack rights or keys."""
+import sys
+from contextlib import closing, suppress
+from itertools import takewhile
+
+sys.path[0] += "/.."
+from harness.http1 import Connection
+from harness.node import Node
+from harness.resp import Redis, Refusal
+from harness.run import binary, case, main, same
+
+SECRET = "a secret of the tests"
+
+
+def start(home, *options):
+    return Node(binary(), home + "/data", *options, shards=2, env={"ADMIN_PASSWORD": SECRET}).wait_ready()
+
+
+def log_in(node, user):
+    Connection(node).token(user, SECRET)
+    redis = Redis(node)
+    redis("AUTH", user, SECRET)
+    return redis
+
+
+def take_snapshot(node):
+    http = Connection(node)
+    http.expect(200, "POST", "/admin/snapshot", token=http.token("admin", SECRET))
+
+
+@case
+def commands_across_shards_on_hidden_records_change_nothing_and_end_no_node(home):
+    commands = ["MOVE A 1", "COPY A B DB 1", "COPY A B REPLACE", "COPY B A REPLACE", "RENAME A B", "RENAME B A",
+                "RENAMENX A B", "LMOVE A B LEFT LEFT", "SMOVE A B 1", "SMOVE B A 1", "SUNIONSTORE A B", "ZUNIONSTORE B 1 A",
+                "SORT A STORE B", "MSET A 2 B 2", "DEL A B", "LMPOP 2 A B LEFT", "XREAD STREAMS A B 0 0", "BITOP OR A B"]
+    with start(home, "--table-read", "owner") as node:
+        mallory = log_in(node, "mallory")
+        for name in "admin", "alice":
+            owner = log_in(node, name)
+            for number in range(12):
+                keys = {"A": f"{name}{number}", "B": f"own{number}"}
+                owner("SET", keys["A"], 1)
+                for command in commands:
+                    mallory("SET", keys["B"], 2)
+                    with suppress(Refusal):
+                        mallory(*(keys.get(word, word) for word in command.split()))
+                    same((command, owner("GET", keys["A"])), (command, "1"))
+        node.drain()
+
+
+@case
+def a_snapshot_ends_after_a_script_has_read_a_key_that_it_did_not_declare(home):
+    with start(home) as node:
+        same(log_in(node, "admin")("EVAL", "#!lua flags=no-writes\nreturn redis.call('GET','other')", 1, "k"), None)
+        take_snapshot(node)
+        node.drain()
+
+
+@case
+def a_snapshot_ends_after_a_script_has_named_a_key_that_its_user_may_not_read(home):
+    with start(home, "--scripts", "everyone", "--table-read", "admin", "--table-write", "admin") as node:
+        mallory = log_in(node, "mallory")
+        for number in range(8):
+            with suppress(Refusal):
+                mallory("EVAL", "return redis.call('GET',KEYS[1])", 1, f"k{number}")
+        take_snapshot(node)
+        node.drain()
+
+
+@case
+def a_script_may_have_the_flag_allow_key_locking(home):
+    with start(home) as node:
+        same(log_in(node, "admin")("EVAL", "#!lua flags=allow-key-locking\nreturn redis.call('INCR',KEYS[1])", 1, "k"), 1)
+        node.drain()
+
+
+@case
+def save_has_the_writes_that_came_before_it_in_a_pipeline(home):
+    with start(home) as node:
+        redis = log_in(node, "admin")
+        for number in range(12):
+            key = f"key{number}."
+            same(redis.pipeline(["SET", key, 1], ["SAVE"]), ["OK", "OK"])
+            with open(home + "/data/dump.rdb", "rb") as dump:
+                same((key, key.encode() in dump.read()), (key, True))
+        node.drain()
+
+
+@case
+def save_sleeps_while_the_write_before_it_waits(home):
+    """A monitor sees each attempt."""
+    with start(home, "--fsync", "always") as node:
+        redis, monitor = log_in(node, "admin"), log_in(node, "admin")
+        monitor("MONITOR")
+        for number in range(12):
+            same(redis.pipeline(["SET", number, 1], ["SAVE"]), ["OK", "OK"])
+        redis("ECHO", "the end")
+        attempts = sum("SAVE" in str(line) for line in takewhile(lambda line: "the end" not in str(line), iter(monitor.reply, None)))
+        assert attempts <= 24, f"12 commands were tried {attempts} times"
+
+
+@case
+def no_message_follows_the_reply_to_quit(home):
+    """The replies wait for the sync of the write, and messages keep coming meanwhile."""
+    with start(home, "--fsync", "always") as node:
+        publisher = Redis(node)
+        for number in range(50):
+            with closing(Redis(node)) as leaver:
+                leaver.post(["SET", number, 1], ["PSUBSCRIBE", "*"], ["QUIT"])
+                publisher.pipeline(*[["PUBLISH", "news", "late"]] * 50)
+                same(leaver.reply(), "OK")
+                while leaver.reply() != "OK":
+                    pass
+                same(leaver.unread + leaver.socket.recv(100), b"")
+
+
+@case
+def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
+    """The estimate of the command's work comes before the check of the type."""
+    names = range(8000)
+    with start(home) as node:
+        redis = log_in(node, "mallory")
+        redis("SADD", "set", *names)
+        redis("HSET", "hash", *(word for name in names for word in (name, name)))
+        for key in "set", "hash":
+            for name, *bounds in map(str.split, ["ZRANGEBYSCORE -inf +inf", "ZREVRANGEBYSCORE 5 1", "ZRANGE 1 5 BYSCORE",
+                                                 "ZREMRANGEBYSCORE 1 5", "ZRANGEBYLEX [a [z", "ZREMRANGEBYRANK 1 5"]):
+                redis.post([name, key, *bounds])
+                same((name, key, redis.line()[:10]), (name, key, b"-WRONGTYPE"))
+
+
+main()

@@ -1,0 +1,272 @@
+#!/usr/bin/env python3
+"""The audit, and what operators see of the map.
+
+--brief runs one join under load instead. --six runs the long tests on six nodes, and prints their metrics.
+"""
+import itertools
+import json
+import os
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+
+sys.path[0] += "/.."
+from harness import until
+from harness.http1 import Connection, request
+from harness.listeners import Stream
+from harness.run import binary, case, main, same
+from harness.spread import PATIENCE_S, Spread
+
+
+def pipeline(node, requests):
+    answers = []
+    with closing(Connection(node)) as link:
+        for start in range(0, len(requests), 50):
+            link.send(b"".join(requests[start:start + 50]))
+            answers += [link.read() for _ in requests[start:start + 50]]
+    return answers
+
+
+def put_all(cluster, node, table, values):
+    answers = pipeline(node, [request("PUT", f"/{table}/key/{key}", {"value": value}, cluster.token)
+                              for key, value in values.items()])
+    same([answer for answer in answers if answer.status > 201], [])
+
+
+def get_all(cluster, node, table, keys):
+    answers = pipeline(node, [request("GET", f"/{table}/key/{key}", token=cluster.token) for key in keys])
+    return {key: answer.json["value"] if answer.status == 200 else answer.status for key, answer in zip(keys, answers)}
+
+
+class Listener(threading.Thread):
+    """Keeps the state of a table as its event stream tells it."""
+
+    def __init__(self, cluster, node, path):
+        super().__init__(daemon=True)
+        self.link, self.state, self.heard = Stream(node, path, cluster.token, timeout=None), {}, threading.Semaphore(0)
+        self.start()
+
+    def run(self):
+        with suppress(OSError):
+            for fields in self.link.blocks:
+                if "data" in fields:
+                    self.take(fields.get("event"), json.loads(fields["data"]))
+
+    def take(self, name, event):
+        if name == "reset":
+            self.state = {}
+        elif event.get("value"):
+            self.state[event["key"]] = event["value"]["value"]
+            self.heard_at = time.perf_counter()
+            self.heard.release()
+
+
+def key_count(node):
+    return node.ask("GET", "/stats").json["total_keys"]
+
+
+@contextmanager
+def under_load(cluster, nodes, count):
+    """Each of these nodes has a writer and a listener. No request may fail, and every node and every listener must
+    end with the last values. Yields a list that gets the seconds of each write."""
+    values, stop, times = {f"k{key}": 0 for key in range(count)}, threading.Event(), []
+    put_all(cluster, nodes[0], "shop", values)
+    until(lambda: all(get_all(cluster, node, "shop", values) == values for node in nodes), "the writes do not arrive")
+    listeners = [Listener(cluster, node, "/shop/subscribe") for node in nodes]
+
+    def write(number):
+        with closing(Connection(nodes[number], PATIENCE_S)) as link:
+            for key in itertools.takewhile(lambda _: not stop.is_set(), itertools.cycle(list(values)[number::len(nodes)])):
+                values[key] += 1
+                start = time.monotonic()
+                link.expect(201, "PUT", f"/shop/key/{key}", {"value": values[key]}, cluster.token)
+                times.append(time.monotonic() - start)
+                same((key, link.expect(200, "GET", f"/shop/key/{key}", token=cluster.token).json["value"]), (key, values[key]))
+                time.sleep(0.005)
+
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        writers = [pool.submit(write, number) for number in range(len(nodes))]
+        try:
+            yield times
+        finally:
+            stop.set()
+    for writer in writers:
+        writer.result()
+    for node in cluster.living:
+        until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S, 0.1)
+    until(lambda: all(listener.state == values for listener in listeners), "a listener ends wrong", seconds=PATIENCE_S, pause=0.1)
+
+
+def audit(node):
+    """Returns how many copies differed."""
+    before = [node.metric(f"cluster_{name}_total") for name in ("audits", "audit_differences")]
+    node.redis("CLUSTER", "AUDIT")
+    until(lambda: node.metric("cluster_audits_total") > before[0], "the audit does not end", node, pause=0.1)
+    return node.metric("cluster_audit_differences_total") - before[1]
+
+
+def damage_and_mend(cluster, victim_of):
+    values = {str(number): 1000 + number for number in range(300)}
+    put_all(cluster, cluster.nodes[0], "audited", values)
+    for node in cluster.nodes:
+        node.redis("HSET", "hash", node.port, 1)
+        node.redis("RPUSH", "list", node.port)
+        node.redis("XADD", "stream", "*", "port", node.port)
+    until(lambda: get_all(cluster, victim_of("2"), "audited", values) == values, "the writes do not arrive")
+    same(audit(cluster.nodes[0]), 0)
+    for key, drop, found in [("1", 0, 1000), ("2", 1, 404)]:
+        same(victim_of(key).ask("GET", f"/_test/damage?n={key}&drop={drop}").status, 200)
+        until(lambda: get_all(cluster, victim_of(key), "audited", [key]) == {key: found}, "the record is not damaged")
+    # An audit compares only what all members have confirmed, which takes some seconds.
+    until(lambda: audit(cluster.nodes[0]) == 0 and all(
+        get_all(cluster, node, "audited", values) == values for node in cluster.nodes), "nothing is mended", pause=1)
+    same(cluster.nodes[0].metric("cluster_audit_differences_total"), 2)
+    same(cluster.nodes[0].log().count("a copy differs table=audited key="), 2)
+
+
+@case
+def the_audit_mends_a_record_that_changed_on_one_of_three_nodes(folder):
+    with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
+        same(cluster.map["number"], 0)
+        damage_and_mend(cluster, lambda key: cluster.nodes[int(key)])
+
+
+@case
+def the_audit_finds_no_difference_in_long_collections(folder):
+    with Spread(binary(), folder, 3, "--test-routes", replicas=None) as cluster:
+        # Each node lays out by itself a short collection that one command makes long.
+        names = [f"member-{number}" for number in range(8000)]
+        pairs = [word for pair in enumerate(names) for word in pair]
+        for name, first, rest in [("SADD", ["a"], names), ("ZADD", [1, "a"], pairs), ("HSET", ["a", 1], pairs), ("RPUSH", ["a"], names)]:
+            cluster.nodes[0].redis(name, name, *first)
+            cluster.nodes[0].redis(name, name, *rest)
+        # Once the audit finds this later record, it also compares the collections.
+        put_all(cluster, cluster.nodes[0], "audited", {"1": 1})
+        until(lambda: get_all(cluster, cluster.nodes[1], "audited", ["1"]) == {"1": 1}, "the write does not arrive")
+        cluster.nodes[1].ask("GET", "/_test/damage?n=1&drop=1")
+        same(until(lambda: audit(cluster.nodes[0]), "nothing is found", pause=1), 1)
+
+
+@case
+def with_a_map_the_audit_mends_a_holder_and_operators_see_each_share(folder):
+    with Spread(binary(), folder, 4, "--test-routes", replicas=3) as cluster:
+        damage_and_mend(cluster, lambda key: cluster.holders(key, "audited")[0])
+        node = cluster.nodes[1]
+        same([node.metric(f"cluster_groups_{name}") for name in ("held", "moving", "short_of_copies")], [96, 0, 0])
+        status = subprocess.run([binary(), "status", node.address], capture_output=True, text=True)
+        same(status.stdout.splitlines()[-1], "spread   3 copies, this node holds 96 of 128 groups, none moving")
+        cluster.nodes[3].kill()
+        until(lambda: node.metric("cluster_groups_short_of_copies") == 96, "no copy is missed", node, pause=0.1)
+
+
+@case(mode="brief")
+def a_node_joins_under_load_and_then_each_node_has_its_share_and_answers_for_all_keys(folder):
+    # On a busy machine a slow node must not count as dead.
+    with Spread(binary(), folder, 3, "--ttl", "10s") as cluster:
+        with under_load(cluster, cluster.living, 500):
+            cluster.add()
+            cluster.settle()
+        for node in cluster.nodes:
+            share = sum(node in cluster.holders(f"k{key}", "shop") for key in range(500))
+            until(lambda: key_count(node) == share, f"it should have {share} keys", node, PATIENCE_S, 0.1)
+
+
+@case(mode="six")
+def every_key_is_read_written_and_heard_through_every_node(folder):
+    with Spread(binary(), folder, 6, replicas=3) as cluster:
+        listeners = [Listener(cluster, node, "/shop/subscribe") for node in cluster.nodes]
+        for number, node in enumerate(cluster.nodes):
+            values = {f"k{key}": number for key in range(2000)}
+            put_all(cluster, node, "shop", values)
+            same(get_all(cluster, node, "shop", values), values)
+            until(lambda: all(listener.state == values for listener in listeners), "a listener misses a change", pause=0.1)
+        for node in cluster.nodes:
+            until(lambda: get_all(cluster, node, "shop", values) == values, "a write is lost", node, PATIENCE_S)
+        until(lambda: all(900 <= key_count(node) <= 1100 for node in cluster.nodes),
+              "a node does not hold its half", pause=0.5)
+        print("keys:", *map(key_count, cluster.nodes))
+
+        holder, stranger = cluster.holders("k1", "shop")[0], cluster.strangers("k1", "shop")[0]
+        for name, reader in [("at a holder", holder), ("passed on", stranger)]:
+            with closing(Connection(reader)) as link:
+                times = []
+                for _ in range(2000):
+                    start = time.perf_counter()
+                    link.expect(200, "GET", "/shop/key/k1", token=cluster.token)
+                    times.append(time.perf_counter() - start)
+            print(f"GET {name}: p50 {statistics.median(times) * 1000:.2f} ms")
+        for listener in listeners:
+            listener.link.socket.shutdown(2)
+        # `default` is on every node, so its push takes the way that it takes without a map.
+        for name, table in [("that holds the key", "default"), ("that lacks the key", "shop")]:
+            listener, times = Listener(cluster, stranger, f"/{table}/subscribe/k1?initial=false"), []
+            time.sleep(0.5)
+            with closing(Connection(holder)) as link:
+                for number in range(1000):
+                    start = time.perf_counter()
+                    link.ask("PUT", f"/{table}/key/k1", {"value": number}, cluster.token)
+                    while listener.state.get("k1") != number:
+                        same(listener.heard.acquire(timeout=10), True)
+                    times.append(listener.heard_at - start)
+                    time.sleep(0.002)
+            print(f"push to a node {name}: p50 {statistics.median(times) * 1000:.2f} ms")
+
+
+@case(mode="six")
+def six_nodes_hold_nearly_twice_what_three_hold(folder):
+    counts = []
+    for size in (3, 6):
+        os.mkdir(f"{folder}/{size}")
+        with Spread(binary(), f"{folder}/{size}", size, "--max-memory", "32MiB", replicas=3) as cluster:
+            for start in itertools.count(0, 100):
+                answers = pipeline(cluster.nodes[start // 100 % size], [
+                    request("PUT", f"/shop/key/k{key}", {"value": "x" * 3000}, cluster.token)
+                    for key in range(start, start + 100)])
+                if any(answer.status != 201 for answer in answers):
+                    same({answer.status for answer in answers} - {201}, {507})
+                    break
+            counts.append(start)
+    print(f"records until the first refusal: {counts[0]} on three nodes, {counts[1]} on six")
+    same(counts[1] >= 1.8 * counts[0], True)
+
+
+@case(mode="six")
+def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(folder):
+    with Spread(binary(), folder, 6, replicas=3) as cluster:
+        node, *others = cluster.nodes
+        keys = [key for key in (f"k{number}" for number in range(6000)) if node not in cluster.holders(key, "shop")]
+        before = node.received()
+        for number, writer in enumerate(others):
+            put_all(cluster, writer, "shop", dict.fromkeys(keys[number::5], "x" * 1000))
+        until(lambda: sum(map(key_count, others)) == 3 * len(keys), "the writes do not arrive", pause=0.1)
+        grown = node.received() - before
+        print(f"it received {grown} of {1000 * len(keys)} bytes")
+        same(0 < grown <= 100 * len(keys), True)
+
+
+@case(mode="six")
+def a_join_and_a_forget_under_load_fail_no_request_and_every_listener_ends_right(folder):
+    def places():
+        return {(group, address) for group, holders in enumerate(cluster.map["groups"]) for address in holders}
+
+    with Spread(binary(), folder, 5, replicas=3) as cluster:
+        with under_load(cluster, cluster.nodes[:4], 3000) as times:
+            before = places()
+            cluster.add()
+            cluster.settle()
+            joined, before = len(places() - before), places()
+            cluster.nodes[4].drain()
+            until(lambda: cluster.nodes[0].ask("GET", "/stats").json["cluster"]["alive"] == 5, "it still counts as alive")
+            cluster.nodes[0].redis("CLUSTER", "FORGET", "node5")
+            cluster.settle()
+            forgotten = len(places() - before)
+        print(f"{len(times)} writes, the longest {max(times):.2f} s;",
+              f"copies of groups moved: {joined} at the join, {forgotten} at FORGET, of a share of 64")
+        same([max(times) <= 3, max(joined, forgotten) <= 1.05 * 64], [True, True])
+
+
+main()

@@ -1,0 +1,390 @@
+#!/usr/bin/env python3
+"""What covers many groups, on four nodes with two copies.
+
+Lists, counts, files, hooks, backups and restores. The tests share one cluster, and the later ones add and kill nodes.
+"""
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from contextlib import ExitStack, closing
+
+sys.path[0] += "/.."
+from harness import Failure, ftp, until
+from harness.http1 import Connection, request
+from harness.listeners import Socket
+from harness.node import Node
+from harness.ports import free_port
+from harness.receiver import PUSH_KEYS, Receiver
+from harness.run import binary, case, main, same
+from harness.spread import ADMIN, PATIENCE_S, Spread
+
+OPTIONS = ("--ttl", "3000", "--push-contact", "mailto:ops@example.org", "--push-allow", "127.0.0.0/8", *ftp.OPTIONS)
+BOOKS = {f"{'ab'[n % 2]}/{n:04}": n for n in range(3000)} | {f"long/{n}": str(n) * 200_000 for n in range(8)}
+
+
+def ask(node, status, method, path, body=None, token=None, headers=()):
+    with closing(Connection(node, PATIENCE_S)) as http:
+        return http.expect(status, method, path, body, token, headers)
+
+
+def log_in(node, user):
+    return ask(node, 200, "POST", f"/auth/{user}", {"secret": ADMIN}).json["token"]
+
+
+def values(node, table, token=None):
+    return {key: record["value"] for key, record in ask(node, 200, "GET", f"/{table}/store", token=token).json.items()}
+
+
+def eventually(find, expected, what):
+    try:
+        until(lambda: find() == expected, what, seconds=60, pause=0.1)
+    except Failure:
+        same(find(), expected)
+
+
+class Scene(ExitStack):
+    def __init__(self, home):
+        super().__init__()
+        self.home, self.receiver = home, self.enter_context(Receiver())
+        self.cluster = self.enter_context(Spread(binary(), self.home, 4, *OPTIONS, replicas="all"))
+        self.nodes, self.admin = self.cluster.nodes, self.cluster.token
+        self.ada, self.bob, self.files = log_in(self.nodes[0], "ada"), log_in(self.nodes[0], "bob"), {}
+        self.store("books", BOOKS)
+        self.upload(self.nodes[0], "early.bin", os.urandom(100_000))
+        self.webhook("early", "early/*")
+        self.store("early", {f"sent{n}": n for n in range(50)})
+        self.receiver.wait("/early", 50)
+        self.receiver.answers["/early"] = 503
+        self.store("early", {f"owed{n}": n for n in range(50)})
+        self.nodes[0].redis("CONFIG", "SET", "replicas", "2")
+        until(lambda: self.nodes[0].map()["replicas"] == 2, "no map is made", self.nodes[0], PATIENCE_S, 0.1)
+        self.cluster.settle()
+        for node in self.nodes:
+            eventually(lambda: self.count(node, "books"), len(BOOKS), "a count")
+
+    def store(self, table, records, token=None):
+        for start in range(0, len(records), 1000):
+            batch = dict(list(records.items())[start:start + 1000])
+            same(self.nodes[0].ask("POST", f"/{table}/store", batch, token or self.admin).status // 100, 2)
+
+    def put(self, table, key, value, token=None, node=None):
+        return ask(node or self.nodes[0], 201, "PUT", f"/{table}/key/{key}", {"value": value}, token or self.admin)
+
+    def count(self, node, table, query="", token=None):
+        return ask(node, 200, "GET", f"/{table}/count{query}", token=token).json["count"]
+
+    def webhook(self, name, topic):
+        ask(self.nodes[0], 201, "PUT", f"/hooks/{name}", {"topics": [topic], "url": f"{self.receiver.url}/{name}"}, self.admin)
+
+    def sent(self, name):
+        return Counter(post.json["key"] for post in self.receiver.at("/" + name, accepted=True))
+
+    def owed(self, node, name, token=None):
+        return ask(node, 200, "GET", f"/hooks/{name}", token=token or self.admin).json["owed"]
+
+    def upload(self, node, name, content):
+        entry = ask(node, 201, "PUT", f"/file/ada/{name}", content, self.ada).json
+        self.files[name] = (entry["id"], content)
+
+    def await_bytes_on_holders(self):
+        def places():
+            return {name: {node.address for node in self.cluster.living if os.path.exists(f"{node.directory}/files/{id}")}
+                    for name, (id, _) in self.files.items()}
+        groups = self.cluster.map["groups"]
+        eventually(places, {name: set(groups[int(id, 16) % 128]) for name, (id, _) in self.files.items()}, "the bytes")
+
+    def check_files(self, node, token):
+        for name, (_, content) in self.files.items():
+            same(ask(node, 200, "GET", f"/file/ada/{name}", token=token).body == content, True)
+
+    def run(self, *words, code=0, says=""):
+        ended = subprocess.run([binary(), *words], cwd=self.home, env={"ADMIN_PASSWORD": ADMIN, "TMPDIR": self.home},
+                               capture_output=True, text=True, timeout=600)
+        if ended.returncode != code or says not in ended.stderr:
+            raise Failure(f"{words[0]} ended with {ended.returncode}: {ended.stderr}")
+
+
+@case
+def files_and_debts_from_before_the_map_go_to_their_holders(s):
+    s.await_bytes_on_holders()
+    eventually(lambda: s.owed(s.nodes[3], "early"), 50, "what is owed")
+    del s.receiver.answers["/early"]
+    eventually(lambda: s.owed(s.nodes[3], "early"), 0, "what is owed")
+    same(s.sent("early"), Counter(f"{kind}{n}" for kind in ("sent", "owed") for n in range(50)))
+
+
+@case
+def every_node_lists_each_record_once_and_in_order(s):
+    for node in s.nodes:
+        same(ask(node, 200, "GET", "/books/keys").json, sorted(BOOKS))
+        same(list(values(node, "books").items()) == sorted(BOOKS.items()), True)
+        same(s.count(node, "books", "?prefix=a/"), 1500)
+    keys, path = [], "/books/keys?prefix=b/&limit=400"
+    while path:
+        page = ask(s.nodes[len(keys) // 400], 200, "GET", path)
+        keys += page.json
+        path = "link" in page.headers and re.match("<(.*)>", page.headers["link"])[1]
+    same(keys, sorted(key for key in BOOKS if key.startswith("b/")))
+
+
+@case
+def a_node_finds_a_table_of_which_it_has_never_had_a_record(s):
+    def stranger(table):
+        s.put(table, "k", 1, node=s.cluster.holders("k", table)[0])
+        return s.cluster.strangers("k", table)[0]
+
+    same(ask(stranger("rare1"), 200, "GET", "/rare1/keys").json, ["k"])
+    same(s.count(stranger("rare2"), "rare2"), 1)
+    same(ask(stranger("rare3"), 200, "DELETE", "/rare3/keys?prefix=", token=s.admin).json, {"deleted": 1})
+    same(Socket(stranger("rare4")).reply("keys", table="rare4")["keys"], ["k"])
+    ask(stranger("rare5"), 200, "GET", "/rare5")
+    ask(stranger("rare6"), 409, "PUT", "/rare6", {"consistency": "strong"}, s.admin)
+    tables = ask(stranger("rare7"), 200, "GET", "/admin/tables", token=s.admin).json["tables"]
+    same({table["name"]: table["keys"] for table in tables if table["name"] in ("books", "rare3", "rare7")},
+         {"books": len(BOOKS), "rare7": 1})
+    ask(s.nodes[0], 404, "GET", "/never/keys")
+    same(s.count(s.nodes[0], "never"), 0)
+
+
+@case
+def lists_and_deletions_keep_to_the_rules_on_every_holder(s):
+    ask(s.nodes[0], 200, "PUT", "/notes", {"read": "owner"}, s.admin)
+    s.store("notes", {f"n/ada{n:02}": n for n in range(40)}, s.ada)
+    s.store("notes", {f"n/bob{n:02}": n for n in range(40)}, s.bob)
+    narrow = subprocess.check_output(
+        [binary(), "token", "--dir", s.nodes[0].directory, "--sub", "app", "--read", "shelf/a*"], text=True).strip()
+    ask(s.nodes[0], 200, "PUT", "/shelf", {"read": "granted"}, s.admin)
+    s.store("shelf", {f"{letter}{n}": n for letter in "ab" for n in range(20)})
+    for n in range(20):
+        ask(s.nodes[n % 4], 200, "PUT", f"/v1/kv/k{n:02}", b"1", s.ada)
+    for node in s.nodes:
+        eventually(lambda: ask(node, 200, "GET", "/notes/keys", token=s.ada).json, [f"n/ada{n:02}" for n in range(40)], "a list")
+        eventually(lambda: s.count(node, "shelf", token=narrow), 20, "a count")
+        eventually(lambda: len(ask(node, 200, "GET", "/v1/kv", token=s.ada).json), 20, "a private list")
+        same(ask(node, 200, "GET", "/v1/kv", token=s.bob).json, [])
+        ask(node, 401, "GET", "/notes/keys")
+    same(ask(s.nodes[1], 200, "DELETE", "/notes/keys?prefix=n/", token=s.bob).json, {"deleted": 40})
+    same([s.count(node, "notes", token=s.admin) for node in s.nodes], [40] * 4)
+
+
+@case
+def a_list_shows_a_strong_write_and_the_write_that_a_token_names(s):
+    ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
+    for n in range(12):
+        s.put("ledger", f"k{n}", n, node=s.nodes[n % 4])
+        same(len(values(s.nodes[(n + 1) % 4], "ledger")), n + 1)
+        token = s.put("drafts", f"k{n}", n, node=s.nodes[n % 4]).headers["x-needletail-token"]
+        same(len(ask(s.nodes[(n + 2) % 4], 200, "GET", "/drafts/keys", headers=["X-Needletail-Token: " + token]).json), n + 1)
+
+
+@case
+def only_the_holders_keep_a_files_bytes_and_every_node_serves_them(s):
+    for n in range(16):
+        s.upload(s.nodes[n % 4], f"pics/{n}.bin", os.urandom(2_500_000 if n == 0 else (n - 1) * 5000))
+    s.await_bytes_on_holders()
+    for node in s.nodes:
+        s.check_files(node, s.ada)
+        part = ask(node, 206, "GET", "/file/ada/pics/0.bin", token=s.ada, headers=["Range: bytes=1000000-2200000"])
+        same(part.body == s.files["pics/0.bin"][1][1_000_000:2_200_001], True)
+        ask(node, 403, "GET", "/file/ada/pics/1.bin", token=s.bob)
+    with closing(ftp.connect(s.nodes[1], "ada", ADMIN)) as client:
+        client.rename("pics", "old pics")
+        client.rename("old pics", "photos")
+        s.files = {name.replace("pics", "photos"): file for name, file in s.files.items()}
+        same(len(client.nlst("photos")), 16)
+        same(all(ftp.fetch(client, name) == content for name, (_, content) in s.files.items()), True)
+    s.await_bytes_on_holders()
+
+
+@case
+def each_change_is_sent_once_and_any_node_shows_all_that_is_owed(s):
+    s.webhook("orders", "orders/*")
+    s.webhook("plain", "default/*")
+    keys = [f"k{n}" for n in range(200)]
+    s.receiver.answers["/orders"] = 503
+    s.store("orders", dict.fromkeys(keys, 1))
+    s.store("default", dict.fromkeys(keys, 1))
+    for node in s.nodes:
+        eventually(lambda: s.owed(node, "orders"), 200, "what is owed")
+    del s.receiver.answers["/orders"]
+    for path in "/orders", "/plain":
+        s.receiver.wait(path, 200, accepted=True)
+    eventually(lambda: [s.owed(node, "orders") for node in s.nodes], [0] * 4, "what is owed")
+    same((s.sent("orders"), s.sent("plain")), (Counter(keys), Counter(keys)))
+    same([node.metric("hook_deliveries_total") > 0 for node in s.nodes], [True] * 4)
+
+
+@case
+def no_push_goes_to_a_user_who_is_online_at_another_node(s):
+    push = {"endpoint": s.receiver.url + "/push", "keys": PUSH_KEYS}
+    ask(s.nodes[0], 201, "PUT", "/hooks/push", {"topics": ["inbox/*"], "push": push, "unless": "online/ada"}, s.ada)
+    s.webhook("witness", "inbox/*")
+    with closing(Connection(s.cluster.holders("ada", "online")[0])) as page:
+        page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.ada))
+        same(page.head().status, 200)
+        # This answer comes after all nodes have heard of the hold.
+        s.webhook("later", "nothing/*")
+        s.store("inbox", {f"k{n}": n for n in range(30)})
+        s.receiver.wait("/witness", 30)
+        time.sleep(1)
+        eventually(lambda: s.owed(s.nodes[0], "push", s.ada), 0, "what is owed")
+        same(s.receiver.at("/push"), [])
+    until(lambda: s.put("inbox", "late", 1) and s.receiver.at("/push"), "no push comes", pause=0.3)
+
+
+def check_restored(s, node, admin, expected):
+    ada = log_in(node, "ada")
+    same(node.ask("POST", "/auth/bob", {"secret": "not his secret"}).status, 401)
+    for table, records in expected.items():
+        eventually(lambda: values(node, table, admin), records, "a restored table")
+    same(ask(node, 200, "GET", "/v1/kv/mine", token=ada).body, b"private")
+    ask(node, 401, "GET", "/diary/keys")
+    same(list(values(node, "diary", ada)), ["monday"])
+    same(ask(node, 200, "GET", "/vault").json["consistency"], "strong")
+    same([json.loads(entry) for entry in entries(node)], [f"{n:03}" * 700 for n in range(120)])
+    for table in ("everywhere", "ledger"):
+        eventually(lambda: entries(node, table), entries(node), "a log with an age limit")
+        eventually(lambda: ask(node, 200, "GET", f"/{table}/key/room").json["value"].get("keep_for_ms"), 7 * 86_400_000, "its limit")
+    s.check_files(node, ada)
+
+
+def entries(node, table="chat"):
+    found, offset = [], "-1"
+    while True:
+        page = ask(node, 200, "GET", f"/{table}/log/room?offset={offset}")
+        found += [json.dumps(entry) for entry in page.json]
+        offset = page.headers["stream-next-offset"]
+        if "stream-up-to-date" in page.headers:
+            return found
+
+
+@case
+def a_backup_of_one_node_has_the_whole_cluster_and_restores_into_a_directory_or_a_cluster(s):
+    ask(s.nodes[0], 200, "PUT", "/diary", {"read": "owner"}, s.admin)
+    ask(s.nodes[0], 200, "PUT", "/vault", {"consistency": "strong"}, s.admin)
+    s.put("diary", "monday", 1, s.ada)
+    s.put("diary", "tuesday", 2, s.bob)
+    for n in range(20):
+        s.put("vault", f"k{n}", n)
+    s.put("default", "plain", "on every node")
+    s.upload(s.nodes[2], "late.bin", os.urandom(1_500_000))
+    ask(s.nodes[1], 200, "PUT", "/v1/kv/mine", b"private", s.ada)
+    for n in range(120):
+        ask(s.nodes[1], 201, "POST", "/chat/append/room", {"value": f"{n:03}" * 700}, s.admin)
+    expected = {table: values(s.nodes[0], table) for table in ("books", "vault", "default")}
+    ask(s.nodes[0], 200, "PUT", "/everywhere", {"spread": False}, s.admin)
+    ask(s.nodes[0], 200, "PUT", "/ledger", {"consistency": "strong"}, s.admin)
+    for n in range(120):
+        for table in ("everywhere", "ledger"):
+            ask(s.nodes[1], 201, "POST", f"/{table}/append/room?keep_for=7d", {"value": f"{n:03}" * 700}, s.admin)
+    s.webhook("restored", "books/*")
+    s.run("backup", f"http://{s.nodes[3].address}", "all.backup")
+
+    with open(s.home + "/all.backup", "rb") as file, open(s.home + "/cut.backup", "wb") as cut:
+        whole = file.read()
+        # All that is left is sound: only the last part is missing.
+        cut.write(whole[:whole.rindex(b"ntl-bak\n")])
+    s.run("restore", "cut.backup", "cut", code=1, says="truncated")
+    s.run("restore", "all.backup", f"http://{s.nodes[0].address}", code=1, says="without records")
+
+    s.run("restore", "all.backup", "single")
+    with Node(binary(), s.home + "/single", env=s.cluster.env, shards=3, port=free_port()).wait_ready() as single:
+        check_restored(s, single, log_in(single, "admin"), expected)
+
+    os.mkdir(s.home + "/new")
+    with Spread(binary(), s.home + "/new", 3, *OPTIONS, shards=1) as new:
+        new.nodes[0].redis("CONFIG", "SET", "table-read", "admin")
+        s.run("restore", "all.backup", f"http://{new.nodes[1].address}", code=1, says="--table-read public")
+        new.nodes[0].redis("CONFIG", "SET", "table-read", "public")
+        s.run("restore", "all.backup", f"http://{new.nodes[1].address}")
+        for node in new.nodes:
+            check_restored(s, node, new.token, expected)
+        ask(new.nodes[0], 201, "POST", "/chat/append/room", {"value": "new"}, new.token)
+        eventually(lambda: len(entries(new.nodes[2])), 121, "a restored log")
+        ask(new.nodes[0], 201, "PUT", "/books/key/new", {"value": 1}, new.token)
+        s.receiver.wait("/restored", 1)
+    same(s.sent("restored"), {"new": 1})
+    same([name for name in os.listdir(s.home) if "restore" in name], [])
+
+
+@case
+def during_a_join_lists_stay_whole_and_no_hook_is_lost(s):
+    s.webhook("moving", "moving/*")
+    s.webhook("stuck", "stuck/*")
+    s.receiver.answers["/stuck"] = 503
+    s.store("stuck", {f"k{n}": n for n in range(100)})
+    written, errors, ends = [], [], threading.Event()
+
+    def write():
+        s.put("moving", f"k{len(written)}", 1, node=s.nodes[len(written) % 4])
+        written.append(f"k{len(written)}")
+
+    def read():
+        node = s.nodes[len(written) % 4]
+        same(ask(node, 200, "GET", "/books/keys").json == sorted(BOOKS), True)
+        same(s.count(node, "books"), len(BOOKS))
+        s.check_files(node, s.ada)
+
+    def repeat(step):
+        try:
+            while not ends.wait(0.01):
+                step()
+        except Exception as error:
+            errors.append(error)
+
+    workers = [threading.Thread(target=repeat, args=[step]) for step in (write, read)]
+    for worker in workers:
+        worker.start()
+    try:
+        s.cluster.add()
+        s.cluster.settle()
+        # The old senders hand their groups over after the map has changed.
+        time.sleep(2)
+    finally:
+        ends.set()
+        for worker in workers:
+            worker.join()
+    same(errors, [])
+    del s.receiver.answers["/stuck"]
+    eventually(lambda: set(written) - set(s.sent("moving")), set(), "the changes")
+    eventually(lambda: len(s.sent("stuck")), 100, "the debts")
+    repeated = sum(s.sent("moving").values()) - len(written)
+    print(f"{repeated} of {len(written)} changes were sent again during the join")
+    same(set(s.sent("stuck").values()), {1})
+    # A sender that loses a group quickly repeats its last changes. The receiver must be able to tell.
+    same(len({(post.json["key"], post.headers["webhook-id"]) for post in s.receiver.at("/moving")}), len(written))
+    same(ask(s.nodes[4], 200, "GET", "/books/keys").json, sorted(BOOKS))
+    s.await_bytes_on_holders()
+
+
+@case
+def after_a_death_the_other_holders_list_and_send_and_without_a_holder_the_answer_is_503(s):
+    s.webhook("death", "death/*")
+    s.store("death", {f"old{n}": n for n in range(100)})
+    s.receiver.wait("/death", 100)
+    time.sleep(1.5)
+    s.receiver.answers["/death"] = 503
+    s.store("death", {f"owed{n}": n for n in range(100)})
+    eventually(lambda: s.owed(s.nodes[0], "death"), 100, "what is owed")
+    first, second = s.cluster.holders("a/0000", "books")
+    node = s.cluster.strangers("a/0000", "books")[0]
+    first.kill()
+    same(ask(node, 200, "GET", "/books/keys").json, sorted(BOOKS))
+    s.check_files(node, s.ada)
+    del s.receiver.answers["/death"]
+    eventually(lambda: len(s.sent("death")), 200, "the debts")
+    same({count for key, count in s.sent("death").items() if key.startswith("old")}, {1})
+
+    second.kill()
+    for path in ("/books/keys", "/books/store?limit=5", "/books/count", "/never/keys", "/admin/tables", "/admin/backup"):
+        ask(node, 503, "GET", path, token=s.admin)
+    ask(node, 503, "DELETE", "/books/keys?prefix=a/", token=s.admin)
+    s.run("backup", first.directory, "share.backup", code=1, says="only its part")
+
+
+main(shared=Scene)

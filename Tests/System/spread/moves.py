@@ -1,0 +1,612 @@
+#!/usr/bin/env python3
+"""Groups move between nodes, and no record or file is lost or comes back.
+
+--long adds the slow tests.
+"""
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager
+
+sys.path[0] += "/.."
+from harness import Failure, until
+from harness.http1 import Connection, request
+from harness.node import Node
+from harness.receiver import Receiver
+from harness.resp import Refusal
+from harness.run import Skipped, binary, case, main, same
+from harness.small_disk import Mount
+from harness.spread import PATIENCE_S, Spread, group_of
+
+HOOKS = ("--push-allow", "127.0.0.0/8")
+
+
+def eventually(condition, what, node=None):
+    return until(condition, what, node, PATIENCE_S, 0.2)
+
+
+def pipeline(node, requests):
+    answers = []
+    with closing(Connection(node, PATIENCE_S)) as link:
+        for start in range(0, len(requests), 50):
+            link.send(b"".join(requests[start:start + 50]))
+            answers += [link.read() for _ in requests[start:start + 50]]
+    return answers
+
+
+def refusal(node, *words):
+    try:
+        return node.redis(*words)
+    except Refusal as error:
+        return str(error)
+
+
+def wait_dead(cluster):
+    for node in cluster.living:
+        eventually(lambda: node.ask("GET", "/stats").json["cluster"]["alive"] == len(cluster.living), "a dead node counts as alive")
+
+
+class Scene:
+    """A cluster, and what its tables should have. Requests go to holders, so each copy is seen as it is."""
+
+    def __init__(self, cluster):
+        self.cluster, self.records, self.logs, self.unspread = cluster, {}, {}, {"default"}
+        self.files, self.versions = {}, {}
+
+    def holders(self, table, key):
+        nodes = self.cluster.nodes if table in self.unspread else self.cluster.holders(key, table)
+        return [node for node in nodes if node.is_running]
+
+    def ask(self, *words):
+        return self.cluster.living[0].ask(*words, token=self.cluster.token)
+
+    def write(self, table, values):
+        """None deletes."""
+        for node in self.cluster.living:
+            own = [key for key in values if self.holders(table, key)[0] is node]
+            answers = pipeline(node, [
+                request("DELETE", f"/{table}/key/{key}", token=self.cluster.token) if values[key] is None
+                else request("PUT", f"/{table}/key/{key}", {"value": values[key]}, self.cluster.token) for key in own])
+            same([answer for answer in answers if answer.status > 204], [])
+        self.records.update({(table, key): value for key, value in values.items()})
+
+    def append(self, table, key, count):
+        """The entries fill pages, and a consumer group is a side record."""
+        with closing(self.holders(table, key)[0].connect()) as redis:
+            redis("SELECT", table)
+            for _ in range(count):
+                same(type(redis("XADD", key, "*", "text", "x" * 3000)), str)
+            if (table, key) not in self.logs:
+                redis("XGROUP", "CREATE", key, "readers", 0)
+        self.logs[table, key] = self.logs.get((table, key), 0) + count
+
+    def upload(self, count, size, node=None):
+        for _ in range(count):
+            path, body = f"/file/admin/f{len(self.files)}", os.urandom(size)
+            answer = (node or self.cluster.living[0]).ask("PUT", path, body, self.cluster.token)
+            same(answer.status, 201)
+            self.files[path], self.versions[path] = body, answer.json["id"]
+        return self
+
+    def copies_on(self, nodes, paths=None):
+        """How many of these nodes' disks have each file, at least."""
+        return min(sum(os.path.exists(f"{node.directory}/files/{self.versions[path]}") for node in nodes) for path in paths or self.files)
+
+    def read_all(self):
+        """Every living node gives every record, log and file."""
+        self.check_through_every_node()
+        for node in self.cluster.living:
+            same([path for path, body in self.files.items() if node.ask("GET", path, None, self.cluster.token).body != body], [])
+            with closing(node.connect()) as redis:
+                redis("READONLY")
+                for (table, key), count in self.logs.items():
+                    redis("SELECT", table)
+                    same(len(redis("XRANGE", key, "-", "+")), count)
+
+    def fill_lightly(self):
+        self.write("shop", {f"k{key}": key + 1 for key in range(300)})
+        for number in range(4):
+            self.append("shop", f"log{number}", 30)
+        return self
+
+    def wrong_record(self, node, names):
+        answers = pipeline(node, [request("GET", f"/{table}/key/{key}", None, self.cluster.token, ["X-Consistency: eventual"])
+                                  for table, key in names])
+        for name, answer in zip(names, answers):
+            if (answer.json["value"] if answer.status == 200 else answer.status) != (self.records[name] or 404):
+                return f"{name} is {answer}, not {self.records[name]}"
+        return None
+
+    def difference(self, node):
+        if wrong := self.wrong_record(node, [name for name in self.records if node in self.holders(*name)]):
+            return wrong
+        logs = [name for name in self.logs if node in self.holders(*name)]
+        with closing(node.connect()) as redis:
+            redis("READONLY")
+            for table, key in logs:
+                redis("SELECT", table)
+                try:
+                    found = redis("XRANGE", key, "-", "+"), redis("XINFO", "GROUPS", key)
+                except Refusal as error:
+                    found = [error]
+                if [isinstance(one, list) and len(one) for one in found] != [self.logs[table, key], 1]:
+                    return f"the log {table}/{key} is {str(found)[:200]}"
+        return None
+
+    def check(self, is_swept=True):
+        """Every holder has every record, and no other node has one."""
+        for node in self.cluster.living:
+            try:
+                until(lambda: not self.difference(node), "", seconds=30, pause=0.3)
+            except Failure:
+                raise Failure(f"{node.directory}: {self.difference(node)}") from None
+            names = [name for name, value in self.records.items() if value] + list(self.logs)
+            count = sum(node in self.holders(*name) for name in names)
+            if is_swept:
+                eventually(lambda: node.ask("GET", "/stats").json["total_keys"] == count, f"it should have {count} keys", node)
+
+    def check_through_every_node(self):
+        """Also the nodes that do not hold a record answer with it."""
+        for node in self.cluster.living:
+            same(self.wrong_record(node, list(self.records)), None)
+
+    def wait_map(self, holds, what):
+        def is_there():
+            maps = [node.map() for node in self.cluster.living]
+            return all(one == maps[0] for one in maps) and not maps[0]["moving"] and holds(maps[0]) and maps[0]
+        self.cluster.map = eventually(is_there, what, self.cluster.living[0])
+
+    def set_replicas(self, value, count):
+        same(self.cluster.living[-1].redis("CONFIG", "SET", "replicas", value), "OK")
+        self.wait_map(lambda map: all(len(group) == count for group in map["groups"]), f"groups lack {count} holders")
+        self.cluster.settle()
+
+    def fill(self):
+        eventually(lambda: self.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
+        self.write("shop", {f"k{key}": f"{key:500}" for key in range(1500)})
+        self.write("bank", {f"k{key}": key + 1 for key in range(100)})
+        self.write("default", {f"k{key}": key + 1 for key in range(100)})
+        for table, count in [("shop", 8), ("bank", 3), ("default", 2)]:
+            for number in range(count):
+                self.append(table, f"log{number}", 30)
+        return self
+
+    def change(self, number):
+        """Deletes some records, and changes others."""
+        for table in ("shop", "bank"):
+            self.write(table, {f"k{key}": None if key % 2 else -number for key in range(number * 20, number * 20 + 20)})
+        self.append("shop", f"log{number}", 10)
+
+
+def held(map, node):
+    return sum(node.address in group for group in map["groups"])
+
+
+@contextmanager
+def four_nodes(folder):
+    with Spread(binary(), folder, 4) as cluster:
+        scene = Scene(cluster).fill()
+        scene.check()
+        yield scene
+
+
+@case(shared=four_nodes)
+def each_node_has_its_share_and_nothing_else(scene):
+    same([held(scene.cluster.map, node) for node in scene.cluster.nodes], [64] * 4)
+    scene.check()
+
+
+@case(shared=four_nodes)
+def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
+    node = scene.cluster.nodes[0]
+    keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
+    before = node.received()
+    scene.write("shop", dict.fromkeys(keys, "x" * 3000))
+    for number in range(20):
+        if node not in scene.holders("shop", f"pages{number}"):
+            scene.append("shop", f"pages{number}", 60)
+    written = 3000 * (len(keys) + sum(count for (_, key), count in scene.logs.items() if key.startswith("pages")))
+    grown = node.received() - before
+    print(f"it received {grown} of {written} bytes")
+    same(0 < grown < written / 10, True)
+    scene.write("shop", dict.fromkeys(keys))
+
+
+@case(shared=four_nodes)
+def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
+    scene.change(1)
+    before = scene.cluster.map
+    node = scene.cluster.add()
+    scene.cluster.settle()
+    same([set(new) - set(old) - {node.address} for old, new in zip(before["groups"], scene.cluster.map["groups"])], [set()] * 128)
+    share = (sum(len(str(value)) + 100 for name, value in scene.records.items() if name[0] != "default" and node in scene.holders(*name))
+             + sum(3100 * count for name, count in scene.logs.items() if name[0] != "default" and node in scene.holders(*name)))
+    moved = node.metric("cluster_moved_bytes_total")
+    print(f"it copied {moved:.0f} bytes for a share of about {share}")
+    same(0 < moved <= 1.05 * share, True)
+    scene.check()
+
+
+@case(shared=four_nodes)
+def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scene):
+    for node in scene.cluster.nodes:
+        node.kill()
+    for node in scene.cluster.nodes:
+        node.start()
+    for node in scene.cluster.nodes:
+        node.wait_ready()
+    scene.cluster.settle()
+    scene.check()
+
+
+@case(shared=four_nodes)
+def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
+    first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
+    same("Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0), True)
+    same("The weight" in refusal(first, "CLUSTER", "RESHARD", "node1", "nan"), True)
+    same(first.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+    scene.wait_map(lambda map: held(map, node) == 0, "the node is not emptied")
+    scene.change(2)
+    scene.check()
+    # Only a snapshot counts the pages of logs. Those of `default` stay.
+    eventually(lambda: node.ask("POST", "/admin/snapshot", token=scene.cluster.token).json.get("records", 999) <= 130,
+               "pages of logs stay behind", node)
+    same(first.redis("CLUSTER", "RESHARD", "node1", 1), "OK")
+    scene.cluster.settle()
+    scene.check()
+
+
+@case(shared=four_nodes)
+def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
+    node = scene.cluster.nodes[2]
+    same(node.redis("CONFIG", "SET", "heal-after", "2s"), "OK")
+    node.kill()
+    scene.cluster.settle()
+    scene.change(3)
+    scene.check(is_swept=False)
+    same(scene.cluster.living[0].redis("CONFIG", "SET", "heal-after", "600"), "OK")
+    node.start()
+    node.wait_ready()
+    scene.cluster.settle()
+    scene.check()
+
+
+@case(shared=four_nodes)
+def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(scene):
+    cluster = scene.cluster
+    one, other = cluster.holders("k0", "shop")
+    names = [os.path.basename(node.directory) for node in (one, other)]
+    one.kill()
+    other.kill()
+    wait_dead(cluster)
+    first = cluster.living[0]
+    same(first.redis("CLUSTER", "FORGET", names[0]), "OK")
+    eventually(lambda: len(first.ask("GET", "/membership").json) == 4, "the node is not forgotten")
+    same("last copy" in refusal(first, "CLUSTER", "FORGET", names[1]), True)
+    same(first.redis("CLUSTER", "RESHARD"), "OK")
+    lost = sum(set(group) == {one.address, other.address} for group in cluster.map["groups"])
+    eventually(lambda: held(first.map(), other) == lost, "the other groups are not healed", first)
+    same(first.map()["groups"][group_of("k0", "shop")], [other.address])
+    same(scene.ask("GET", "/shop/key/k0").status, 503)
+    # Its disk is not mounted.
+    os.rename(other.directory, other.directory + ".away")
+    with Node(binary(), other.directory, first.address, env=cluster.env, shards=1, port=other.port) as empty:
+        eventually(lambda: empty.process.poll() is not None, "an empty node takes the last holder's place", empty)
+        same("last copy" in empty.log(), True)
+    shutil.rmtree(other.directory, ignore_errors=True)
+    os.rename(other.directory + ".away", other.directory)
+    other.start()
+    other.wait_ready()
+    cluster.settle()
+    scene.check()
+
+
+@case(shared=four_nodes)
+def config_set_changes_the_number_of_copies(scene):
+    same("must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1), True)
+    for value, count in [("all", 4), ("auto", 3)]:
+        scene.set_replicas(value, count)
+        scene.check()
+
+
+@case(shared=four_nodes)
+def a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
+    same(scene.ask("GET", "/default").json["spread"], False)
+    same(scene.ask("PUT", "/default", {"spread": True}).json["spread"], True)
+    scene.unspread = set()
+    scene.check()
+    same(scene.ask("PUT", "/shop", {"spread": False}).status, 409)
+    same(scene.ask("PUT", "/small", {"spread": False}).json["spread"], False)
+    scene.unspread = {"small"}
+    scene.write("small", {f"k{key}": 1 for key in range(50)})
+    scene.check()
+
+
+def await_status(node, *texts):
+    def find():
+        said = node.status()
+        return all(text in said for text in texts) and said
+    try:
+        return until(find, "", seconds=PATIENCE_S, pause=0.2)
+    except Failure:
+        raise Failure(f"the status lacks {texts}:\n{node.status()}") from None
+
+
+def await_reply(node, text, *words):
+    try:
+        until(lambda: text in refusal(node, *words), "", seconds=PATIENCE_S, pause=0.2)
+    except Failure:
+        raise Failure(f"{words} gets {refusal(node, *words)}, not {text}") from None
+
+
+def remove(cluster, node):
+    node.drain()
+    await_reply(cluster.living[0], "OK", "CLUSTER", "FORGET", os.path.basename(node.directory))
+    shutil.rmtree(node.directory)
+    eventually(lambda: node.address not in cluster.living[0].ask("GET", "/membership").json, "the node is not forgotten")
+
+
+@case
+def going_back_to_one_node_keeps_every_file(folder):
+    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+        one, *others = cluster.nodes
+        scene = Scene(cluster).fill_lightly().upload(150, 300_000, others[0])
+        same(one.redis("CONFIG", "SET", "replicas", "all"), "OK")
+        eventually(lambda: one.map()["replicas"] == 3, "the map stays")
+        same("2 would be left" in refusal(one, "CLUSTER", "RESHARD", "node2", 0), True)
+        await_status(one, "holds 128 of 128 groups, none moving", "copies   complete")
+        same(scene.copies_on([one]), 1)
+        for node in others:
+            node.drain()
+        await_reply(one, "FORGET needs a majority", "CLUSTER", "FORGET", "node2")
+        same(one.redis("CLUSTER", "FORGET", "node2", "FORCE"), "OK")
+        eventually(lambda: "single node" in one.log()[one.run_start:], "it does not go on alone", one)
+        scene.read_all()
+        await_status(one, "All is well.")
+
+
+@case
+def forget_says_how_many_files_it_would_lose_and_lost_files_block_no_move(folder):
+    with Spread(binary(), folder, 3, replicas=3, shards=1) as cluster:
+        one, *others = cluster.nodes
+        scene = Scene(cluster).upload(20, 1000)
+        eventually(lambda: scene.copies_on(cluster.nodes) == 3, "the files do not arrive")
+        lost = list(scene.files)[:3]
+        for node in cluster.nodes:
+            node.drain()
+        for node in others:
+            for path in lost:
+                os.remove(f"{node.directory}/files/{scene.versions[path]}")
+            node.start()
+        two = [node.wait_ready() for node in others][0]
+        wait_dead(cluster)
+        await_reply(two, "last copy of 3 files", "CLUSTER", "FORGET", "node1")
+        same(two.redis("CLUSTER", "FORGET", "node1", "FORCE"), "OK")
+        await_status(two, "No live node has the contents of 3 files", "too few of 0 groups and 3 files")
+        await_reply(two, "OK", "CONFIG", "SET", "replicas", 2)
+        cluster.add()
+        cluster.settle()
+        for path in lost:
+            same(scene.ask("DELETE", path).status // 100, 2)
+            del scene.files[path]
+        for node in cluster.living:
+            await_status(node, "All is well.", "copies   complete")
+        same(scene.copies_on(cluster.living) >= 2, True)
+
+
+@case(added_by="long")
+def an_emptied_node_takes_no_file_and_no_pending_hook_with_it_while_uploads_go_on(folder):
+    with Receiver() as receiver, Spread(binary(), folder, 3, *HOOKS, replicas=2, shards=1) as cluster:
+        node, *others = cluster.nodes
+        scene, ends = Scene(cluster), threading.Event()
+        receiver.answers["/shop"] = 503
+        same(scene.ask("PUT", "/hooks/shop", {"topics": ["shop/k*"], "url": receiver.url + "/shop"}).status, 201)
+        scene.fill_lightly().upload(100, 300_000)
+        before = list(scene.files)
+
+        def upload():
+            while not ends.is_set():
+                others[0].ask("PUT", f"/file/admin/steady{time.monotonic_ns() % 8}", bytes(1 << 20), cluster.token)
+        uploader = threading.Thread(target=upload)
+        uploader.start()
+        try:
+            same(node.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+            await_status(node, "holds 0 of 128 groups")
+            same(scene.copies_on(others, before), 2)
+            same([one["weight"] for one in node.ask("GET", "/membership?detail=1").json.values()], [0, 1, 1])
+            remove(cluster, node)
+        finally:
+            ends.set()
+            uploader.join()
+        scene.read_all()
+        del receiver.answers["/shop"]
+        eventually(lambda: len({post.json["key"] for post in receiver.at("/shop", accepted=True)}) == 300, "a hook's change is lost")
+
+
+@case(added_by="long")
+def a_node_keeps_its_groups_while_the_others_have_no_room_for_its_files(folder):
+    try:
+        disk = Mount(folder, "tmpfs", 64)
+    except subprocess.CalledProcessError:
+        raise Skipped("no right to mount a disk")
+    try:
+        with Spread(binary(), folder, 2, replicas=2, shards=1) as cluster:
+            scene = Scene(cluster).fill_lightly().upload(60, 1 << 20)
+            cluster.folder = disk.path
+            node, small = cluster.nodes[0], cluster.add()
+            cluster.folder = folder
+            eventually(lambda: "no room for more groups" in small.log()[small.run_start:], "it takes all groups", small)
+            same(node.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+            same("holds 0 " in await_status(node, "no progress"), False)
+            cluster.add()
+            await_status(node, "holds 0 of 128 groups")
+            remove(cluster, node)
+            same(scene.copies_on(cluster.living) >= 2, True)
+            scene.read_all()
+    finally:
+        disk.unmount()
+
+
+@case(added_by="long")
+def a_file_that_one_of_two_nodes_has_no_room_for_is_a_problem_until_it_is_deleted(folder):
+    try:
+        disk = Mount(folder, "tmpfs", 64)
+    except subprocess.CalledProcessError:
+        raise Skipped("no right to mount a disk")
+    try:
+        with Spread(binary(), folder, 1, shards=1) as cluster:
+            cluster.folder = disk.path
+            node, _ = cluster.nodes[0], cluster.add()
+            await_status(node, "All is well.", "copies   complete")
+            same(node.ask("PUT", "/file/admin/large", bytes(80 << 20), cluster.token).status, 201)
+            await_status(node, "(files_missing, ")
+            same(node.ask("DELETE", "/file/admin/large", token=cluster.token).status // 100, 2)
+            same("files_missing" in await_status(node, "copies   complete"), False)
+    finally:
+        disk.unmount()
+
+
+@case(added_by="long")
+def with_all_nodes_of_a_zone_dead_everything_is_read_and_the_status_names_what_helps(folder):
+    with Spread(binary(), folder, 1, "--zone", "a", replicas=3, shards=2) as cluster:
+        cluster.options = ()
+        for zone in "bcab":
+            cluster.add("--zone", zone)
+        scene, zones = Scene(cluster), dict(zip((node.address for node in cluster.nodes), "abcab"))
+        scene.wait_map(lambda map: all(sorted(zones[one] for one in group) == list("abc") for group in map["groups"])
+                       and min(held(map, node) for node in cluster.nodes) == 64, "a group lacks a zone")
+        same({address: one["zone"] for address, one in scene.ask("GET", "/membership?detail=1").json.items()}, zones)
+        eventually(lambda: scene.ask("PUT", "/bank", {"consistency": "strong"}).status == 200, "no strong table")
+        scene.write("bank", {f"k{key}": key + 1 for key in range(20)})
+        scene.fill_lightly().upload(100, 50_000)
+        for node in cluster.nodes:
+            await_status(node, "All is well.", "copies   complete")
+        for node in cluster.nodes[::3]:
+            node.kill()
+        wait_dead(cluster)
+        scene.read_all()
+        await_status(cluster.living[0], "too few of 128 groups and 100 files\n", "CLUSTER RESHARD")
+        same(cluster.living[0].redis("CLUSTER", "RESHARD"), "OK")
+        await_status(cluster.living[0], "copies   complete")
+        same(scene.copies_on(cluster.living), 3)
+
+
+@case(added_by="long")
+def a_write_whose_replicas_have_no_majority_is_refused_with_that_reason(folder):
+    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+        one, dead = cluster.holders("n", "shop")
+        refusing = held(cluster.map, dead)
+        dead.kill()
+        wait_dead(cluster)
+        with closing(one.connect()) as redis:
+            redis("SELECT", "shop")
+            try:
+                raise Failure(f"INCR gives {redis('INCR', 'n')}")
+            except Refusal as error:
+                same("replicas of this key" in str(error), True)
+            await_status(one, f"read-modify-writes refused in {refusing} groups", "CLUSTER RESHARD")
+            same(one.redis("CLUSTER", "RESHARD"), "OK")
+            await_status(one, "copies   complete", "none moving")
+            same(redis("INCR", "n"), 1)
+
+
+@case(added_by="long")
+def with_auto_every_record_outlives_half_of_six_nodes_and_force_lets_the_rest_go_on(folder):
+    with Spread(binary(), folder, 6, replicas=None, shards=1) as cluster:
+        same(cluster.map["replicas"], 4)
+        scene = Scene(cluster).fill()
+        scene.check()
+        for node in cluster.nodes[::2]:
+            node.kill()
+        scene.check_through_every_node()
+        wait_dead(cluster)
+        same([name for name in scene.records if not scene.holders(*name)], [])
+        scene.check()
+        same(cluster.living[0].redis("CLUSTER", "FORGET", "node1", "FORCE"), "OK")
+        cluster.settle()
+        scene.change(1)
+        scene.check()
+
+
+def force_without_holders(folder, survivor_count):
+    with Spread(binary(), folder, 3 + survivor_count, replicas=2, shards=survivor_count) as cluster:
+        scene, (emptied, *holders, dead) = Scene(cluster), cluster.nodes
+        # While a member is dead, a node keeps the newer records of the groups that it gives away.
+        dead.kill()
+        wait_dead(cluster)
+        same(emptied.redis("CLUSTER", "RESHARD"), "OK")
+        cluster.settle()
+        keys = [f"k{key}" for key in range(200)]
+        scene.write("shop", dict.fromkeys(keys, 1))
+        same(emptied.redis("CLUSTER", "RESHARD", "node1", 0), "OK")
+        scene.wait_map(lambda map: held(map, emptied) == 0, "the node is not emptied")
+        scene.write("shop", dict.fromkeys(keys))
+        scene.check(is_swept=False)
+        for node in holders[-2:]:
+            node.kill()
+        lost = sum(set(group) == {node.address for node in holders[-2:]} for group in cluster.map["groups"])
+        wait_dead(cluster)
+        same(emptied.redis("CLUSTER", "FORGET", os.path.basename(dead.directory), "FORCE"), "OK")
+
+        def listed():
+            """A table without records may be unknown."""
+            eventually(lambda: scene.ask("GET", "/shop/keys").status != 503, "the lost groups do not begin again", emptied)
+            answer = scene.ask("GET", "/shop/keys")
+            return [] if answer.status == 404 else answer.json
+        same(listed(), [])
+        same(f"groups lost count={lost} " in emptied.log()[emptied.run_start:], True)
+        emptied.kill()
+        emptied.start()
+        emptied.wait_ready()
+        same(listed(), [])
+
+
+@case
+def deleted_keys_stay_deleted_on_the_last_survivor_of_force(folder):
+    force_without_holders(folder, 1)
+
+
+@case(added_by="long")
+def deleted_keys_stay_deleted_on_two_survivors_of_force(folder):
+    force_without_holders(folder, 2)
+
+
+@case(added_by="long")
+def two_of_six_nodes_die_and_their_copies_are_made_again(folder):
+    with Spread(binary(), folder, 6, "--heal-after", "5", replicas=3, shards=1) as cluster:
+        scene = Scene(cluster).fill()
+        scene.check()
+        for node in cluster.nodes[:2]:
+            node.kill()
+        scene.check_through_every_node()
+        scene.check(is_swept=False)
+        cluster.settle()
+        scene.check(is_swept=False)
+
+
+@case(added_by="long")
+def the_copies_of_a_record_lie_in_different_zones(folder):
+    with Spread(binary(), folder, 1, "--zone", "a", replicas=2, shards=1) as cluster:
+        cluster.options = ()
+        for zone in "abb":
+            cluster.add("--zone", zone)
+        zone_a = {node.address for node in cluster.nodes[:2]}
+        Scene(cluster).wait_map(lambda map: all((len(group), len(zone_a & set(group))) == (2, 1) for group in map["groups"]),
+                                "a group lies in one zone")
+
+
+@case(added_by="long")
+def a_node_without_room_refuses_groups_and_they_stay_where_they_are(folder):
+    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+        scene = Scene(cluster)
+        scene.write("shop", {f"k{key}": "x" * 20000 for key in range(2000)})
+        node = cluster.add("--max-memory", "8MiB")
+        eventually(lambda: "no room for more groups" in node.log()[node.run_start:], "it takes all groups", node)
+        scene.wait_map(lambda map: held(map, node) < 32 and all(len(group) == 2 for group in map["groups"]), "the move does not end")
+        scene.check()
+
+
+main(stops=True)

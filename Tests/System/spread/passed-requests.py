@@ -1,0 +1,309 @@
+#!/usr/bin/env python3
+"""Requests about one key, through nodes that do not hold it.
+
+All tests share four nodes with two copies, and the last ones stop some of them.
+--time measures a passed GET instead, and fails if its median is above 1 ms.
+"""
+import itertools
+import os
+import signal
+import statistics
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+sys.path[0] += "/.."
+from harness import until
+from harness.http1 import Connection, request
+from harness.listeners import SIGNING_KEY, Socket, granted
+from harness.run import binary, case, main, same
+from harness.spread import PATIENCE_S, Spread
+
+QUOTA_KEYS = 20
+
+
+def link(node):
+    return closing(Connection(node, PATIENCE_S))
+
+
+def key_where(condition, prefix="k"):
+    return next(key for key in (f"{prefix}{number}" for number in range(5000)) if condition(key))
+
+
+def stranger(cluster, table, key="k"):
+    return cluster.strangers(key, table)[0]
+
+
+def set_rules(cluster, table, **rules):
+    same(cluster.nodes[0].ask("PUT", f"/{table}", rules, cluster.token).status, 200)
+
+
+def pipeline(node, requests):
+    with link(node) as client:
+        client.send(b"".join(requests))
+        return [client.read() for _ in requests]
+
+
+@case
+def a_record_is_written_changed_and_read_through_a_node_that_does_not_hold_it(cluster):
+    alice, bob = granted("alice"), granted("bob")
+    with link(stranger(cluster, "shop")) as client:
+        client.expect(404, "GET", "/shop/key/k")
+        made = client.expect(201, "PUT", "/shop/key/k?ttl=1h", {"value": {"a": 1}}, alice)
+        same([made.json["owner"], "expires_at" in made.json], ["app:alice", True])
+        client.expect(304, "GET", "/shop/key/k", headers=["If-None-Match: " + made.headers["etag"]])
+        client.expect(401, "PUT", "/shop/key/k", {"value": 2}, bob)
+        same(client.expect(412, "PUT", "/shop/key/k", {"value": 2}, alice, ['If-Match: "7"']).json, made.json)
+        same(client.expect(200, "PATCH", "/shop/key/k", {"b": 2}, alice).json["value"], {"a": 1, "b": 2})
+        client.send(request("HEAD", "/shop/key/k"))
+        same(int(client.head().headers["content-length"]), len(client.expect(200, "GET", "/shop/key/k").body))
+        client.expect(200, "DELETE", "/shop/key/k", token=alice)
+        client.expect(404, "GET", "/shop/key/k")
+
+
+@case
+def a_node_that_has_never_seen_a_table_finds_its_records(cluster):
+    for table, read in [("new1", lambda node: node.ask("GET", "/new1/key/k").json),
+                        ("new2", lambda node: node.ask("POST", "/new2/keys", ["k", "absent"]).json["k"]),
+                        ("new3", lambda node: Socket(node, timeout=PATIENCE_S).pipeline({"op": "get", "table": "new3", "key": "k"})[0]["record"])]:
+        same(cluster.holders("k", table)[0].ask("PUT", f"/{table}/key/k", {"value": 5}, cluster.token).status, 201)
+        found = read(stranger(cluster, table))
+        same(found["value"], 5)
+
+
+@case
+def a_token_shows_its_write_on_every_node(cluster):
+    for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
+        for path, body in [("PUT /seen/key/k", {"value": number}), ("POST /seen/store", {"j": number, "l": 0, "m": 0})]:
+            token = writer.ask(*path.split(), body, cluster.token).headers["x-needletail-token"]
+            key = "k" if "value" in body else "j"
+            same(reader.ask("GET", f"/seen/key/{key}", headers=["X-Needletail-Token: " + token]).json["value"], number)
+
+
+@case
+def a_pipeline_keeps_its_order(cluster):
+    requests, expected = [], []
+    for number in range(60):
+        path = f"/order/key/k{number % 7}"
+        requests += [request("PUT", path, {"value": {"a": number}}, cluster.token),
+                     request("PATCH", path, {"b": number}, cluster.token), request("GET", path)]
+        expected += [{"a": number}, {"a": number, "b": number}, {"a": number, "b": number}]
+    same([answer.json.get("value", answer) for answer in pipeline(cluster.nodes[1], requests)], expected)
+
+
+@case
+def a_pipeline_of_long_reads_costs_the_holder_little(cluster):
+    node, holder = stranger(cluster, "long"), cluster.holders("k", "long")[0]
+    same(node.ask("PUT", "/long/key/k", {"value": "x" * (1 << 20)}, cluster.token).status, 201)
+    before = holder.peak_mib()
+    same({answer.status for answer in pipeline(node, [request("GET", "/long/key/k")] * 100)}, {200})
+    same(max(holder.peak_mib() - before, 30), 30)
+
+
+@case
+def patches_through_all_nodes_lose_nothing(cluster):
+    cluster.holders("k", "sum")[0].ask("PUT", "/sum/key/k", {"value": {}}, cluster.token)
+    until(lambda: all(node.ask("GET", "/sum/key/k").status == 200 for node in cluster.nodes), "the record is missing")
+
+    def patch(node):
+        with link(node) as client:
+            for number in range(15):
+                client.expect(200, "PATCH", "/sum/key/k", {f"{node.port} {number}": 1}, cluster.token)
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(patch, cluster.nodes))
+    until(lambda: len(cluster.nodes[0].ask("GET", "/sum/key/k").json["value"]) == 60, "a patch is lost")
+
+
+@case
+def the_holder_checks_rules_owners_and_topic_lists(cluster):
+    set_rules(cluster, "mine", read="owner")
+    set_rules(cluster, "rooms", read="granted", write="granted")
+    with link(stranger(cluster, "mine")) as client:
+        client.expect(201, "PUT", "/mine/key/k", {"value": 1}, granted("alice"))
+        for path in ["/mine/key/k", "/mine/subscribers/k"]:
+            same([client.ask("GET", path, token=token).status for token in (None, granted("bob"), granted("alice"))],
+                 [401, 403, 200])
+        client.expect(401, "POST", "/mine/publish/k", {"value": 1}, granted("bob"))
+        client.expect(202, "POST", "/mine/publish/k", {"value": 1}, granted("alice"))
+    with link(stranger(cluster, "rooms")) as client:
+        for method, path, body, status in [("PUT", "key/k", {"value": 1}, 201), ("GET", "key/k", None, 200),
+                                           ("DELETE", "key/k", None, 200), ("PUT", "log/k", [], 201),
+                                           ("GET", "log/k", None, 200)]:
+            client.expect(403, method, "/rooms/" + path, body, granted("eve", read=["rooms/j"], write=["rooms/j"]))
+            client.expect(status, method, "/rooms/" + path, body, granted("eve", read=["rooms/k"], write=["rooms/k"]))
+
+
+@case
+def subscribers_are_counted_once_on_every_node(cluster):
+    cluster.nodes[0].ask("PUT", "/crowd/key/k", {"value": 1}, cluster.token)
+    listeners = [Connection(node, PATIENCE_S) for node in cluster.nodes]
+    for listener in listeners:
+        listener.send(request("GET", "/crowd/subscribe/k"))
+        same(listener.head().status, 200)
+    until(lambda: [node.ask("GET", "/crowd/subscribers/k").json for node in cluster.nodes] == [{"count": 4}] * 4,
+          "the counts are not 4", pause=0.1)
+
+
+@case
+def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
+    value = os.urandom(3 << 20)
+    for number, node in enumerate(cluster.nodes):
+        with link(node) as client:
+            put = request("PUT", "/v1/kv/k", value, granted("tenant"))
+            client.send(put.replace(b"application/json", b"image/x-%d" % number, 1))
+            same(client.read().json["success"], True)
+            found = client.expect(200, "GET", "/v1/kv/k", token=granted("tenant"))
+            same([found.headers["content-type"], found.body == value], [f"image/x-{number}", True])
+            client.expect(404, "GET", "/v1/kv/k", token=granted("other"))
+
+
+@case
+def a_quota_holds_on_the_holder(cluster):
+    answers = pipeline(stranger(cluster, "quota", "{q}"), [
+        request("PUT", f"/quota/key/%7Bq%7D{number}", {"value": 1}, granted("greedy")) for number in range(QUOTA_KEYS + 2)])
+    same(sorted(answer.status for answer in answers), [201] * QUOTA_KEYS + [507] * 2)
+    same(min(int(answer.headers["quota-keys-remaining"]) for answer in answers), 0)
+
+
+@case
+def a_batch_stores_and_reads_keys_of_all_nodes_or_none(cluster):
+    values = {f"k{number}": number for number in range(600)}
+    with link(cluster.nodes[2]) as client:
+        same(client.expect(200, "POST", "/many/store", values, cluster.token).json, {"stored": 600})
+        found = client.expect(200, "POST", "/many/keys", [*values, "absent"]).json
+        same({key: record["value"] for key, record in found.items()}, values)
+        taken = key_where(lambda key: cluster.nodes[2] not in cluster.holders(key, "many"))
+        client.expect(401, "POST", "/many/store", {"free": 1, taken: 1}, granted("bob"))
+        client.expect(404, "GET", "/many/key/free")
+
+
+@case
+def appends_on_a_websocket_keep_their_order(cluster):
+    node = stranger(cluster, "chat")
+    with closing(Socket(node, cluster.token, timeout=PATIENCE_S)) as socket:
+        answers = socket.pipeline(*[{"op": "append", "table": "chat", "key": "k", "value": number, "keep": 150}
+                                    for number in range(200)])
+    same({answer["status"] for answer in answers}, {201})
+    same(node.ask("GET", "/chat/log/k").json, list(range(50, 200)))
+
+
+@case
+def a_strong_table_answers_through_every_node(cluster):
+    set_rules(cluster, "bank", consistency="strong")
+    for number, (writer, reader) in enumerate(itertools.permutations(cluster.nodes, 2)):
+        condition = f'If-Match: "{number}"' if number else "If-None-Match: *"
+        same(writer.ask("PUT", "/bank/key/k", {"value": number}, cluster.token, [condition]).status, 201)
+        same(reader.ask("GET", "/bank/key/k").json["value"], number)
+
+
+@case
+def a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it(cluster):
+    node, path = stranger(cluster, "story"), "/story/log/k"
+    with link(node) as writer, link(node) as poller, link(node) as follower:
+        made = writer.expect(201, "PUT", path, [1], cluster.token)
+        same(made.headers["location"], "http://node" + path)
+        query = f"?offset={made.headers['stream-next-offset']}&live="
+        poller.send(request("GET", path + query + "long-poll"))
+        follower.send(request("GET", path + query + "sse"))
+        events = follower.lines(follower.head())
+        writer.send(request("POST", path, [2], cluster.token) + request("GET", "/story/key/k") + request("GET", path))
+        same([writer.read().status, writer.read().json["value"]["count"], writer.read().json], [204, 2, [1, 2]])
+        same(poller.read().json, [2])
+        same(poller.expect(200, "GET", path).json, [1, 2])
+        next(line for line in events if line.replace(b" ", b"") == b"data:[2]")
+        follower.close()
+        until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", seconds=10, pause=0.1)
+
+
+@case
+def a_log_is_forked_to_other_nodes_and_keeps_its_name_until_the_fork_is_deleted(cluster):
+    fork = "/tree/log/" + key_where(lambda key: not {*cluster.holders(key, "tree")} & {*cluster.holders("k", "tree")})
+    entries = [str(number) * 100_000 for number in range(8)]
+    with link(stranger(cluster, "tree")) as client:
+        client.expect(201, "PUT", "/tree/log/k", entries, cluster.token)
+        client.expect(201, "PUT", fork, ["own"], cluster.token, ["Stream-Forked-From: /tree/log/k"])
+        client.expect(204, "DELETE", "/tree/log/k", token=cluster.token)
+        client.expect(410, "GET", "/tree/log/k")
+        found, offset = [], "-1"
+        while (page := client.expect(200, "GET", f"{fork}?offset={offset}")).json:
+            found, offset = found + page.json, page.headers["stream-next-offset"]
+        same(found == entries + ["own"], True)
+        client.expect(204, "DELETE", fork, token=cluster.token)
+        until(lambda: client.ask("GET", "/tree/log/k").status == 404, "the source stays")
+
+
+@case
+def no_request_fails_while_a_holder_stops(cluster):
+    holder, node, stop, counts = cluster.holders("k", "calm")[0], stranger(cluster, "calm"), threading.Event(), [0]
+
+    def write():
+        with link(node) as client:
+            while not stop.is_set():
+                client.expect(201, "PUT", "/calm/key/k", {"value": counts[0]}, cluster.token)
+                same(client.expect(200, "GET", "/calm/key/k").json["value"], counts[0])
+                counts[0] += 1
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(write)
+        try:
+            until(lambda: counts[0] > 20 or writer.done(), "nothing is written")
+            holder.drain()
+            before = counts[0]
+            until(lambda: counts[0] > before + 20 or writer.done(), "nothing is written")
+        finally:
+            stop.set()
+            holder.start()
+            holder.wait_ready()
+            cluster.settle()
+        writer.result()
+
+
+@case
+def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
+    holder, node = cluster.holders("k", "quiet")[0], stranger(cluster, "quiet")
+    with link(node) as reader, link(node) as writer:
+        writer.expect(201, "PUT", "/quiet/key/k", {"value": 1}, cluster.token)
+        other = cluster.holders("k", "quiet")[1]
+        until(lambda: other.ask("GET", "/quiet/key/k").status == 200, "the copy is missing")
+        holder.signal(signal.SIGSTOP)
+        try:
+            reader.send(request("GET", "/quiet/key/k"))
+            writer.send(request("PUT", "/quiet/key/k", {"value": 2}, cluster.token))
+            failure = writer.read()
+            same([failure.status, b"may still take effect" in failure.body], [503, True])
+            same([reader.read().json["value"], other.ask("GET", "/quiet/key/k").json["value"]], [1, 1])
+        finally:
+            holder.kill()
+
+
+@case
+def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
+    node = stranger(cluster, "quiet")
+    for holder in cluster.holders("k", "quiet"):
+        if holder.is_running:
+            holder.kill()
+    with link(node) as client:
+        for method, path, body in [("GET", "key/k", None), ("PUT", "key/k", {"value": 1}), ("GET", "log/k", None),
+                                   ("POST", "keys", ["k"]), ("POST", "store", {"k": 1})]:
+            same(b"nothing was changed" in client.expect(503, method, "/quiet/" + path, body, cluster.token).body, True)
+
+
+@case(mode="time")
+def a_passed_get_takes_at_most_a_millisecond(cluster):
+    medians = {}
+    for name, node in [("passed", stranger(cluster, "time")), ("held", cluster.holders("k", "time")[0])]:
+        with link(node) as client:
+            client.expect(201, "PUT", "/time/key/k", {"value": "x" * 100}, cluster.token)
+            times = []
+            for _ in range(3000):
+                start = time.perf_counter()
+                client.expect(200, "GET", "/time/key/k")
+                times.append(1000 * (time.perf_counter() - start))
+        medians[name] = statistics.median(times)
+        print(f"a {name} GET: p50 {medians[name]:.3f} ms, p99 {sorted(times)[2970]:.3f} ms")
+    same(medians["passed"] <= 1, True)
+
+
+# The long --ttl keeps a busy machine's nodes from passing for dead.
+main(shared=lambda home: Spread(binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", "4000", env={"JWT_SECRET": SIGNING_KEY}))

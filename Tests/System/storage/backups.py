@@ -1,0 +1,502 @@
+#!/usr/bin/env python3
+"""Backs up real nodes, and restores them elsewhere.
+
+`--memory 1024` runs no test: it fills a node with that many MiB of random values, and measures the further memory
+that a backup takes.
+"""
+import os
+import pty
+import random
+import re
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+
+sys.path[0] += "/.."
+from harness import Failure, until
+from harness.http1 import Connection, request
+from harness.members import ADMIN, Member, Redis, eventually, together
+from harness.node import Node
+from harness.run import Skipped, binary, case, engine, main, option, options, same
+
+FURTHER_MEMORY_MAX = 32_000_000
+
+
+def refused(ended, words, code=1):
+    if ended.returncode != code or words not in ended.stderr.decode():
+        raise Failure(f"ended with {ended.returncode} and {ended.stderr}, not with {code} and '{words}'")
+
+
+def log_in(node, user="admin", secret=ADMIN):
+    with closing(Connection(node, 120)) as connection:
+        return connection.token(user, secret)
+
+
+def fill(node, mib):
+    with closing(Redis(node)) as redis:
+        for batch in range(mib):
+            redis.pipeline(*[("SET", f"big:{batch}:{n}", os.urandom(4096)) for n in range(256)])
+
+
+class Place(ExitStack):
+    """A folder, and the nodes that run in it."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+
+    def path(self, name):
+        return os.path.join(self.folder, name)
+
+    def read(self, name):
+        with open(self.path(name), "rb") as file:
+            return file.read()
+
+    def node(self, name, *options, shards=2):
+        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_RATE": "1000000/s,1000000"}
+        return self.enter_context(Node(binary(), self.path(name), *options, env=environment, shards=shards)).wait_ready()
+
+    def run(self, *words, env=None, **more):
+        return subprocess.run([binary(), *words], cwd=self.folder, env=env or {}, timeout=600,
+                              **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more})
+
+    def do(self, *words, **more):
+        ended = self.run(*words, **more)
+        usual = rb"needletail: (backed up \d+ bytes to|this backup has no options).*\n"
+        same((ended.returncode, re.sub(usual, b"", ended.stderr)), (0, b""))
+        return ended.stdout
+
+    def back_up(self, node, to="backup", **more):
+        return self.do("backup", f"http://127.0.0.1:{node.port}", to, "--dir", node.directory, **more)
+
+
+class Writer(threading.Thread):
+    """Counts up. Each step is one transaction over several shards, with a new key and a list's new element."""
+
+    def __init__(self, node, name):
+        super().__init__(name=name, daemon=True)
+        self.redis, self.acknowledged, self.stops, self.error = Redis(node), 0, False, None
+        self.counters = [f"{name}:counter:{n}" for n in range(4)]
+        self.start()
+
+    def run(self):
+        try:
+            while not self.stops:
+                step = self.acknowledged + 1
+                replies = self.redis.pipeline(
+                    ("MULTI",), *[("INCR", key) for key in self.counters], ("SET", f"{self.name}:{step}", step),
+                    ("RPUSH", f"{self.name}:list", step), ("EXEC",))
+                same(replies[-1][0], step)
+                self.acknowledged = step
+        except Exception as error:
+            self.error = error
+
+    def stop(self):
+        self.stops = True
+        self.join()
+        same(self.error, None)
+
+    def check(self, node, acknowledged):
+        with closing(Redis(node)) as redis:
+            steps = redis("LLEN", f"{self.name}:list")
+            if steps < acknowledged:
+                raise Failure(f"{acknowledged} transactions were acknowledged, and {steps} are restored")
+            same([int(value) for value in redis("MGET", *self.counters)], [steps] * len(self.counters))
+            same([int(value) for value in redis("LRANGE", f"{self.name}:list", 0, -1)], list(range(1, steps + 1)))
+            same(sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 2)])), steps)
+
+    def check_acknowledged(self, node, steps):
+        """Replication goes key by key, so another node's backup may have a part of a later transaction."""
+        with closing(Redis(node)) as redis:
+            same([int(value) >= steps for value in redis("MGET", *self.counters)], [True] * len(self.counters))
+            same([int(value) for value in redis("LRANGE", f"{self.name}:list", 0, steps - 1)], list(range(1, steps + 1)))
+            same(sum(redis.pipeline(*[("EXISTS", f"{self.name}:{n}") for n in range(1, steps + 1)])), steps)
+
+
+@case
+def a_backup_under_writes_has_every_acknowledged_transaction_and_no_half_one(place):
+    node = place.node("old", "--snapshot-after", "1MiB", shards=3)
+    fill(node, 4)
+    writers = [Writer(node, f"writer{n}") for n in range(3)]
+    until(lambda: all(writer.acknowledged > 20 for writer in writers), "the writers do not write", node)
+    marks = []
+    for number in range(3):
+        marks.append([writer.acknowledged for writer in writers])
+        # The second backup meets a snapshot that began before it.
+        if number == 1:
+            with closing(Redis(node)) as redis, suppress(Failure):
+                redis("BGREWRITEAOF")
+        place.back_up(node, f"backup{number}")
+    together(Writer.stop, writers)
+    for number, mark in enumerate(marks):
+        place.do("restore", f"backup{number}", f"new{number}")
+        new = place.node(f"new{number}", shards=number + 1)
+        for writer, acknowledged in zip(writers, mark):
+            writer.check(new, acknowledged)
+        with closing(Redis(node)) as before, closing(Redis(new)) as after:
+            same(after("GET", "big:3:255"), before("GET", "big:3:255"))
+
+
+@case
+def a_restored_node_has_the_accounts_keys_and_rules_but_another_id_and_signing_key(place):
+    old = place.node("old", "--table-read", "authenticated")
+    alice = log_in(old, "alice", "her own secret")
+    key = old.ask("POST", "/apikeys", {"name": "a program"}, alice).json["key"]
+    for path in ["/notes/key/a", "/open/key/a", "/v1/kv/a"]:
+        same(old.ask("PUT", path, {"value": 1}, alice).status // 100, 2)
+    same(old.ask("PUT", "/open", {"read": "public"}, log_in(old)).status // 100, 2)
+    backup = place.do("backup", f"http://127.0.0.1:{old.port}", "-", env={"ADMIN_PASSWORD": ADMIN})
+    same(place.read("old/jwt-key")[8:40] in backup, False)
+    place.do("restore", "-", "new", input=backup)
+    same(sorted(os.listdir(place.path("new"))), ["journal", "lock", "manifest", "options", "storage.db"])
+    new = place.node("new")
+    same(new.ask("GET", "/health").json["node_id"] == old.ask("GET", "/health").json["node_id"], False)
+    same([new.ask("GET", path).status for path in ["/notes/key/a", "/open/key/a"]], [401, 200])
+    same(new.ask("GET", "/notes/key/a", None, alice).status, 401)
+    same(new.ask("POST", "/auth/alice", {"secret": "not her secret"}).status, 401)
+    same(new.ask("GET", "/v1/kv/a", None, log_in(new, "alice", "her own secret")).status, 200)
+    same(new.ask("GET", "/notes/key/a", None, key).status, 200)
+    new.drain()
+    # The options survive the backup of a stopped node, and a flag overrides them.
+    same(place.run("backup", "new", "second").returncode, 0)
+    place.do("restore", "second", "third")
+    same(place.node("third").ask("GET", "/notes/key/a").status, 401)
+    same(place.node("new", "--table-read", "public").ask("GET", "/notes/key/a").status, 200)
+
+
+@case
+def a_damaged_or_cut_backup_is_refused_with_the_place(place):
+    node = place.node("old")
+    fill(node, 1)
+    place.back_up(node)
+    same(os.stat(place.path("backup")).st_mode & 0o777, 0o600)
+    whole = place.read("backup")
+    starts = [0, 24]
+    while starts[-1] < len(whole):
+        starts.append(starts[-1] + 12 + int.from_bytes(whole[starts[-1] + 4:starts[-1] + 8], "little"))
+    same(starts.pop(), len(whole))
+
+    def refuses(data, words):
+        refused(place.run("restore", "-", "new", input=data), words)
+        same(os.listdir(place.path("new")), ["lock"])
+
+    for at in [0, 9, 13, 23, 24, 28, starts[3] + 99, len(whole) - 1, *random.sample(range(starts[2] + 8, starts[3]), 3)]:
+        start = max(start for start in starts if start <= at)
+        refuses(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1:], f"at byte {start}:")
+    for at in [23, *starts[1:], starts[3] + 99, len(whole) - 1]:
+        refuses(whole[:at], f"at byte {at}: the backup is truncated")
+    refuses(whole[:starts[3]] + whole[starts[4]:], f"at byte {starts[3]}:")
+    refuses(whole + b"x", f"at byte {len(whole)}: there is extra data")
+    refuses(b"", "not a Needletail backup")
+    place.do("restore", "backup", "new")
+
+
+@case
+def a_restore_does_not_touch_a_directory_that_has_data(place):
+    node = place.node("old")
+    place.back_up(node)
+    refused(place.run("backup", "old", "other"), "a node is running there")
+    with closing(Redis(node)) as redis:
+        redis("SET", "k", "v")
+    refused(place.run("restore", "backup", f"http://127.0.0.1:{node.port}", "--dir", "old"), "without records")
+    node.drain()
+    os.mkdir(place.path("home"))
+    open(place.path("home/letter"), "w").close()
+
+    def state():
+        return sorted((top, name, os.stat(f"{top}/{name}").st_mtime_ns)
+                      for top, folders, files in os.walk(place.folder) for name in folders + files)
+    before = state()
+    for directory in ["old", "home"]:
+        refused(place.run("restore", "backup", directory), "is not empty")
+    same(state(), before)
+
+
+@case
+def a_backup_that_fails_keeps_the_file_of_the_last_one(place):
+    node = place.node("old")
+    place.back_up(node)
+    whole = place.read("backup")
+    refused(place.run("backup", f"http://127.0.0.1:{node.port}", "backup", env={"JWT_SECRET": "x" * 32}), "401")
+    refused(place.run("backup", f"http://127.0.0.1:{node.port}", "/dev/full", "--dir", "old"), "No space left")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        def break_off():
+            with listener.accept()[0] as client:
+                client.recv(65536)
+                client.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + whole[:-1])
+        threading.Thread(target=break_off, daemon=True).start()
+        refused(place.run("backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"), "truncated")
+    same(place.read("backup"), whole)
+    same([name for name in os.listdir(place.folder) if name.startswith("backup")], ["backup"])
+
+
+@case
+def a_restore_follows_no_planted_link(place):
+    place.back_up(place.node("old"))
+    os.mkdir(place.path("home"))
+    open(place.path("home/letter"), "w").close()
+    for number, (name, target) in enumerate([("restore.new", "home"), ("restore.new/journal", "home"), ("lock", "home/made")]):
+        link = place.path(f"new{number}/{name}")
+        os.makedirs(os.path.dirname(link))
+        os.symlink(place.path(target), link)
+        refused(place.run("restore", "backup", f"new{number}"), "is a symbolic link")
+        same(os.listdir(place.path("home")), ["letter"])
+
+
+@case
+def a_backup_replaces_no_link_and_no_file_of_a_node(place):
+    place.node("old").drain()
+    manifest = place.read("old/manifest")
+    os.symlink("old", place.path("alias"))
+    for to in ["old/manifest", "old/journal/backup", "alias/storage.db"]:
+        refused(place.run("backup", "old", to), "inside the node's directory")
+    os.symlink("old/manifest", place.path("link"))
+    refused(place.run("backup", "old", "link"), "- for stdout")
+    same((os.readlink(place.path("link")), place.read("old/manifest")), ("old/manifest", manifest))
+
+
+@case
+def an_interrupted_backup_leaves_no_file(place):
+    try:
+        os.close(os.open(place.folder, os.O_TMPFILE | os.O_WRONLY))
+    except OSError:
+        raise Skipped("this file system has no unnamed files")
+    node = place.node("old")
+    fill(node, 1)
+    whole = place.back_up(node, "-")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(120)
+        words = [binary(), "backup", f"http://127.0.0.1:{listener.getsockname()[1]}", "backup", "--dir", "old"]
+        with subprocess.Popen(words, cwd=place.folder, env={}) as command, listener.accept()[0] as client:
+            client.recv(65536)
+            client.sendall(b"HTTP/1.1 200 OK\r\n\r\n" + whole[:-1])
+
+            def has_written():
+                with suppress(FileNotFoundError):
+                    return any(file.name not in "012" and file.is_file() and file.stat().st_size > 500_000
+                               for file in os.scandir(f"/proc/{command.pid}/fd"))
+            until(has_written, "the backup writes nothing")
+            command.terminate()
+    same([name for name in os.listdir(place.folder) if name.startswith("backup")], [])
+
+
+@case
+def the_commands_say_what_they_did_and_what_to_do_next(place):
+    place.node("old").drain()
+    ended = place.run("backup", "old", "backup")
+    refused(ended, f"backed up {len(place.read('backup'))} bytes to backup", 0)
+    ended = place.run("restore", "backup", "new")
+    refused(ended, "this backup has no options", 0)
+    same(b"users must log in again" in ended.stdout, True)
+    refused(place.run("check", "backup"), "restore checks a backup")
+    refused(place.run("backup", "127.0.0.1:6660", "other"), "needs http://")
+
+
+@case
+def backup_and_restore_say_how_many_files_lack_their_bytes(place):
+    old, new = place.node("old"), place.node("new")
+    ada = log_in(old, "ada", "hers")
+    ids = [old.ask("PUT", f"/file/ada/{name}", b"12345", ada).json["id"] for name in ("gone", "cut", "whole")]
+    os.remove(place.path(f"old/files/{ids[0]}"))
+    os.truncate(place.path(f"old/files/{ids[1]}"), 2)
+    words = "lacks the contents of 2 files"
+    refused(place.run("backup", f"http://127.0.0.1:{old.port}", "backup", "--dir", "old"), words, 3)
+    until(lambda: "backup lacks files" in old.log(), "no warning", old)
+    old.drain()
+    refused(place.run("backup", "old", "other"), words, 3)
+    refused(place.run("restore", "backup", "directory"), words, 3)
+    refused(place.run("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new"), words, 3)
+    for node in new, place.node("directory"):
+        same(node.ask("GET", "/file/ada/whole", token=log_in(node)).body, b"12345")
+
+
+@case
+def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_pending(place):
+    old, new = place.node("old"), place.node("new")
+    admin = log_in(old)
+    same(old.ask("PUT", "/hooks/h", {"url": "http://127.0.0.1:1/", "topics": ["orders/*"]}, admin).status, 201)
+    for path in "/t/key/doc", "/orders/key/1", "/orders/key/2":
+        old.ask("PUT", path, {"value": "text"}, admin)
+    until(lambda: old.ask("GET", "/hooks/h", token=admin).json["owed"] == 2, "the hook has nothing pending", old)
+
+    def has_stored_them():
+        """Pending changes reach the journal up to a quarter of a second after their writes."""
+        before = old.ask("GET", "/metrics").json["log"]["written_bytes"]
+        time.sleep(1)
+        return old.ask("GET", "/metrics").json["log"]["written_bytes"] == before
+    until(has_stored_them, "the node goes on writing", old)
+    for hold in "t/doc&linger=1h", "t/online&linger=1ms":
+        page = place.enter_context(closing(Connection(old)))
+        page.send(request("GET", f"/subscribe?hold={hold}", token=admin))
+        same(page.head().status, 200)
+    until(lambda: old.ask("GET", "/t/key/online").status == 200, "the key is not held", old)
+    place.back_up(old)
+    said = place.do("restore", "backup", f"http://127.0.0.1:{new.port}", "--dir", "new")
+    until(lambda: new.ask("GET", "/t/key/online").status == 404, "a key that nobody holds stays", new)
+    same((new.ask("GET", "/t/key/doc").status, b" 2 pending changes" in said), (200, True))
+
+
+@case
+def after_a_clean_stop_storage_db_has_the_last_write(place):
+    for value in "first", "second":
+        node = place.node("old")
+        node.ask("PUT", "/t/key/k", {"value": value}, log_in(node))
+        node.drain()
+    os.mkdir(place.path("kept"))
+    os.link(place.path("old/storage.db"), place.path("kept/storage.db"))
+    place.do("check", "kept", "--repair", "new")
+    same(place.node("new").ask("GET", "/t/key/k").json["value"], "second")
+
+
+@case
+def only_the_admin_gets_a_backup_and_only_on_loopback_or_over_tls(place):
+    same(place.run("cert").returncode, 0)
+    node = place.node("old", "--tls-cert", place.path("tls/cert.pem"), "--tls-key", place.path("tls/key.pem"))
+    same(node.ask("GET", "/admin/backup").status, 401)
+    same(node.ask("GET", "/admin/backup", None, log_in(node, "alice", "her own secret")).status, 403)
+    same(node.ask("GET", "/admin/backup", None, log_in(node), ["X-Forwarded-For: 192.0.2.1"]).status, 403)
+    refused(place.run("backup", "http://192.0.2.1:6660", "backup", "--dir", "old"), "https://")
+    words = ["backup", f"https://localhost:{node.port}", "backup", "--dir", "old"]
+    refused(place.run(*words), "certificate is refused")
+    place.do(*words, env={"SSL_CERT_FILE": place.path("tls/ca.pem")})
+    place.do("restore", "backup", "new")
+
+
+@case
+def a_slow_reader_gets_its_backup_whole_and_a_vanished_one_frees_the_node(place):
+    node = place.node("old")
+    fill(node, 16)
+    admin = log_in(node)
+
+    def begin():
+        connection = Connection(node, 120)
+        connection.send(request("GET", "/admin/backup", None, admin))
+        head = connection.head()
+        same(head.status, 200)
+        return connection, int(head.headers["content-length"])
+    slow, length = begin()
+    same(node.ask("GET", "/admin/backup", None, admin).status, 409)
+    with closing(Redis(node)) as redis, closing(slow):
+        redis("FLUSHALL")
+        until(lambda: node.ask("POST", "/admin/snapshot", b"", admin).status == 200, "no snapshot", node)
+        place.do("restore", "-", "new", input=slow.take(length))
+    node = place.node("new")
+    with closing(Redis(node)) as redis:
+        same(redis("DBSIZE"), 16 * 256)
+    admin = log_in(node)
+    begin()[0].close()
+    until(lambda: node.ask("GET", "/admin/backup", None, admin).status == 200, "the backup stays in progress", node)
+
+
+@case
+def a_terminal_shows_the_progress_and_gets_no_backup(place):
+    node = place.node("old")
+    screen, terminal = pty.openpty()
+    place.callback(os.close, screen)
+    place.callback(os.close, terminal)
+    words = ["backup", f"http://127.0.0.1:{node.port}", "-", "--dir", "old"]
+    refused(place.run(*words, stdout=terminal), "stdout is a terminal")
+    same(place.run(*words, stderr=terminal).returncode, 0)
+    shown = bytearray()
+    until(lambda: shown.extend(os.read(screen, 4096)) or shown.endswith(b"\n"), "the bar does not end its line")
+    same(b"#] 100% of " in shown, True)
+
+
+@case
+def a_cluster_of_three_comes_back_from_one_backup(place):
+    nodes = one, two, three = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2, 3)]
+    for node in nodes:
+        place.callback(node.kill)
+
+    def grow(first):
+        for node in nodes:
+            if node is not first:
+                node.start(first).wait_ready()
+        eventually(lambda: all(node.hears() == 3 for node in nodes), "the nodes do not hear each other")
+    grow(one.start(None, "--table-read", "admin").wait_ready())
+    admin = log_in(one)
+    log_in(one, "alice", "her own secret")
+    eventually(lambda: one.ask("PUT", "/bank", {"consistency": "strong"}, admin).status == 200, "the table is not strong")
+    one.expect(201, "PUT", "/bank/key/balance", {"value": 1}, admin)
+    writer = Writer(one, "writer")
+    until(lambda: writer.acknowledged > 20, "the writer does not write", one)
+    three.expect(201, "PUT", "/bank/key/balance", {"value": 2}, admin)
+    acknowledged = writer.acknowledged
+    place.back_up(two)
+    writer.stop()
+
+    together(Member.wipe, nodes)
+    place.do("restore", "backup", three.directory)
+    grow(three.start().wait_ready())
+    admin = log_in(one)
+    for value, node in enumerate(nodes, 2):
+        writer.check_acknowledged(node, acknowledged)
+        node.expect(401, "GET", "/bank/key/balance")
+        node.expect(401, "POST", "/auth/alice", {"secret": "not her secret"})
+        same(node.expect(200, "GET", "/bank/key/balance", None, admin).json["value"], value)
+        node.expect(201, "PUT", "/bank/key/balance", {"value": value + 1}, admin)
+    same(two.expect(200, "GET", "/bank", None, admin).json["consistency"], "strong")
+
+
+@case
+def a_member_that_lacks_records_gives_no_backup_and_a_refused_one_warns(place):
+    one, two = [Member(n, [binary(), "--engine", engine()], place.folder) for n in (1, 2)]
+    place.callback(one.kill)
+    place.callback(two.kill)
+    two.start(one.start().wait_ready()).wait_ready()
+    one.drain()
+    path = os.path.join(one.directory, "cluster")
+    saved = place.read(path)
+
+    def back_up_with(contents):
+        with open(path, "wb") as file:
+            file.write(contents)
+        return place.run("backup", one.directory, "backup")
+    # ClusterFile.packed has the layout: three fields with a length, each followed by fixed ones, and then isNew.
+    at = 8
+    for fixed in [1, 0, 12]:
+        at += 4 + int.from_bytes(saved[at:at + 4], "little") + fixed
+    refused(back_up_with(saved[:at] + b"\1" + saved[at + 1:]), "has not received all records")
+    refused(back_up_with(saved[:-5] + b"\3\0\0\0why" + saved[-1:]), "may be out of date", 0)
+
+
+@case(mode="memory")
+def a_backup_takes_little_memory(place):
+    """Compares the peak of resident memory during a backup with the memory before it."""
+    mib = options.memory
+    node = place.node("old", "--max-memory", f"{2 * mib}MiB", "--snapshot-after", f"{2 * mib}MiB", "--fsync", "no")
+    fill(node, mib)
+
+    def resident(pid, field):
+        with open(f"/proc/{pid}/status") as status:
+            return int(re.search(field + r":\s+(\d+) kB", status.read())[1]) * 1024
+
+    def peak_of(*words):
+        peak = 0
+        with subprocess.Popen([binary(), *words], cwd=place.folder, stdout=subprocess.DEVNULL) as command:
+            while command.poll() is None:
+                with suppress(OSError, TypeError):
+                    peak = resident(command.pid, "VmHWM")
+                time.sleep(0.02)
+        same(command.returncode, 0)
+        return peak
+    # The node gives the buffers of the filling back within seconds. They would hide what the backup takes.
+    time.sleep(5)
+    with open(f"/proc/{node.process.pid}/clear_refs", "w") as peaks:
+        peaks.write("5")
+    before, began = resident(node.process.pid, "VmRSS"), time.monotonic()
+    client = peak_of("backup", f"http://127.0.0.1:{node.port}", "backup", "--dir", "old")
+    further, seconds = resident(node.process.pid, "VmHWM") - before, time.monotonic() - began
+    node.kill()
+    restore = peak_of("restore", "backup", "new")
+    print(f"a backup of {os.path.getsize(place.path('backup')) / 1e6:.0f} MB in {seconds:.1f} s: the node took "
+          f"{further / 1e6:.1f} MB more; in all, backup took {client / 1e6:.1f} MB and restore {restore / 1e6:.1f} MB")
+    if max(further, client) >= FURTHER_MEMORY_MAX:
+        raise Failure(f"a backup may take {FURTHER_MEMORY_MAX / 1e6:.0f} MB")
+
+
+option("--memory", type=int, metavar="MIB")
+main(Place)

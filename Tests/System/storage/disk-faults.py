@@ -1,0 +1,631 @@
+#!/usr/bin/env python3
+"""A node on disks that fill up, fail, go read-only, vanish, or lose their power.
+
+Real file systems on small loop mounts and tmpfs, where root runs this. Failing calls come from a preloaded library,
+harness/disk_faults.c.
+"""
+import errno
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, suppress
+from functools import cache
+
+sys.path[0] += "/.."
+from cluster.strong import STRONG, Strong, make_strong
+from harness import Failure, until
+from harness.faults import Faults
+from harness.http1 import Connection, request
+from harness.members import ADMIN
+from harness.node import Node
+from harness.resp import encoded
+from harness.run import binary, case, main, need, option, options
+from harness.small_disk import Mount, shell
+
+FULL = "The disk is full: writes are refused until there is space"
+FAILED = "The disk failed: writes are refused until the node is restarted"
+PAD = "x" * 8000
+# How late the sync of each second may be on a machine that does nothing else.
+SYNC_LATE_S = 0.6
+
+
+class Client:
+    """One user's writes, and what became of them: `acknowledged` is key → value."""
+
+    def __init__(self, node, name="alice"):
+        self.name = name
+        self.acknowledged = {}
+        self.count = 0
+        self.move_to(node)
+
+    def move_to(self, node):
+        self.node = node
+        self.connection = Connection(node)
+        self.token = self.connection.token(self.name, "the secret of " + self.name)
+
+    def reconnect(self):
+        self.connection.close()
+        self.connection = Connection(self.node)
+
+    def put(self, value=None):
+        """The answer, or None where the connection was closed instead of one."""
+        self.count += 1
+        key = f"{self.name}-{self.count}"
+        value = PAD if value is None else value
+        try:
+            answer = self.connection.ask("PUT", f"/t/key/{key}", {"value": value}, self.token)
+        except ConnectionError:
+            self.reconnect()
+            return None
+        if answer.status == 201:
+            self.acknowledged[key] = value
+        return answer
+
+    def put_until_refused(self, value=None, seconds=60):
+        """Writes until one is not acknowledged; answers what it was told (None: nothing)."""
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            answer = self.put(value)
+            if answer is None or answer.status != 201:
+                return answer
+        raise Failure("no write was refused")
+
+    def expect_refused(self, sentence):
+        answer = self.put()
+        if answer is None or answer.status != 503 or answer.json["error"] != sentence:
+            raise Failure(f"a write was answered {answer}, not 503 {sentence!r}")
+
+    def until_accepted(self):
+        until(lambda: (answer := self.put()) and answer.status == 201,
+              "writes are not accepted again", self.node, seconds=10, pause=0.05)
+
+    def verify(self, node=None):
+        """Everything acknowledged is there."""
+        if node:
+            self.move_to(node)
+        answer = self.connection.ask("GET", "/t/store")
+        found = answer.json if answer.status == 200 else {}
+        for key, value in self.acknowledged.items():
+            if key not in found:
+                raise Failure(f"{key} was acknowledged, and is gone ({len(self.acknowledged)} "
+                              f"acknowledged, {len(found)} there)")
+            if found[key]["value"] != value:
+                raise Failure(f"{key} is not what was acknowledged")
+
+
+def ask(client, *words):
+    """The first line of the reply to a Redis command."""
+    client.send(encoded(*words))
+    return client.line().decode()
+
+
+def expect_ready(node, status, word=""):
+    connection = Connection(node)
+    until(lambda: (answer := connection.ask("GET", "/ready")).status == status
+          and word in answer.body.decode(), f"/ready is not {status} {word}", node, seconds=10)
+    connection.close()
+
+
+def expect_log(node, event, shards=1):
+    """Once for each shard that it concerns, and no more."""
+    found = node.log().count(event)
+    if not 1 <= found <= shards:
+        raise Failure(f"the log says {event!r} {found} times:\n{node.log()}")
+
+
+class Scene(ExitStack):
+    def __init__(self, work):
+        super().__init__()
+        self.work = work
+        need(can_mount(), "root, and a machine that lets it mount")
+
+    def mount(self, kind, megabytes):
+        mount = Mount(self.work, kind, megabytes)
+        self.callback(mount.unmount)
+        return mount
+
+    def node(self, directory, *options, env=None, shards=1):
+        return self.enter_context(Node(binary(), directory, *options, env=env, shards=shards, log=self.work + "/node.log")).wait_ready()
+
+    def restarted(self, directory, *clients, shards=1, **other):
+        """The directory after a kill: everything acknowledged is there, and writes are taken."""
+        node = self.node(directory, shards=shards, **other)
+        for client in clients:
+            client.verify(node)
+            client.until_accepted()
+        return node
+
+
+# Full.
+
+def fills_up(s, kind, level):
+    mount = s.mount(kind, 24)
+    directory = mount.path + "/data"
+    node = s.node(directory, "--fsync", level)
+    alice = Client(node)
+    for _ in range(20):
+        if alice.put().status != 201:
+            raise Failure("a write was refused on an empty disk")
+    mount.fill()
+    answer = alice.put_until_refused()
+    if answer is None or answer.status != 503 or answer.json["error"] != FULL:
+        raise Failure(f"on a full disk a write is answered {answer}")
+    alice.expect_refused(FULL)
+    alice.verify()
+    expect_ready(node, 503, "full")
+    expect_log(node, " disk full ")
+    mount.free()
+    alice.until_accepted()
+    expect_ready(node, 200)
+    expect_log(node, " disk takes writes again")
+    for _ in range(300):
+        alice.put()
+    node.kill()
+    node = s.restarted(directory, alice)
+    # Once more, and killed while it is full.
+    mount.fill()
+    alice.put_until_refused()
+    node.kill()
+    mount.free()
+    s.restarted(directory, alice).drain()
+
+
+@case
+def a_full_tmpfs_refuses_writes_until_there_is_space(s):
+    fills_up(s, "tmpfs", "everysec")
+
+
+@case
+def a_full_ext4_refuses_writes_until_there_is_space(s):
+    fills_up(s, "ext4", "everysec")
+
+
+@case
+def a_full_ext4_refuses_writes_until_there_is_space_with_fsync_always(s):
+    fills_up(s, "ext4", "always")
+
+
+@case
+def a_full_disk_leaves_no_key_under_two_names(s):
+    """RENAME to another shard: that one's log may have room when the key's own has none."""
+    mount = s.mount("ext4", 48)
+    node = s.node(os.path.join(mount.path, "data"), shards=2)
+    clients = [Connection(node) for _ in range(4)]
+    tags = "abcdefgh"
+    for number in range(len(tags) * len(clients)):
+        for tag in tags:
+            ask(clients[0], "SET", f"{{{tag}}}{number}", "v")
+    mount.fill()
+    for size in (100_000, 1_000, 1):
+        while ask(clients[0], "SET", "{a}pad", "x" * size) == "+OK":
+            pass
+    refused = 0
+    for place, tag in enumerate(tags):
+        for number, client in enumerate(clients, place * len(clients)):
+            old, new = f"{{a}}{number}", f"{{{tag}}}new{number}"
+            answer = ask(client, "RENAME", old, new)
+            there = [ask(client, "EXISTS", key) for key in (old, new)]
+            if there != ([":0", ":1"] if answer == "+OK" else [":1", ":0"]):
+                raise Failure(f"RENAME is answered {answer}; old and new: {there}")
+            refused += answer != "+OK"
+    if refused == 0:
+        raise Failure("the disk was not full")
+
+
+@case
+def a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
+    """Another client's EXEC takes the last bytes of the log between two steps of the copy."""
+    mount = s.mount("tmpfs", 64)
+    node = s.node(os.path.join(mount.path, "data"), "--snapshot-after", "1GiB")
+    copier, other = Connection(node), Connection(node)
+    for _ in range(24):
+        ask(copier, "RPUSH", "list", *["e" * 1000] * 500)
+    ask(other, "MULTI")
+    for size in [1 << 20] * 56 + [1 << bits for bits in range(19, 0, -1) for _ in range(4)]:
+        ask(other, "SET", "pad", "x" * size)
+    target = "t" * 200
+    copier.send(encoded("COPY", "list", target))
+    time.sleep(0.002)
+    other.send(encoded("EXEC"))
+    answer, length = copier.line().decode(), ask(copier, "LLEN", target)
+    if length != (":12000" if answer == ":1" else ":0"):
+        raise Failure(f"COPY is answered {answer}, and LLEN of its target {length}")
+
+
+@case
+def a_start_on_a_full_disk_says_so(s):
+    mount = s.mount("ext4", 8)
+    mount.fill()
+    node = s.enter_context(Node(binary(), mount.path + "/data", log=s.work + "/node.log"))
+    code = node.process.wait(30)
+    line = node.log().strip().split("\n")[-1]
+    if code != 1 or "No space left" not in line:
+        raise Failure(f"ended with {code}: {line}")
+
+
+@case
+def a_used_up_quota_is_like_a_full_disk(s):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    node = s.node(directory, env=faults.environment)
+    alice = Client(node)
+    faults.arm("allocate", errno.EDQUOT)
+    answer = alice.put_until_refused()
+    if answer is None or answer.status != 503 or answer.json["error"] != FULL:
+        raise Failure(f"over quota a write is answered {answer}")
+    expect_ready(node, 503, "full")
+    faults.disarm("allocate")
+    alice.until_accepted()
+    node.kill()
+    s.restarted(directory, alice).drain()
+
+
+@case
+def a_write_that_finds_no_space_is_not_acknowledged_and_lost_nothing(s):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    node = s.node(directory, env=faults.environment, shards=2)
+    alice = Client(node)
+    for _ in range(10):
+        alice.put()
+    faults.arm("pwrite", errno.ENOSPC)
+    answer = alice.put_until_refused()
+    if answer is not None and answer.status != 503:
+        raise Failure(f"a write without space was answered {answer}")
+    until(lambda: "full" in Connection(node).ask("GET", "/ready").body.decode(),
+          "/ready does not say that the disk is full", node)
+    alice.verify()
+    faults.disarm("pwrite")
+    alice.until_accepted()
+    for _ in range(20):
+        alice.put()
+    node.kill()
+    s.restarted(directory, alice, shards=2).drain()
+
+
+# Failing.
+
+def fails(s, call, code, level, shards=2):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    node = s.node(directory, "--fsync", level, env=faults.environment, shards=shards)
+    alice, bob = Client(node), Client(node, "bob")
+    # Small ones: the log does not come to need another segment.
+    for _ in range(30):
+        alice.put("small")
+        bob.put("small")
+    stop = threading.Event()
+    strange = []
+
+    def write():
+        while not stop.is_set():
+            answer = bob.put("small")
+            if answer is not None and answer.status not in (201, 503):
+                strange.append(answer)
+    thread = threading.Thread(target=write)
+    thread.start()
+    faults.arm(call, code, nth=7)
+    expect_ready(node, 503, "failed")
+    until(lambda: faults.hits(call) > 0, "no call failed")
+    stop.set()
+    thread.join(30)
+    if thread.is_alive():
+        raise Failure("a client whose write the disk did not take was never told")
+    if strange:
+        raise Failure(f"a write was answered {strange[0]}")
+    faults.disarm(call)
+    # A shard whose disk has not failed goes on; the one that failed does not.
+    refused = 0
+    end = time.monotonic() + 2.5
+    while time.monotonic() < end:
+        answer = alice.put("small")
+        if answer is None:
+            raise Failure("a connection was closed instead of an answer")
+        if answer.status == 503:
+            refused += 1
+            if answer.json["error"] != FAILED:
+                raise Failure(f"a write was refused with {answer}")
+        time.sleep(0.005)
+    if refused == 0:
+        raise Failure("writes are taken again without a restart")
+    expect_ready(node, 503, "failed")
+    expect_log(node, " disk failed ", shards)
+    if Connection(node).ask("GET", "/t/key/alice-1").status != 200:
+        raise Failure("reads don't go on")
+    node.kill()
+    s.restarted(directory, alice, bob, shards=shards).drain()
+
+
+@case
+def a_failed_sync_ends_writes_until_a_restart_with_fsync_always(s):
+    fails(s, "sync", errno.EIO, "always")
+
+
+@case
+def a_failed_sync_ends_writes_until_a_restart(s):
+    fails(s, "sync", errno.EIO, "everysec")
+
+
+@case
+def a_failed_write_ends_writes_until_a_restart(s):
+    fails(s, "pwrite", errno.EIO, "everysec")
+
+
+@case
+def a_failed_write_ends_writes_until_a_restart_with_fsync_always(s):
+    fails(s, "pwrite", errno.EIO, "always", shards=1)
+
+
+@case
+def a_failed_sync_gives_no_account(s):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    node = s.node(directory, env=faults.environment)
+    faults.arm("sync", errno.EIO)
+    connection = Connection(node)
+    try:
+        answer = connection.ask("POST", "/auth/alice", {"secret": "alice's"})
+        if answer.status != 503:
+            raise Failure(f"an account that is not on the disk was answered {answer}")
+    except ConnectionError:
+        pass
+    node.kill()
+    node = s.node(directory)
+    Connection(node).expect(200, "POST", "/auth/alice", {"secret": "another's"}) \
+        if Connection(node).ask("POST", "/auth/alice", {"secret": "alice's"}).status != 200 \
+        else None
+    node.drain()
+
+
+@case
+def a_snapshot_of_a_log_that_failed_is_not_taken(s):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    admin = {"ADMIN_PASSWORD": "the operator's"}
+    node = s.node(directory, env={**faults.environment, **admin})
+    alice = Client(node)
+    token = alice.connection.token("admin", "the operator's")
+    for _ in range(5):
+        alice.put("small")
+    faults.arm("pwrite", errno.EIO)
+    alice.put("small")
+    expect_ready(node, 503, "failed")
+    faults.disarm("pwrite")
+    answer = alice.connection.ask("POST", "/admin/snapshot", b"", token)
+    if answer.status != 503:
+        raise Failure(f"a snapshot of a failed log was answered {answer}")
+    node.kill()
+    s.restarted(directory, alice).drain()
+
+
+@case
+def short_writes_are_gone_on_with(s):
+    faults = Faults(s.work)
+    directory = s.work + "/data"
+    node = s.node(directory, env=faults.environment)
+    faults.arm("pwrite", 0)
+    alice = Client(node)
+    for _ in range(200):
+        if alice.put().status != 201:
+            raise Failure("a write was refused")
+    if faults.hits("pwrite") == 0:
+        raise Failure("no write was short")
+    node.kill()
+    s.restarted(directory, alice).drain()
+
+
+@case
+def a_file_system_that_goes_read_only_ends_writes(s):
+    mount = s.mount("ext4", 24)
+    directory = mount.path + "/data"
+    node = s.node(directory)
+    alice = Client(node)
+    for _ in range(20):
+        alice.put()
+    device = os.path.basename(subprocess.check_output(
+        ["findmnt", "-n", "-o", "SOURCE", mount.path], text=True).strip())
+    with open(f"/sys/fs/ext4/{device}/trigger_fs_error", "w") as file:
+        file.write("a test")
+    answer = alice.put_until_refused()
+    if answer is not None and answer.status != 503:
+        raise Failure(f"on a read-only disk a write is answered {answer}")
+    expect_ready(node, 503)
+    alice.verify()
+    node.kill()
+    mount.unmount()
+    subprocess.run(["e2fsck", "-fy", mount.image], stdout=subprocess.DEVNULL,
+                   stderr=subprocess.DEVNULL)
+    mount.mount()
+    # Nothing before the last sync is gone; what the error took after it may be.
+    node = s.node(directory)
+    if Connection(node).ask("GET", "/t/key/alice-1").status == 500:
+        raise Failure("reads fail")
+    node.drain()
+
+
+@case
+def a_read_only_directory_refuses_the_start(s):
+    mount = s.mount("ext4", 24)
+    directory = mount.path + "/data"
+    s.node(directory).drain()
+    shell("mount", "-o", "remount,ro", mount.path)
+    node = s.enter_context(Node(binary(), directory, log=s.work + "/node.log"))
+    code = node.process.wait(30)
+    line = node.log().strip().split("\n")[-1]
+    if code != 1 or "Read-only file system" not in line:
+        raise Failure(f"ended with {code}: {line}")
+
+
+# Gone.
+
+def deleted(s, level):
+    directory = s.work + "/data"
+    node = s.node(directory, "--fsync", level)
+    alice = Client(node)
+    for _ in range(20):
+        alice.put("small")
+    shutil.rmtree(directory)
+    answer = alice.put_until_refused("small", seconds=20)
+    if answer is not None and answer.status != 503:
+        raise Failure(f"without its directory a write is answered {answer}")
+    expect_ready(node, 503)
+    # That a new segment can't be made may be found out first; the next sync ends it for good.
+    until(lambda: (answer := alice.put()) and answer.status == 503
+          and answer.json["error"] == FAILED,
+          "writes are not refused for good", node, seconds=10, pause=0.05)
+    alice.verify()
+    node.kill()
+
+
+@case
+def a_deleted_directory_ends_writes(s):
+    deleted(s, "everysec")
+
+
+@case
+def a_deleted_directory_ends_writes_with_fsync_always(s):
+    deleted(s, "always")
+
+
+@case
+def a_moved_directory_goes_on(s):
+    directory = s.work + "/data"
+    node = s.node(directory)
+    alice = Client(node)
+    alice.put()
+    os.rename(directory, directory + "-moved")
+    for _ in range(200):
+        if alice.put().status != 201:
+            raise Failure("a write was refused")
+    expect_ready(node, 200)
+    node.kill()
+    s.restarted(directory + "-moved", alice).drain()
+
+
+# Without power.
+
+def loses_power(s, level, shards):
+    mount = s.mount("ext4", 96)
+    directory = mount.path + "/data"
+    lost, total, power_cuts = 0, 0, 1 if options.brief else 6
+    for number in range(power_cuts):
+        node = s.node(directory, "--fsync", level, shards=shards)
+        clients = [Load(node, f"round{number}-{place}") for place in range(4)]
+        for client in clients:
+            client.start()
+        until(lambda: sum(len(client.times) for client in clients) >= 300, "no writes",
+              node, seconds=60)
+        time.sleep(0.5 if level == "always" else 1.3 + 0.3 * number)
+        cut = time.monotonic()
+        mount.cut_power()
+        node.kill()
+        for client in clients:
+            client.join(30)
+        mount.unmount()
+        mount.mount()
+        node = s.node(directory, shards=shards)
+        for client in clients:
+            total += len(client.times)
+            lost += client.verify(node, cut, level)
+        node.drain()
+    print(f"    --fsync {level}, {shards} shards: {power_cuts} power cuts, {total} "
+          f"acknowledged, {lost} of them lost")
+
+
+@case
+def a_power_cut_loses_nothing_acknowledged_with_fsync_always(s):
+    loses_power(s, "always", 2)
+
+
+@case
+def a_power_cut_loses_no_strong_write(s):
+    mount = s.mount("ext4", 96)
+    def start():
+        return s.node(mount.path + "/data", "--fsync", "no", env={"ADMIN_PASSWORD": ADMIN}, shards=2)
+    node = start()
+    http = Connection(node)
+    admin = make_strong(http)
+    for value, (table, keys, write) in enumerate([
+            ("db9", "ab", lambda: Strong(node).pipeline(("SET", "a", value), ("SET", "b", value))),
+            ("db9", "abcd", lambda: Strong(node)("MSET", *[word for key in keys for word in [key, value]])),
+            *[("db9", key, lambda: Strong(node)("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, keys, value))
+              for key in "abcd"],
+            ("db9", "abcd", lambda: http.expect(200, "POST", "/db9/store", dict.fromkeys(keys, value), admin)),
+            ("t", "abcd", lambda: http.expect(200, "POST", "/t/store", dict.fromkeys(keys, value), admin, STRONG))]):
+        write()
+        mount.cut_power()
+        node.kill()
+        mount.unmount()
+        mount.mount()
+        node = start()
+        http = Connection(node)
+        for key in keys:
+            if str(http.ask("GET", f"/{table}/key/{key}").json.get("value")) != str(value):
+                raise Failure(f"write {value} of {key} is gone")
+
+
+@case
+def a_power_cut_loses_at_most_the_last_second(s):
+    loses_power(s, "everysec", 2)
+
+
+@case
+def a_power_cut_without_syncs_leaves_a_directory_that_starts(s):
+    loses_power(s, "no", 2)
+
+
+class Load(threading.Thread):
+    """Counts one key up, as fast as it is acknowledged, and remembers when each was."""
+
+    def __init__(self, node, name):
+        super().__init__(daemon=True)
+        self.name_of_key = name
+        self.client = Client(node, "loader")
+        # Sends of each number, and when its acknowledgement came.
+        self.times = []
+        self.sent = 0
+
+    def run(self):
+        path = f"/t/key/{self.name_of_key}"
+        connection, token = self.client.connection, self.client.token
+        try:
+            while True:
+                self.sent += 1
+                connection.send(request("PUT", path, {"value": [self.sent, PAD[:500]]}, token))
+                if connection.read().status != 201:
+                    return
+                self.times.append(time.monotonic())
+        except OSError:
+            pass
+
+    def verify(self, node, cut, level):
+        """How many acknowledged numbers are gone; a failure where they must not be."""
+        answer = Connection(node).ask("GET", f"/t/key/{self.name_of_key}")
+        found = answer.json["value"][0] if answer.status == 200 else 0
+        if found > self.sent:
+            raise Failure(f"{self.name_of_key} is {found}, and only {self.sent} were sent")
+        lost = max(0, len(self.times) - found)
+        if lost and level == "always":
+            raise Failure(f"{lost} acknowledged writes of {self.name_of_key} are gone")
+        if lost and level == "everysec":
+            age = cut - self.times[found]
+            # On a busy machine a sync is as late as everything else in this run.
+            pause = max(after - before for before, after in zip(self.times, self.times[1:] + [cut]))
+            if age > 1 + SYNC_LATE_S + 2 * pause:
+                raise Failure(f"a write acknowledged {age:.2f} s before the cut is gone")
+        return lost
+
+
+@cache
+def can_mount():
+    with suppress(OSError, subprocess.CalledProcessError), tempfile.TemporaryDirectory() as work:
+        Mount(work, "ext4", 8).unmount()
+        return True
+
+
+option("--brief", action="store_true", help="one power cut in a test instead of six")
+main(Scene)

@@ -1,0 +1,745 @@
+"""Needletail's client for Python: records, logs, files and live updates.
+
+    from needletail import Client
+
+    client = Client("http://127.0.0.1:6660", token)
+    client.put("flights", "LH454", {"gate": "B44"})
+    for change in client.watch("flights"):
+        print(change["key"], change.get("value"))
+
+It needs httpx. It is one file, so that every node can serve it as /assets/needletail.py.
+`Client` and `AsyncClient` only do the I/O. They share what is above them: requests, retries and the state of a stream.
+"""
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import inspect
+import json
+import os
+import random
+import secrets
+import ssl
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping
+from contextlib import aclosing, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, BinaryIO, Generic, Literal, TypedDict, TypeVar, cast
+from urllib.parse import quote, urlencode
+
+import httpx
+
+__all__ = ["AsyncClient", "Change", "Client", "Entry", "File", "Record", "Refused", "Rule", "sign_token"]
+
+Rule = Literal["public", "authenticated", "owner", "granted", "admin"]
+_T = TypeVar("_T")
+_Client = TypeVar("_Client", bound="Client")
+_AsyncClient = TypeVar("_AsyncClient", bound="AsyncClient")
+
+_LOCAL_NODE = "http://127.0.0.1:6660"
+_PIECE_BYTES = 1 << 16
+# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each stream takes one.
+_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
+
+
+class _Record(TypedDict):
+    value: Any
+    version: int
+    #: Milliseconds since 1970.
+    timestamp: int
+    owner: str | None
+
+
+class Record(_Record, total=False):
+    expires_at: int
+    type: str
+    encoding: Literal["base64"]
+
+
+class _Change(TypedDict):
+    event: Literal["Updated", "Deleted", "Expired", "Evicted", "Published", "Appended", "Closed"]
+    table: str
+    key: str
+
+
+class Change(_Change, total=False):
+    #: The record, so what you stored is `change["value"]["value"]`. For `Appended` it is the entry.
+    value: Any
+    #: What was changed in a hash, a set or a sorted set.
+    changes: dict[str, Any]
+    version: int
+    offset: str
+    #: The record was there before the watch began.
+    initial: bool
+
+
+class Entry(_Change):
+    value: Any
+    #: The place after this entry. Pass it as `start` to go on there.
+    offset: str
+
+
+class File(TypedDict):
+    name: str
+    size: int
+    type: str
+    time: int
+    sha256: str
+    id: str
+
+
+class Refused(Exception):
+    """An error reply. Its text is the node's sentence."""
+
+    def __init__(self, message: str, status: int = 0, record: Record | None = None, retry_after: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        #: The present record, if a condition did not hold.
+        self.record = record
+        #: The seconds of `Retry-After`.
+        self.retry_after = retry_after
+
+
+def sign_token(
+    secret: str, sub: str | int, *, read: list[str] | None = None, write: list[str] | None = None,
+    sid: str | None = None, role: Literal["backend", "admin"] | None = None, seconds: int = 3600,
+) -> str:
+    """A token for the user `sub`, signed with the node's JWT_SECRET.
+
+    `read` and `write` list topics. `sid` names one sign-in, so that `revoke` can end it and leave the user's others.
+    """
+    if str(sub).endswith("*"):
+        raise ValueError(f"the topics of the user {sub!r} would open those of others: name users by their ids")
+    now = int(time.time())
+    claims = {"sub": str(sub), "iat": now, "exp": now + seconds, "read": read, "write": write, "sid": sid, "needletail": role}
+    text = b".".join(_base64(_json(part)) for part in [{"alg": "HS256", "typ": "JWT"}, _given(claims)])
+    return (text + b"." + _base64(hmac.digest(secret.encode(), text, "sha256"))).decode()
+
+
+def _base64(data: bytes) -> bytes:
+    return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+
+def _json(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
+
+
+def _given(fields: Mapping[str, object]) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+# --- Requests ---
+
+
+def _path(*segments: str, **query: object) -> str:
+    # httpx would resolve "." and "..", and so reach another route.
+    path = "".join("/" + (part.replace(".", "%2E") if part in (".", "..") else quote(str(part), safe="")) for part in segments)
+    return path + ("?" + urlencode(given, quote_via=quote) if (given := _given(query)) else "")
+
+
+@dataclass
+class _Call:
+    method: str
+    path: str
+    #: Bytes and files are sent as they are, None as nothing, and all else as JSON.
+    body: object = None
+    headers: Mapping[str, str] = field(default_factory=dict)
+    #: Whether it does no harm if the node executes it twice.
+    is_repeatable: bool = False
+    #: Whether 404 is an ordinary answer.
+    may_be_absent: bool = False
+
+    def build(
+        self, http: httpx.Client | httpx.AsyncClient, token: str | None,
+        read: Callable[[Path], Iterator[bytes] | AsyncIterator[bytes]], timeout: float | None = None,
+    ) -> httpx.Request:
+        headers = httpx.Headers()
+        content: bytes | Iterator[bytes] | AsyncIterator[bytes] | None
+        if isinstance(self.body, Path):
+            content, headers["Content-Length"] = read(self.body), str(self.body.stat().st_size)
+        elif self.body is None or isinstance(self.body, bytes):
+            content = self.body
+        else:
+            content, headers["Content-Type"] = _json(self.body), "application/json"
+        if token:
+            headers.update({"X-API-Key": token} if token.startswith("ntl_") else {"Authorization": "Bearer " + token})
+        headers.update(self.headers)
+        return http.build_request(self.method, self.path, content=content, headers=headers, timeout=timeout or http.timeout)
+
+
+def _get(table: str, key: str, **query: object) -> _Call:
+    return _Call("GET", _path(table, "key", key, **query), is_repeatable=True, may_be_absent=True)
+
+
+def _put(table: str, key: str, value: object, ttl: str | None, if_version: int | None) -> _Call:
+    condition = {} if if_version is None else {"If-Match": f'"{if_version}"'} if if_version else {"If-None-Match": "*"}
+    return _Call("PUT", _path(table, "key", key, ttl=ttl), {"value": value}, condition, is_repeatable=not condition)
+
+
+def _delete(table: str, key: str) -> _Call:
+    return _Call("DELETE", _path(table, "key", key), is_repeatable=True, may_be_absent=True)
+
+
+def _append(table: str, key: str, value: object, keep: int | None, keep_for: str | None, ttl: str | None) -> _Call:
+    return _Call("POST", _path(table, "append", key, keep=keep, keep_for=keep_for, ttl=ttl), {"value": value})
+
+
+def _create_log(table: str, key: str, idle_seconds: int | None) -> _Call:
+    headers = {} if idle_seconds is None else {"Stream-TTL": str(idle_seconds)}
+    return _Call("PUT", _path(table, "log", key), [], headers, is_repeatable=True)
+
+
+def _close_log(table: str, key: str) -> _Call:
+    return _Call("POST", _path(table, "log", key), headers={"Stream-Closed": "true"}, is_repeatable=True)
+
+
+def _set_rules(table: str, read: Rule | None, write: Rule | None) -> _Call:
+    return _Call("PUT", _path(table), _given({"read": read, "write": write}), is_repeatable=True)
+
+
+def _revoke(sub: str | int, sid: str | None, iss: str | None, keep: str | None) -> _Call:
+    return _Call("POST", "/token/revoke", _given({"sub": str(sub), "sid": sid, "iss": iss, "keep": keep}), is_repeatable=True)
+
+
+def _upload(path: str, content: bytes | os.PathLike[str], content_type: str | None, ttl: str | None) -> _Call:
+    body = content if isinstance(content, bytes) else Path(content)
+    headers = {"Content-Type": content_type} if content_type else {}
+    return _Call("PUT", _path("file", *path.split("/"), ttl=ttl), body, headers, is_repeatable=True)
+
+
+def _download(path: str) -> _Call:
+    return _Call("GET", _path("file", *path.split("/")), is_repeatable=True)
+
+
+def _watch_path(table: str, key: str | None, prefix: str | None) -> str:
+    return _path(table, "subscribe", key=key, prefix=prefix or None)
+
+
+def _pieces(path: Path) -> Generator[bytes, None, None]:
+    with path.open("rb") as file:
+        while piece := file.read(_PIECE_BYTES):
+            yield piece
+
+
+async def _pieces_in_thread(path: Path) -> AsyncIterator[bytes]:
+    with path.open("rb") as file:
+        while piece := await asyncio.to_thread(file.read, _PIECE_BYTES):
+            yield piece
+
+
+@contextmanager
+def _replacing(path: Path) -> Iterator[BinaryIO]:
+    """A download that breaks off leaves the old file."""
+    part = path.with_name(f".{secrets.token_hex(8)}.part")
+    try:
+        with part.open("xb") as file:
+            yield file
+        part.replace(path)
+    finally:
+        part.unlink(missing_ok=True)
+
+
+# --- Replies and retries ---
+
+
+def _content(reply: httpx.Response) -> Any:
+    if not reply.is_success or not reply.content:
+        return None
+    return reply.json() if reply.headers.get("Content-Type", "").startswith("application/json") else reply.content
+
+
+def _refusal(reply: httpx.Response) -> Refused:
+    try:
+        said = dict(reply.json())
+    except (ValueError, TypeError):  # a proxy's page
+        said = {}
+    wait = reply.headers.get("Retry-After", "")
+    return Refused(
+        said.get("error", f"HTTP status {reply.status_code}"), reply.status_code,
+        cast(Record, said) if "version" in said else None, int(wait) if wait.isdecimal() else None)
+
+
+def _was_not_executed(call: _Call, error: Exception) -> bool:
+    if not isinstance(error, Refused):
+        return isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout))
+    if error.status == 503 and "may still take effect" not in str(error):
+        # The node sends Retry-After when it does not admit a request, and when another node has not confirmed it.
+        # Durable Streams has it on every 503.
+        is_not_admitted = error.retry_after is not None and call.path.split("/")[2:3] != ["log"]
+        return is_not_admitted or "nothing was changed" in str(error)
+    return error.status == 429
+
+
+class _Retries:
+    def __init__(self, call: _Call, seconds: float) -> None:
+        self.call, self.deadline, self.tries = call, time.monotonic() + seconds, 0
+
+    def pause_after(self, error: Exception) -> float:
+        """The seconds until the next try. Raises the error if there is none."""
+        may_pass = not isinstance(error, Refused) or error.status in (408, 502, 503, 504)
+        if _is_permanent(error) or not (_was_not_executed(self.call, error) or self.call.is_repeatable and may_pass):
+            raise error
+        pause = _retry_after(error) + random.uniform(0.05, 0.1) * min(20, 1 << self.tries)
+        self.tries += 1
+        if time.monotonic() + pause > self.deadline:
+            raise error
+        return pause
+
+
+def _retry_after(error: Exception | None) -> int:
+    return error.retry_after or 0 if isinstance(error, Refused) else 0
+
+
+def _is_permanent(error: Exception) -> bool:
+    """Whether the client's own settings are wrong, so that waiting would only hide it."""
+    return isinstance(error, (httpx.UnsupportedProtocol, httpx.LocalProtocolError)) or "CERTIFICATE_VERIFY_FAILED" in str(error)
+
+
+# --- Streams ---
+
+
+class _Stream(Generic[_T]):
+    """Server-Sent Events over one connection after another. Bytes go in, and what the caller gets comes out."""
+
+    def __init__(self) -> None:
+        self.tries = 0
+        self.is_over = False
+        self.begin(is_renewable=False)
+
+    def lookup(self) -> _Call | None:
+        """A request that must come before the next connection. `found` gets its answer."""
+        return None
+
+    def found(self, answer: Any) -> None:
+        raise NotImplementedError
+
+    def call(self) -> _Call:
+        raise NotImplementedError
+
+    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[_T]:
+        raise NotImplementedError
+
+    def begin(self, is_renewable: bool) -> None:
+        self.is_renewable, self.began = is_renewable, time.monotonic()
+        self.unread = bytearray()
+        self.message: dict[str, str] = {}
+        self.retry_ms: int | None = None
+        self.must_disconnect = False
+
+    def receive(self, piece: bytes) -> Iterator[_T]:
+        # httpx's own lines also end at U+2028 and its like, which a value may contain.
+        self.unread += piece
+        if b"\n" not in piece:
+            return
+        *lines, self.unread = self.unread.split(b"\n")
+        for line in lines:
+            name, colon, text = line.decode().partition(":")
+            if name:
+                self.message[name] = text[1:]
+            elif colon:
+                yield from self.hear("heartbeat", {}, None)
+            else:
+                yield from self.end_message()
+            if self.must_disconnect:
+                return
+
+    def end_message(self) -> Iterator[_T]:
+        message, self.message, self.tries = self.message, {}, 0
+        if "retry" in message:
+            self.retry_ms = int(message["retry"])
+        # Tokens of a few seconds are left to end, or each connection would begin with this warning.
+        if message.get("event") == "expiring" and self.is_renewable and time.monotonic() - self.began > 5:
+            self.retry_ms, self.must_disconnect = 0, True
+        else:
+            yield from self.hear(message.get("event"), json.loads(message.get("data") or "{}"), message.get("id"))
+
+    def pause_after(self, error: Exception | None) -> float:
+        """The seconds until the next connection. Raises an error that another connection would meet too."""
+        if isinstance(error, Refused):
+            if error.status < 500 and error.status not in (408, 429) and not (error.status == 401 and self.is_renewable):
+                raise error
+        elif error and _is_permanent(error):
+            raise error
+        retry_ms, self.retry_ms = self.retry_ms, None
+        if retry_ms is not None:
+            return retry_ms / 1000
+        self.tries += 1
+        # After a restart of the node not all come back in the same moment.
+        return _retry_after(error) + random.random() * min(30, 1 << self.tries - 1)
+
+
+class _Log(_Stream[Entry]):
+    def __init__(self, table: str, key: str, start: str | int, on_reset: Callable[[], object] | None) -> None:
+        super().__init__()
+        self.table, self.key, self.place, self.on_reset = table, key, str(start), on_reset
+
+    def lookup(self) -> _Call | None:
+        # The end moves, so a second connection must not begin there again.
+        is_relative = self.place == "end" or self.place.startswith("-")
+        return _get(self.table, self.key, **{"from": self.place}) if is_relative else None
+
+    def found(self, answer: Any) -> None:
+        self.place = (answer or {}).get("offset", "start")
+
+    def call(self) -> _Call:
+        return _Call("GET", _path(self.table, "subscribe", self.key, **{"from": self.place}))
+
+    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[Entry]:
+        event = control or said.get("event")
+        if event == "Closed":
+            self.is_over = self.must_disconnect = True
+        if event in ("Deleted", "Expired", "Evicted") or event == "reset" and "offset" in said:
+            self.place = "start"
+            if self.on_reset:
+                self.on_reset()
+        self.place = said.get("offset", self.place)
+        if event == "Appended":
+            yield cast(Entry, said)
+
+
+class _Changes(_Stream[Change]):
+    """It remembers what the caller knows. After a lost connection, the caller gets only what is new."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__()
+        self.path = path
+        self.stamps: dict[tuple[str, str], tuple[int, int | None]] = {}
+        self.offsets: dict[tuple[str, str], str] = {}
+        #: What must be seen again after a `reset`, or else is gone.
+        self.doubted: set[tuple[str, str]] = set()
+        self.last_id: str | None = None
+        self.is_current = False
+
+    def call(self) -> _Call:
+        if self.last_id:
+            return _Call("GET", self.path, headers={"Last-Event-ID": self.last_id})
+        self.doubted.update(self.stamps)
+        return _Call("GET", self.path)
+
+    def hear(self, control: str | None, said: dict[str, Any], event_id: str | None) -> Iterator[Change]:
+        if control == "reset" and "key" not in said:
+            self.doubted.update(self.stamps)
+        elif said and not control and self.is_news(said):
+            yield cast(Change, said)
+        self.last_id = event_id or self.last_id
+        # An id, or a heartbeat, comes when the present state is complete.
+        if control == "heartbeat" or event_id and not control:
+            for table, key in list(self.doubted):
+                gone = {"event": "Deleted", "table": table, "key": key}
+                if self.is_news(gone):
+                    yield cast(Change, gone)
+            self.is_current = True
+
+    def is_news(self, change: dict[str, Any]) -> bool:
+        name = (change["table"], change["key"])
+        if change["event"] == "Published":
+            return True
+        if "offset" in change:
+            before = self.offsets.get(name, "")
+            self.offsets[name] = max(before, change["offset"] + change["event"])
+            return self.offsets[name] != before
+        self.doubted.discard(name)
+        if change["event"] == "Updated":
+            # A long hash, set or sorted set comes without its value: only its version and what was changed.
+            record = change.get("value") or change
+            stamp = (record["version"], record.get("timestamp"))
+            if self.stamps.get(name) in (stamp, (stamp[0], None)):
+                return False
+            self.stamps[name] = stamp
+        else:
+            self.offsets.pop(name, None)
+            if self.stamps.pop(name, None) is None:
+                return False
+        if self.is_current:
+            change.pop("initial", None)
+        return True
+
+
+# --- The clients ---
+
+
+class Client:
+    """A node, and the connections to it. Make one for each process, and share it between threads.
+
+    url        the node's address, with the path under which a proxy serves it
+    token      a token, an API key, or a function that is called for each request. None from it means "signed out"
+    timeout    the seconds that the node may be silent in a request
+    retry_for  the seconds during which a failed request is sent again, if that is safe
+    silence    the seconds without a heartbeat after which a stream connects again
+    verify     an `ssl.SSLContext` for your own certificate authority
+    """
+
+    def __init__(
+        self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None] | None = None, *,
+        timeout: float = 30, retry_for: float = 10, silence: float = 45, verify: ssl.SSLContext | bool = True,
+    ) -> None:
+        self.token, self.retry_for, self.silence = token, retry_for, silence
+        self._http = httpx.Client(base_url=url, timeout=timeout, verify=verify, limits=_LIMITS)
+
+    def close(self) -> None:
+        self._http.close()
+
+    def __enter__(self: _Client) -> _Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def get(self, table: str, key: str) -> Record | None:
+        """The record, or None if there is none."""
+        return cast("Record | None", self._ask(_get(table, key)))
+
+    def put(self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None) -> Record:
+        """Writes a record. With `if_version` it is refused with 412 if the record has another one; 0 means no record."""
+        return cast(Record, self._ask(_put(table, key, value, ttl, if_version)))
+
+    def patch(self, table: str, key: str, changes: Mapping[str, object]) -> Record:
+        """Changes fields of an object. None removes one."""
+        return cast(Record, self._ask(_Call("PATCH", _path(table, "key", key), dict(changes))))
+
+    def delete(self, table: str, key: str) -> None:
+        """Deletes the record, if there is one."""
+        self._ask(_delete(table, key))
+
+    def publish(self, table: str, key: str, value: object) -> None:
+        """Sends a message that is not stored to the listeners of a key."""
+        self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
+
+    def append(
+        self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+    ) -> str:
+        """Appends an entry and returns its offset. It makes the log if there is none.
+
+        It is sent again only if it surely was not stored. After a timeout or a lost connection, it may have been.
+        """
+        return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl))["offset"])
+
+    def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
+        """Makes an empty log, which expires `idle_seconds` after its last use."""
+        self._ask(_create_log(table, key, idle_seconds))
+
+    def close_log(self, table: str, key: str) -> None:
+        """Ends a log. Its readers hear of that, and later appends are refused with 409."""
+        self._ask(_close_log(table, key))
+
+    def count_after(self, table: str, key: str, offset: str | None) -> int:
+        """The number of entries that follow an offset, or of all entries."""
+        record = self._ask(_get(table, key, after=offset or "start"))
+        return cast(int, record["after"]) if record else 0
+
+    def upload(self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None) -> File:
+        """Stores bytes, or a file of any size, as USER/NAME."""
+        return cast(File, self._ask(_upload(path, content, content_type, ttl)))
+
+    def download(self, path: str, to: str | os.PathLike[str]) -> None:
+        """Saves the file USER/NAME. `to` is replaced when all bytes are there."""
+        with closing(self._send(_download(path), stream=True)) as reply, _replacing(Path(to)) as file:
+            file.writelines(reply.iter_bytes())
+
+    def log_in(self, user: str, secret: str) -> str:
+        """Logs in to an account of the node. The client uses the token from now on, and returns it."""
+        self.token = token = cast(str, self._ask(_Call("POST", _path("auth", user), {"secret": secret}))["token"])
+        return token
+
+    def revoke(self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None) -> None:
+        """Ends a user's tokens, streams and pushes, or only those of one sign-in. It takes up to a second."""
+        self._ask(_revoke(sub, sid, iss, keep))
+
+    def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
+        """Says who may read and write a table. It needs the admin's token."""
+        self._ask(_set_rules(table, read, write))
+
+    def request(self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
+        """Calls any route. The body is JSON or bytes, and so is the answer."""
+        return self._ask(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
+
+    def watch(self, table: str, key: str | None = None, *, prefix: str | None = None) -> Generator[Change, None, None]:
+        """Yields the present records of a table, a key or a prefix, and then every change. It connects again by itself."""
+        return self.subscribe(_watch_path(table, key, prefix))
+
+    def subscribe(self, path: str) -> Generator[Change, None, None]:
+        """Like `watch`, for any route that sends events, such as /subscribe?topic=a/b&topic=c/*."""
+        return self._listen(_Changes(path))
+
+    def follow(
+        self, table: str, key: str, start: str | int = "end", *, on_reset: Callable[[], object] | None = None,
+    ) -> Generator[Entry, None, None]:
+        """Yields each entry of a log, once and in order, until the log is closed.
+
+        `start` is "end", "start", an offset, or -N for the last N entries. If entries were dropped before they
+        were read, it calls `on_reset` and goes on with the oldest that is kept.
+        """
+        return self._listen(_Log(table, key, start, on_reset))
+
+    def _token(self) -> str | None:
+        return self.token() if callable(self.token) else self.token
+
+    def _ask(self, call: _Call) -> Any:
+        return _content(self._send(call))
+
+    def _send(self, call: _Call, stream: bool = False) -> httpx.Response:
+        retries = _Retries(call, self.retry_for)
+        while True:
+            token = self._token()
+            try:
+                return self._send_once(call, token, stream)
+            except (Refused, httpx.TransportError) as error:
+                time.sleep(retries.pause_after(error))
+
+    def _send_once(self, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None) -> httpx.Response:
+        reply = self._http.send(call.build(self._http, token, _pieces, timeout), stream=stream)
+        if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+            return reply
+        with closing(reply):
+            reply.read()
+        raise _refusal(reply)
+
+    def _listen(self, stream: _Stream[_T]) -> Generator[_T, None, None]:
+        while True:
+            failure = None
+            try:
+                token = self._token()
+                stream.begin(is_renewable=callable(self.token) and bool(token))
+                if lookup := stream.lookup():
+                    stream.found(_content(self._send_once(lookup, token)))
+                with closing(self._send_once(stream.call(), token, True, self.silence)) as reply:
+                    for piece in reply.iter_bytes():
+                        yield from stream.receive(piece)
+                        if stream.must_disconnect:
+                            break
+            except (Refused, httpx.TransportError) as error:
+                failure = error
+            if stream.is_over:
+                return
+            time.sleep(stream.pause_after(failure))
+
+
+class AsyncClient:
+    """`Client` for asyncio, with the same methods. `token` may also be an async function. Make one for each event loop."""
+
+    def __init__(
+        self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None | Awaitable[str | None]] | None = None, *,
+        timeout: float = 30, retry_for: float = 10, silence: float = 45, verify: ssl.SSLContext | bool = True,
+    ) -> None:
+        self.token, self.retry_for, self.silence = token, retry_for, silence
+        self._http = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_LIMITS)
+
+    async def aclose(self) -> None:
+        await self._http.aclose()
+
+    async def __aenter__(self: _AsyncClient) -> _AsyncClient:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def get(self, table: str, key: str) -> Record | None:
+        return cast("Record | None", await self._ask(_get(table, key)))
+
+    async def put(self, table: str, key: str, value: object, *, ttl: str | None = None, if_version: int | None = None) -> Record:
+        return cast(Record, await self._ask(_put(table, key, value, ttl, if_version)))
+
+    async def patch(self, table: str, key: str, changes: Mapping[str, object]) -> Record:
+        return cast(Record, await self._ask(_Call("PATCH", _path(table, "key", key), dict(changes))))
+
+    async def delete(self, table: str, key: str) -> None:
+        await self._ask(_delete(table, key))
+
+    async def publish(self, table: str, key: str, value: object) -> None:
+        await self._ask(_Call("POST", _path(table, "publish", key), {"value": value}))
+
+    async def append(
+        self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+    ) -> str:
+        return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl)))["offset"])
+
+    async def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
+        await self._ask(_create_log(table, key, idle_seconds))
+
+    async def close_log(self, table: str, key: str) -> None:
+        await self._ask(_close_log(table, key))
+
+    async def count_after(self, table: str, key: str, offset: str | None) -> int:
+        record = await self._ask(_get(table, key, after=offset or "start"))
+        return cast(int, record["after"]) if record else 0
+
+    async def upload(
+        self, path: str, content: bytes | os.PathLike[str], *, content_type: str | None = None, ttl: str | None = None,
+    ) -> File:
+        return cast(File, await self._ask(_upload(path, content, content_type, ttl)))
+
+    async def download(self, path: str, to: str | os.PathLike[str]) -> None:
+        async with aclosing(await self._send(_download(path), stream=True)) as reply:
+            with _replacing(Path(to)) as file:
+                async for piece in reply.aiter_bytes():
+                    await asyncio.to_thread(file.write, piece)
+
+    async def log_in(self, user: str, secret: str) -> str:
+        self.token = token = cast(str, (await self._ask(_Call("POST", _path("auth", user), {"secret": secret})))["token"])
+        return token
+
+    async def revoke(self, sub: str | int, *, sid: str | None = None, iss: str | None = None, keep: str | None = None) -> None:
+        await self._ask(_revoke(sub, sid, iss, keep))
+
+    async def set_rules(self, table: str, *, read: Rule | None = None, write: Rule | None = None) -> None:
+        await self._ask(_set_rules(table, read, write))
+
+    async def request(self, method: str, path: str, body: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
+        return await self._ask(_Call(method, path, body, headers or {}, is_repeatable=method == "GET"))
+
+    def watch(self, table: str, key: str | None = None, *, prefix: str | None = None) -> AsyncGenerator[Change, None]:
+        return self.subscribe(_watch_path(table, key, prefix))
+
+    def subscribe(self, path: str) -> AsyncGenerator[Change, None]:
+        return self._listen(_Changes(path))
+
+    def follow(
+        self, table: str, key: str, start: str | int = "end", *, on_reset: Callable[[], object] | None = None,
+    ) -> AsyncGenerator[Entry, None]:
+        return self._listen(_Log(table, key, start, on_reset))
+
+    async def _token(self) -> str | None:
+        token = self.token() if callable(self.token) else self.token
+        return await token if inspect.isawaitable(token) else token
+
+    async def _ask(self, call: _Call) -> Any:
+        return _content(await self._send(call))
+
+    async def _send(self, call: _Call, stream: bool = False) -> httpx.Response:
+        retries = _Retries(call, self.retry_for)
+        while True:
+            token = await self._token()
+            try:
+                return await self._send_once(call, token, stream)
+            except (Refused, httpx.TransportError) as error:
+                await asyncio.sleep(retries.pause_after(error))
+
+    async def _send_once(self, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None) -> httpx.Response:
+        reply = await self._http.send(call.build(self._http, token, _pieces_in_thread, timeout), stream=stream)
+        if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+            return reply
+        async with aclosing(reply):
+            await reply.aread()
+        raise _refusal(reply)
+
+    async def _listen(self, stream: _Stream[_T]) -> AsyncGenerator[_T, None]:
+        while True:
+            failure = None
+            try:
+                token = await self._token()
+                stream.begin(is_renewable=callable(self.token) and bool(token))
+                if lookup := stream.lookup():
+                    stream.found(_content(await self._send_once(lookup, token)))
+                async with aclosing(await self._send_once(stream.call(), token, True, self.silence)) as reply:
+                    async for piece in reply.aiter_bytes():
+                        for event in stream.receive(piece):
+                            yield event
+                        if stream.must_disconnect:
+                            break
+            except (Refused, httpx.TransportError) as error:
+                failure = error
+            if stream.is_over:
+                return
+            await asyncio.sleep(stream.pause_after(failure))
