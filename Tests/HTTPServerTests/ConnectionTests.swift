@@ -113,6 +113,9 @@ import Testing
         #expect(uring <= 3 * epoll + 15)
     }
 
+    /// Each server must pass three seconds without a wake-up or a tick. They may come late: a young
+    /// node releases its start-up memory, and a far deadline cascades at any moment.
+    ///
     /// All of them idle at once, because this is a test that has to wait.
     @Test func `an idle server sleeps`() throws {
         let servers = try NodeShape.allCases.map { shape in
@@ -121,23 +124,25 @@ import Testing
             for client in idle { #expect(try client.ask("GET", "/health").status == 200) }
             return (shape: shape, server: server, idle: idle)
         }
-        nap(ms: 2000)
-        let before = servers.map(\.server.figures).map { (waits: $0.waits, ticks: $0.ticks) }
-        nap(ms: 3000)
-        for ((shape, server, idle), before) in zip(servers, before) {
-            let figures = server.figures
-            let (woken, ticks) = (figures.waits - before.waits, figures.ticks - before.ticks)
-            print(
-                """
-                idle, \(shape.testDescription): \(woken) wake-ups and \(ticks) ticks in 3 s, \
-                \(figures.residentKiB) KiB resident
-                """)
-            // A sanitizer has a thread of its own that wakes.
-            #expect(figures.isSanitized || woken <= 3)
-            #expect(ticks <= 1)
+        var awake = servers.map {
+            (shape: $0.shape, figures: $0.server.figures, work: -1, end: Deadline.after(ms: 0))
+        }
+        _ = becomes(everyMs: 100) {
+            awake = awake.compactMap { shape, figures, before, end in
+                let isOver = end.isOver
+                // A sanitizer has a thread of its own that wakes.
+                let work = figures.ticks + (figures.isSanitized ? 0 : figures.waits)
+                if work != before { return (shape, figures, work, .after(ms: 3000)) }
+                return isOver ? nil : (shape, figures, work, end)
+            }
+            return awake.isEmpty
+        }
+        #expect(awake.map(\.shape) == [])
+        for (shape, server, idle) in servers {
             if environment("NEEDLETAIL_BINARY")?.contains("release") == true && shape.shards == 1 {
                 // The node releases its start-up memory gradually.
-                try eventually { figures.isSanitized || server.figures.residentKiB <= 6 * 1024 }
+                let figures = server.figures
+                try eventually { figures.isSanitized || figures.residentKiB <= 6 * 1024 }
             }
             for client in idle { #expect(try client.ask("GET", "/health").status == 200) }
         }
