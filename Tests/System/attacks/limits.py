@@ -20,11 +20,11 @@ from functools import partial
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import Failure, channels
+from harness import Failure, channels, until
 from harness.http1 import Connection, request
 from harness.listeners import UPGRADE
 from harness.node import Node
-from harness.resp import Redis
+from harness.resp import Redis, Refusal
 from harness.run import Case, binary, main
 
 MB = 1 << 20
@@ -156,6 +156,22 @@ class Arena:
             self.redis("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
         self.held, self.longest_stall_s = None, 0
 
+    def fill(self, kind):
+        """Returns False while the node holds the user back for the writes of the case before."""
+        try:
+            self.redis("DEL", KEY, TARGET)
+            if kind == "stream":
+                self.fill_stream()
+            elif kind in WORST_LOGS:
+                self.fill_worst_log(kind)
+            else:
+                self.redis("COPY", f"kept:{kind}", KEY)
+        except Refusal as refusal:
+            if not str(refusal).startswith("TRYAGAIN writes arrive faster"):
+                raise
+            return False
+        return True
+
     def fill_stream(self):
         """A stream with pages cannot be copied. Half of its entries are pending."""
         self.operator("DEL", KEY)
@@ -243,13 +259,7 @@ class Arena:
     def run(self, kind, text, is_resp, is_over):
         """One case. Returns the start of the reply, and the bounds that it broke."""
         if self.held != kind:
-            self.redis("DEL", KEY, TARGET)
-            if kind == "stream":
-                self.fill_stream()
-            elif kind in WORST_LOGS:
-                self.fill_worst_log(kind)
-            else:
-                self.redis("COPY", f"kept:{kind}", KEY)
+            until(lambda: self.fill(kind), "the user is still held back", self.node, PATIENCE_S, pause=0.1)
             self.held = kind
         link = Redis(self.node)
         if is_resp:
