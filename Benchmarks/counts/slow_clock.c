@@ -6,6 +6,7 @@
 #define _GNU_SOURCE
 #include <signal.h>
 #include <stdint.h>
+#include <stdlib.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -39,4 +40,13 @@ int sigtimedwait(const sigset_t *set, siginfo_t *info, const struct timespec *ti
 unsigned long _vgr00000ZU_NONE_machine_ticks(void) {
     __asm__ volatile("nop; nop");
     return 0;
+}
+
+// Random numbers repeat from run to run. They seed the hash tables, and each collision costs instructions. The name makes
+// Valgrind call this in place of the Swift runtime's function.
+void _vgr00000ZU_NONE_swift_stdlib_random(unsigned char *bytes, size_t count) {
+    static __thread unsigned short state[3];
+    static unsigned short threads;
+    if (!(state[0] | state[1] | state[2])) state[2] = ++threads;
+    while (count--) *bytes++ = (unsigned char)jrand48(state);
 }
