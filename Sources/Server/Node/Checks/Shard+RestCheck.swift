@@ -59,6 +59,7 @@ extension Shard {
         note("long_writers", transactions.longWriters)
         note("waiting_writers", unsafe resp.pointee.waitingWriters.count)
         note("long_commands", unsafe resp.pointee.longCommands.count)
+        note("followers", unsafe resp.pointee.followers.count)
         note("blocked_commands", unsafe resp.pointee.waiting.all.count { _ in true })
         note("parked_commands", unsafe resp.pointee.parked.count)
         note("memory_waiters", transport.room.waiters.count)

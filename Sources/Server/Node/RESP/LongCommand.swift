@@ -55,13 +55,6 @@ import Wire
     let sinceMs: UInt64
     /// When the client's shard was last asked whether the client is still there.
     var askedMs: UInt64 = 0
-    /// Later commands of the same transaction. They wait, because its commands run in order.
-    var followers: [Follower] = []
-
-    @safe struct Follower {
-        let message: UnsafeMutableRawBufferPointer
-        let asker: Int
-    }
 
     init(
         _ head: Message.Command, _ memory: UnsafeMutableRawPointer, asker: Int, lock: UInt64,
@@ -163,7 +156,9 @@ extension Shard {
             unsafe memory = unsafe copy
         }
         var lock: UInt64 = 0
-        if !head.context.ownsLocks {
+        if head.context.ownsLocks {
+            blockFollowers(of: head.context.transaction)
+        } else {
             let lockSet = lockSet(head.facts, words, head.context)
             if !lockSet.isEmpty {
                 lock = store.nextTransaction()
@@ -180,24 +175,6 @@ extension Shard {
 
     var hasLongCommands: Bool {
         mutating get { unsafe !resp.pointee.longCommands.isEmpty }
-    }
-
-    /// Queues a transaction's command if an earlier one of the same transaction is still running.
-    /// False: none is, and the command can run now.
-    mutating func queueBehindLongCommand(
-        _ message: UnsafeRawBufferPointer, _ transaction: UInt64, from shard: Int
-    ) -> Bool {
-        for place in unsafe resp.pointee.longCommands.indices {
-            let long = unsafe resp.pointee.longCommands[place]
-            guard unsafe long.pointee.head.context.transaction == transaction else { continue }
-            let copy = UnsafeMutableRawBufferPointer.allocate(
-                byteCount: message.count, alignment: 8)
-            unsafe copy.copyMemory(from: message)
-            unsafe long.pointee.followers.append(
-                LongCommand.Follower(message: copy, asker: shard))
-            return true
-        }
-        return false
     }
 
     /// Runs the slices of this turn.
@@ -421,7 +398,7 @@ extension Shard {
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
     private mutating func end(_ long: UnsafeMutablePointer<LongCommand>) {
-        let (lock, followers) = unsafe (long.pointee.lock, long.pointee.followers)
+        let lock = unsafe long.pointee.lock
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
         let head = unsafe long.pointee.head
@@ -429,10 +406,7 @@ extension Shard {
         unsafe long.deinitialize(count: 1)
         unsafe long.deallocate()
         if lock != 0 { releaseLocks(lock) }
-        for follower in followers {
-            unsafe receive(UnsafeRawBufferPointer(follower.message), from: follower.asker)
-            unsafe follower.message.deallocate()
-        }
+        if head.context.ownsLocks { unblockFollowers(of: head.context.transaction) }
     }
 }
 

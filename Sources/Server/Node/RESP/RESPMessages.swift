@@ -128,7 +128,10 @@ extension Shard {
 
     // MARK: Receiving
 
-    mutating func receiveCommand(_ message: UnsafeRawBufferPointer, from shard: Int) {
+    /// `isFollower`: the command has waited among its transaction's `Followers`, and is next.
+    mutating func receiveCommand(
+        _ message: UnsafeRawBufferPointer, from shard: Int, isFollower: Bool = false
+    ) {
         var head = unsafe message.load(as: Message.Command.self)
         let packed =
             unsafe head.memory.map { UnsafeRawPointer($0) }
@@ -153,8 +156,8 @@ extension Shard {
             let lockSet = lockSet(head.facts, words, head.context)
             return unsafe queueBehindLock(message, lockSet, from: shard)
         }
-        if hasLongCommands, head.context.ownsLocks,
-            unsafe queueBehindLongCommand(message, head.context.transaction, from: shard)
+        if head.context.ownsLocks, !isFollower, hasFollowers,
+            unsafe queueAsFollower(message, of: head.context.transaction, from: shard)
         {
             return
         }

@@ -40,6 +40,8 @@ import Wire
     var runningLongCount = 0
     /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
     var nextLongPlace = 0
+    /// One queue for each transaction whose commands wait behind its long command.
+    var followers: [Followers] = []
     /// A transaction has used up its time in this turn, and continues in the next one.
     var continues = false
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.

@@ -391,6 +391,7 @@ extension Shard {
     mutating func continueCommands() {
         resumeTransactions()
         continueLongCommands()
+        if hasFollowers { runFollowers() }
         tendWaiting()
         endDecided()
     }
@@ -400,7 +401,7 @@ extension Shard {
     var hasCommandWork: Bool {
         mutating get {
             unsafe hasLongCommands || hasTransactionWork || hasWaitingWork || hasDecided()
-                || resp.pointee.channels.hasLeaving
+                || resp.pointee.channels.hasLeaving || hasFollowers
         }
     }
 }

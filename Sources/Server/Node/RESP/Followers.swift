@@ -1,0 +1,70 @@
+import Machine
+
+/// The commands of a transaction that have reached this shard behind one of its long commands.
+///
+/// The queue exists from the start of the long command until the last follower has run. While it
+/// exists, every new command of the transaction joins it, so the commands run in their order.
+final class Followers {
+    let transaction: UInt64
+    /// A long command of the transaction is running.
+    var isBlocked = true
+    var commands: ArraySlice<(message: [UInt8], asker: Int)> = []
+
+    init(of transaction: UInt64) { self.transaction = transaction }
+}
+
+extension Shard {
+    /// The time that each turn has for followers.
+    private static var followersNs: UInt64 { 500_000 }
+
+    var hasFollowers: Bool {
+        mutating get { unsafe !resp.pointee.followers.isEmpty }
+    }
+
+    private mutating func followers(of transaction: UInt64) -> Followers? {
+        unsafe resp.pointee.followers.first { $0.transaction == transaction }
+    }
+
+    /// A long command of the transaction begins.
+    mutating func blockFollowers(of transaction: UInt64) {
+        if let queue = followers(of: transaction) {
+            invariant(!queue.isBlocked, "a transaction has two long commands on one shard")
+            queue.isBlocked = true
+        } else {
+            unsafe resp.pointee.followers.append(Followers(of: transaction))
+        }
+    }
+
+    /// The long command of the transaction has ended.
+    mutating func unblockFollowers(of transaction: UInt64) {
+        followers(of: transaction)?.isBlocked = false
+        unsafe resp.pointee.followers.removeAll { !$0.isBlocked && $0.commands.isEmpty }
+    }
+
+    /// Queues a transaction's command if an earlier one has not finished. False: it can run now.
+    mutating func queueAsFollower(
+        _ message: UnsafeRawBufferPointer, of transaction: UInt64, from shard: Int
+    ) -> Bool {
+        guard let queue = followers(of: transaction) else { return false }
+        queue.commands.append((unsafe Array(message), shard))
+        return true
+    }
+
+    /// Runs followers whose long command has ended. Each reply may bring a new follower, so time
+    /// ends the loop. The transactions take turns.
+    @inline(never)
+    mutating func runFollowers() {
+        let startNs = Clock.monotonicNs()
+        turn.shareStartNs = startNs
+        while Clock.monotonicNs() &- startNs < Self.followersNs,
+            let place = unsafe resp.pointee.followers.firstIndex(where: { !$0.isBlocked })
+        {
+            let queue = unsafe resp.pointee.followers.remove(at: place)
+            let (message, asker) = queue.commands.removeFirst()
+            if !queue.commands.isEmpty { unsafe resp.pointee.followers.append(queue) }
+            unsafe message.withUnsafeBytes {
+                unsafe receiveCommand($0, from: asker, isFollower: true)
+            }
+        }
+    }
+}
