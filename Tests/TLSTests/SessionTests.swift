@@ -245,6 +245,35 @@ private func context(
         }
     }
 
+    /// OpenSSL passes over a warning, and over records of early data that it has declined.
+    @Test(arguments: [[0x15, 3, 3, 0, 2, 1, 90], [0x17, 3, 3, 0, 0]] as [[UInt8]], [false, true])
+    func `another record does not hide the length of a second ClientHello`(
+        _ record: [UInt8], _ isAfterFirst: Bool
+    ) throws {
+        let pair = try Pair(context(), .init(groups: "P-521:X25519"))
+        _ = pair.client.read()
+        let first = isAfterFirst ? pair.client.output() : []
+        let longHead: [UInt8] = [0x16, 3, 3, 0, 4, 1, 2, 0, 0]
+        _ = pair.server.taking(first + record + longHead)
+        #expect(pair.server.phase == .failed)
+    }
+
+    @Test func `a ClientHello that begins after the handshake holds no memory`() throws {
+        let names = (0..<8).map { String(repeating: "\($0)", count: 200) }
+        let pair = try Pair(
+            context(), .init(version: TLS1_2_VERSION, applications: names + ["http/1.1"]))
+        pair.exchange()
+        try #require(pair.server.phase == .open)
+        SSL_ctrl(pair.client.handle, SSL_CTRL_SET_MAX_SEND_FRAGMENT, 512, nil)
+        try #require(SSL_renegotiate(pair.client.handle) == 1)
+        SSL_do_handshake(pair.client.handle)
+        let hello = pair.client.output()
+        let firstRecordBytes = 5 + Int(hello[3]) * 256 + Int(hello[4])
+        try #require(firstRecordBytes < hello.count)
+        _ = pair.server.taking(Array(hello.prefix(firstRecordBytes)))
+        #expect(pair.server.phase == .failed)
+    }
+
     @Test func `a damaged handshake or record fails without a word of it coming through`() throws {
         let context = try context()
         let greeting = MemoryClient()

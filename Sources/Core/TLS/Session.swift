@@ -42,7 +42,7 @@ import Invariant
     ///
     /// OpenSSL makes room for a whole ClientHello as soon as its length has arrived, and takes up
     /// to 128 KiB for one. So a few bytes could hold much memory for as long as a handshake may
-    /// take.
+    /// take. It passes over warnings and early data, so no record of another type ends the check.
     private struct Opening {
         private static let recordHeaderBytes = 5
         private static let helloHeaderBytes = 4
@@ -85,7 +85,6 @@ import Invariant
                     type = byte
                     recordBytes = 0
                     helloBytes = 0
-                    isOver = type != Self.handshake && type != Self.changeOfCipher
                 case 4: recordBytes = Int(byte)
                 case Self.recordHeaderBytes:
                     recordBytes = recordBytes << 8 | Int(byte)
@@ -105,8 +104,8 @@ import Invariant
         }
 
         private mutating func beginRecord(_ encryptsAtOnce: Bool) -> Bool {
-            if type == Self.changeOfCipher {
-                changedCipher = true
+            if type != Self.handshake {
+                if type == Self.changeOfCipher { changedCipher = true }
                 skip(recordBytes)
             } else if helloLeft > 0 {
                 helloLeft -= recordBytes
@@ -217,6 +216,7 @@ import Invariant
     public func receive(_ cipher: UnsafeRawBufferPointer) {
         unsafe state.pointee.input = unsafe cipher.baseAddress?.assumingMemoryBound(to: UInt8.self)
         unsafe state.pointee.inputCount = cipher.count
+        guard phase == .handshake else { return }
         let isOlder = unsafe SSL_version(state.pointee.handle) == TLS1_2_VERSION
         if unsafe !state.pointee.opening.take(cipher, encryptsAtOnce: isOlder) { fail() }
     }
@@ -244,7 +244,7 @@ import Invariant
                 continue
             }
             switch unsafe SSL_get_error(state.pointee.handle, result) {
-            case SSL_ERROR_WANT_READ: break
+            case SSL_ERROR_WANT_READ: if isRenegotiating { fail() }
             case SSL_ERROR_ZERO_RETURN: unsafe state.pointee.phase = .ended
             default: fail()
             }
@@ -252,6 +252,12 @@ import Invariant
         }
         if unsafe state.pointee.gathered.count > Self.unsentBytesMax { fail() }
         return total
+    }
+
+    /// A ClientHello has begun after the handshake. `Opening` cannot read its length, and OpenSSL
+    /// refuses it only once it is complete.
+    private var isRenegotiating: Bool {
+        unsafe phase == .open && SSL_get_state(state.pointee.handle) == TLS_ST_SR_CLNT_HELLO
     }
 
     private func fail() {
