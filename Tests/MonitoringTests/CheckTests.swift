@@ -41,7 +41,7 @@ private let mib = 1 << 20
 }
 
 @Suite struct `The check of time` {
-    private let limit = TimeCheck.turnNsMax
+    private let limit = TimeCheck.usualTurnNsMax
 
     /// The counter runs at 3 GHz.
     private func reading(_ ns: UInt64, ran processorNs: UInt64) -> TimeCheck.Reading {

@@ -24,6 +24,8 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
 
         /// Interactive logins: 32 MiB.
         public static let standard = Cost(logN: 15, r: 8, p: 1)!
+        /// For tests.
+        public static let weakest = Cost(logN: 10, r: 1, p: 1)!
 
         /// The limit on `128 * N * r`, so that a stored hash can't make us allocate more.
         public static let memoryBytesMax = 32 << 20

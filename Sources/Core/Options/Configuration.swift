@@ -136,6 +136,11 @@ public struct Configuration: Sendable {
     /// The io_uring features to treat as unsupported by the kernel.
     public var ioMask: [IOFeatureName] = []
     public var testRoutes = false
+    public var testClockMs = 0
+    /// Ten years.
+    public static let testClockMsMax = 3650 * 86_400_000
+    public var testTurnMs: Int?
+    public var testCheapHash = false
 
     /// For each option that was given, the name of its flag or environment variable.
     var sources: [String: String] = [:]

@@ -486,6 +486,16 @@ extension Option {
         Option(
             "test-routes", .test, .toggle { $0.testRoutes = $1 }, default: .none,
             doc: "Serve /_test/…, the routes that the project's own tests use. Not for production."),
+        Option(
+            "test-clock", .test,
+            .duration(0...Configuration.testClockMsMax) { $0.testClockMs = $1 },
+            default: .none, doc: "Start with the clock this far ahead."),
+        Option(
+            "test-turn", .test, .duration(1...60_000) { $0.testTurnMs = $1 }, default: .none,
+            doc: "The processor time above which a turn counts as slow."),
+        Option(
+            "test-cheap-hash", .test, .toggle { $0.testCheapHash = $1 }, default: .none,
+            doc: "Hash new passwords quickly and weakly."),
     ]
 
     private static let pusherNames = "1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'"

@@ -1,16 +1,30 @@
 import CMachine
 import Glibc
+import Synchronization
 
 /// The clocks. A shard reads them once a turn and hands the values down; nothing below the
 /// shard's loop asks for the time.
 public enum Clock {
-    /// Milliseconds that never go back, for timers. Its start is arbitrary.
-    public static func monotonicMs() -> UInt64 { read(CLOCK_MONOTONIC) / 1_000_000 }
+    /// How far a test has moved the monotonic clock and the date.
+    private static let ahead = Atomic<UInt64>(0)
 
-    public static func monotonicNs() -> UInt64 { read(CLOCK_MONOTONIC) }
+    /// Milliseconds that never go back, for timers. Its start is arbitrary.
+    public static func monotonicMs() -> UInt64 { monotonicNs() / 1_000_000 }
+
+    public static func monotonicNs() -> UInt64 { kernelMonotonicNs() &+ aheadNs }
+
+    /// For a deadline that C code compares with the kernel's clock, which no test moves.
+    public static func kernelMonotonicNs() -> UInt64 { read(CLOCK_MONOTONIC) }
 
     /// Milliseconds since 1970, which an operator may set back or forward.
-    public static func wallMs() -> UInt64 { read(CLOCK_REALTIME) / 1_000_000 }
+    public static func wallMs() -> UInt64 { (read(CLOCK_REALTIME) &+ aheadNs) / 1_000_000 }
+
+    public static var aheadNs: UInt64 { ahead.load(ordering: .relaxed) }
+
+    /// Lets time pass for a test. The caller wakes the threads that sleep until a deadline.
+    public static func advance(ms: UInt64) {
+        ahead.add(ms * 1_000_000, ordering: .sequentiallyConsistent)
+    }
 
     /// How long the calling thread has run. This is a system call.
     public static func processorNs() -> UInt64 { read(CLOCK_THREAD_CPUTIME_ID) }

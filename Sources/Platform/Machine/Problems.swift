@@ -32,6 +32,7 @@ public final class Problems: Sendable {
         var checksUntilMs: UInt64 = 0
         /// 0: the main thread needs no signal, because it will ask for its next deadline.
         var sleepsUntilMs: UInt64 = 0
+        var longestSleepMs: UInt64 = 0
     }
 
     private static let checkEveryMs: UInt64 = 1000
@@ -119,8 +120,14 @@ public final class Problems: Sendable {
                 dueMs = min(dueMs, cause.fromMs > nowMs ? cause.fromMs : cause.untilMs)
             }
             state.sleepsUntilMs = dueMs
+            state.longestSleepMs = max(state.longestSleepMs, dueMs - min(dueMs, nowMs))
             return dueMs
         }
+    }
+
+    /// The longest sleep that the main thread has planned since the last call. For tests.
+    public func takeLongestSleepMs() -> UInt64 {
+        state.withLock { exchange(&$0.longestSleepMs, with: 0) }
     }
 
     private static func wake(_ state: inout State, by dueMs: UInt64) {

@@ -31,7 +31,7 @@ public struct Signals: Sendable {
     }
 
     /// Ends the main thread's `waitOrReload`.
-    static func alarm() { kill(getpid(), SIGALRM) }
+    public static func alarm() { kill(getpid(), SIGALRM) }
 
     /// Like `wait`, but also returns SIGHUP and SIGALRM. A nil timeout waits for ever.
     public func waitOrReload(timeoutMs: UInt64?) -> Int32? {

@@ -34,6 +34,7 @@ public struct AccountSettings: Sendable {
             return block!
         }
         trustedProxies = TrustedProxies(blocks)!
+        if configuration.testCheapHash { logins.cost = .weakest }
         formerKey = configuration.formerJWTSecret.map { Array($0.exposed.utf8) }
         expectations.issuer = configuration.tokenIssuer.map { Array($0.utf8) }
         expectations.audience = configuration.tokenAudience.map { Array($0.utf8) }

@@ -170,10 +170,13 @@ public final class HookExchange: @unchecked Sendable {
         }
     }
 
+    /// Wakes the thread if it has been started.
+    public func interruptSender() { waker.withLock { $0?.wake() } }
+
     /// Waits until the thread has left libcurl, whose OpenSSL is torn down at exit.
     public func stop() {
         isStopping.store(true, ordering: .sequentiallyConsistent)
-        waker.withLock { $0?.wake() }
+        interruptSender()
         let endMs = Clock.monotonicMs() + Self.stopMs
         while isRunning.load(ordering: .acquiring), Clock.monotonicMs() < endMs { usleep(1000) }
     }

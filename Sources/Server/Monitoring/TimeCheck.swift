@@ -6,9 +6,9 @@
 public struct TimeCheck {
     #if DEBUG
     /// Unoptimised code is about ten times slower.
-    @inlinable public static var turnNsMax: UInt64 { 1_000_000_000 }
+    public static var usualTurnNsMax: UInt64 { 1_000_000_000 }
     #else
-    @inlinable public static var turnNsMax: UInt64 { 100_000_000 }
+    public static var usualTurnNsMax: UInt64 { 100_000_000 }
     #endif
     /// Shorter requests are not looked at: between a tenth and half of a millisecond.
     @inlinable public static var longTicksMin: UInt64 { 1 << 19 }
@@ -45,6 +45,8 @@ public struct TimeCheck {
         }
     }
 
+    /// A turn that takes more processor time is slow.
+    public var turnNsMax = Self.usualTurnNsMax
     public var last = Reading(ticks: 0, ns: 0, processorNs: 0)
     /// The thread's processor time at the start of the turn was at most this.
     @usableFromInline var turnBaseNs: UInt64 = 0
@@ -108,10 +110,10 @@ public struct TimeCheck {
 
     public mutating func endTurn(_ turn: UInt32, processorNs: UInt64) -> Verdict {
         enter(turn)
-        guard processorNs > turnBaseNs + Self.turnNsMax else { return .fast }
+        guard processorNs > turnBaseNs + turnNsMax else { return .fast }
         let ns = processorNs - turnBaseNs
-        if ns <= adminNs + Self.turnNsMax { return .admin(ns: ns, request: adminLongest.request) }
-        let dearest = costs.filter { $0.ns > Self.turnNsMax / 2 }.max { $0.ns < $1.ns }
+        if ns <= adminNs + turnNsMax { return .admin(ns: ns, request: adminLongest.request) }
+        let dearest = costs.filter { $0.ns > turnNsMax / 2 }.max { $0.ns < $1.ns }
         return .slow(ns: ns, dearest: dearest)
     }
 

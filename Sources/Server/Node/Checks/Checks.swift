@@ -32,6 +32,8 @@ struct ShardChecks {
     var waiting: Set<UInt32> = []
     /// When the check of rest gives up.
     var restDueMs: UInt64? = nil
+    /// The longest sleep that the shard has planned since a test last asked.
+    var longestSleepMs: UInt64 = 0
 }
 
 /// What a shard still holds for requests.

@@ -14,6 +14,9 @@ import Wire
 /// `tookLong`. Such pairs may be nested: the inner one takes its time from the outer one.
 extension Shard {
     @inline(__always)
+    var turnNsMax: UInt64 { metrics.checks.time.turnNsMax }
+
+    @inline(__always)
     mutating func beginChecks() {
         if turn.startNs &- metrics.checks.time.last.ns > TimeCheck.readingAgeNsMax {
             metrics.checks.time.last = Self.reading(ns: turn.startNs)
@@ -47,7 +50,7 @@ extension Shard {
     /// The processor time since `start`; nil: too little to count.
     private mutating func measure(since start: UInt64) -> ClosedRange<UInt64>? {
         let nowNs = Clock.monotonicNs()
-        guard nowNs &- turn.startNs > TimeCheck.turnNsMax / 100 else { return nil }
+        guard nowNs &- turn.startNs > turnNsMax / 100 else { return nil }
         return metrics.checks.time.measure(since: start, now: Self.reading(ns: nowNs))
     }
 
@@ -74,11 +77,11 @@ extension Shard {
             ns.lowerBound, to: address.flatMap { MemoryPayer(asker, at: $0)?.number },
             principal: name,
             request: request(), turn: turn.number)
-        guard cost.ns > TimeCheck.turnNsMax else { return 0 }
+        guard cost.ns > turnNsMax else { return 0 }
         // At once, because the client's other connections may have requests in this turn.
         if let payer = cost.payer { delay(payer, forMs: cost.waitMs) }
         // A cheap request must not pay for those of other strangers.
-        return ns.lowerBound > TimeCheck.turnNsMax / 10 ? cost.waitMs : 0
+        return ns.lowerBound > turnNsMax / 10 ? cost.waitMs : 0
     }
 
     @inline(__always)
@@ -90,7 +93,7 @@ extension Shard {
 
     @inline(never)
     mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
-        guard Clock.monotonicNs() &- turn.startNs > TimeCheck.turnNsMax / 100 else { return }
+        guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
         // All requests share one head, and serving this one may have resumed another connection.
         guard unsafe Int(http.head.pointee.headByteCount) <= request.bytes.count else { return }
         let (sender, client) = (asker(of: request), self.client(of: request, on: line))

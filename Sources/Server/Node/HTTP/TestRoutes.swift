@@ -1,8 +1,10 @@
 import Buffers
 import Glibc
 import HTTPAPI
+import HookDelivery
 import Keyspace
 import Machine
+import Options
 import Storage
 import Wire
 
@@ -50,8 +52,53 @@ extension Shard {
             clientMemory.hold(1)
             return replyFiller(line, shape, count: 0)
         }
+        if request.path.equals("/_test/clock") {
+            return advanceClock(line, shape, ms: number(request, "ms"))
+        }
+        if request.path.equals("/_test/counts") { return replyCounts(line, shape) }
+        if request.path.equals("/_test/overrun") {
+            let beyond = unsafe request.bytes[request.bytes.count]
+            return replyFiller(line, shape, count: UInt64(beyond))
+        }
         if request.path.equals("/_test/crash") { abort() }
         replyError(line, shape, .notFound, "There is no such test route")
+    }
+
+    private mutating func advanceClock(_ line: Line, _ shape: ReplyShape, ms: UInt64) {
+        guard !store.isInCluster else {
+            return replyError(line, shape, .conflict, "A cluster keeps the real time")
+        }
+        guard Clock.aheadNs / 1_000_000 + ms <= Configuration.testClockMsMax else {
+            return replyError(line, shape, .badRequest, "The clock cannot move that far")
+        }
+        Clock.advance(ms: ms)
+        unsafe state.pointee.wakeAll()
+        unsafe state.pointee.hooks.interruptSender()
+        Signals.alarm()
+        replyNumbers(
+            line, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()])
+    }
+
+    private mutating func replyCounts(_ line: Line, _ shape: ReplyShape) {
+        let neverMs = UInt64(Int32.max)
+        let shardSleepMs = min(metrics.checks.longestSleepMs, neverMs)
+        metrics.checks.longestSleepMs = 0
+        replyNumbers(
+            line, shape,
+            [
+                "heap_bytes": UInt64(Memory.heapInUse()),
+                "rendered_bytes": UInt64(RecordText.renderedBytes),
+                "shard_sleep_ms": shardSleepMs,
+                "main_sleep_ms": min(problems.takeLongestSleepMs(), neverMs),
+            ])
+    }
+
+    private mutating func replyNumbers(
+        _ line: Line, _ shape: ReplyShape, _ numbers: KeyValuePairs<String, UInt64>
+    ) {
+        let fields = numbers.map { "\"\($0.key)\":\($0.value)" }
+        let body = Array("{\(fields.joined(separator: ","))}".utf8)
+        unsafe body.withUnsafeBytes { unsafe replyJSON(line, shape, $0) }
     }
 
     /// Damages the key `n` of the table `audited` on this node alone.

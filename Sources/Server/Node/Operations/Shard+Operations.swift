@@ -44,7 +44,7 @@ extension Shard {
     /// were.
     mutating func publishMetrics() {
         let ns = Clock.monotonicNs() &- turn.startNs
-        if ns > TimeCheck.turnNsMax { endLongTurn() }
+        if ns > turnNsMax { endLongTurn() }
         let all = metrics.counters.requests
         let requests = all &- metrics.timedRequests
         metrics.timedRequests = all

@@ -121,6 +121,7 @@ import Wire
                 tunables: start.state.pointee.redisAdmin.tunables,
                 countedIn: start.state.pointee.clientMemory))
         metrics = unsafe Metrics(shown: start.state.pointee.metrics[start.number])
+        if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
     }
 
     // MARK: The loop
@@ -134,7 +135,9 @@ import Wire
     mutating func run() {
         measureKeyspace()
         while !hasEnded() {
-            let batch = unsafe transport.driver.wait(timeoutMs: prepareToWait())
+            let sleepMs = prepareToWait()
+            metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
+            let batch = unsafe transport.driver.wait(timeoutMs: sleepMs)
             unsafe state.pointee.wakeFlags[number].wakeUp()
             beginTurn()
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }

@@ -23,6 +23,7 @@ import Wire
     /// ones are closed without a reply.
     var refusalsMax = ShardSettings.refusalsOfNodeMax
     var testRoutes = false
+    var testTurnNs: UInt64?
     /// Requests of one connection that may be pending on other shards.
     var pipelineDepthMax: UInt32 = 1024
     /// Unsent bytes that one stream may hold.

@@ -29,6 +29,7 @@ import Synchronization
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(_ configuration: Configuration, _ log: Logger) throws -> Int32 {
         CrashReport.install(program: "needletail", version: OptionsText.number)
+        Clock.advance(ms: UInt64(configuration.testClockMs))
         problems.start(log)
         Memory.returnLongBlocks()
         let signals = Signals.block()

@@ -106,6 +106,7 @@ struct Setup {
         settings.bodyBudgetBytes = configuration.bodyBudgetBytes
         settings.connectionsMax = connectionsMax
         settings.testRoutes = configuration.testRoutes
+        settings.testTurnNs = configuration.testTurnMs.map { UInt64($0) * 1_000_000 }
         settings.pipelineDepthMax = UInt32(clamping: configuration.pipelineDepthMax)
         settings.heartbeatMs = UInt64(configuration.heartbeatMs)
         settings.streamBufferBytes = configuration.streamBufferBytes

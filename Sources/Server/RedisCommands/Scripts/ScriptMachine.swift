@@ -78,7 +78,7 @@ public import Wire
     }
 
     public func beginSlice(ns: UInt64 = ScriptLimits.sliceNs) {
-        sliceEndNs = Clock.monotonicNs() &+ ns
+        sliceEndNs = Clock.kernelMonotonicNs() &+ ns
     }
 
     /// Runs the script from its beginning.

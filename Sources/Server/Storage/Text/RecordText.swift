@@ -1,4 +1,5 @@
 public import Keyspace
+import Synchronization
 public import Wire
 
 /// A record as HTTP and streams show it:
@@ -7,6 +8,12 @@ public import Wire
 ///
 /// A JSON value is copied as it was sent. A record without an owner has `"owner":null`.
 public enum RecordText {
+    private static let collectionBytes = Atomic(0)
+
+    /// The stored bytes of all lists and collections that were measured as JSON, which comes before
+    /// each writing. Tests count this work instead of timing it.
+    public static var renderedBytes: Int { collectionBytes.load(ordering: .relaxed) }
+
     public enum Detail {
         case whole, withoutValue
         /// `"too_long":true` stands in place of the value.
@@ -173,6 +180,7 @@ public enum RecordText {
 
     @inline(never)
     private static func membersCount(_ value: UnsafeRawBufferPointer) -> Int {
+        collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
         let (count, isEncoded) = unsafe MembersText.byteCount(value)
         return isEncoded ? count + encoding.utf8CodeUnitCount : count
     }
@@ -250,6 +258,7 @@ public enum RecordText {
 
     @inline(never)
     private static func listCount(_ value: UnsafeRawBufferPointer) -> Int {
+        collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
         let list = unsafe ListForm(value)
         let isText = isText(list)
         var count = 2 + max(0, list.count - 1)
