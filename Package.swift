@@ -2,6 +2,10 @@
 
 import PackageDescription
 
+/// An optimised build checks the bounds of unsafe buffers and `unsafelyUnwrapped` too, and says why
+/// it stops. See docs/internals/decisions/0040-one-build-with-its-checks.md.
+let checked = SwiftSetting.unsafeFlags(["-assert-config", "Debug"], .when(configuration: .release))
+
 /// What every module of ours is compiled with. The arrows between modules are listed in
 /// docs/internals/ARCHITECTURE.md; `Tests/TidyTests` reads the `import` lines and fails on another.
 let strict: [SwiftSetting] = [
@@ -12,6 +16,7 @@ let strict: [SwiftSetting] = [
     .enableUpcomingFeature("InternalImportsByDefault"),
     .enableUpcomingFeature("MemberImportVisibility"),
     .enableExperimentalFeature("Lifetimes"),
+    checked,
 ]
 
 /// Tests talk to the kernel in plain words: no `unsafe` on every line.
@@ -19,13 +24,17 @@ let testing: [SwiftSetting] = [
     .swiftLanguageMode(.v6),
     .treatAllWarnings(as: .error),
     .enableUpcomingFeature("ExistentialAny"),
+    checked,
 ]
+
+/// For test code, which would take longer to optimise than it runs.
+let unoptimised = SwiftSetting.unsafeFlags(["-Onone"], .when(configuration: .release))
 
 /// For modules that run at start, or do work that takes far longer than its own code: small is better.
 let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]
 
 /// For modules that touch every byte of a request. Unoptimised, they take much of the tests' time.
-/// Assertions and bounds checks stay on. Use `strict` instead to step through one in a debugger.
+/// Their checks stay on. Use `strict` instead to step through one in a debugger.
 let alwaysOptimised =
     strict + [.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))]
 
@@ -52,14 +61,25 @@ func program(
         name: name, dependencies: uses, path: path, exclude: exclude, swiftSettings: settings)
 }
 
+/// A program that we ship. It needs no Swift on the machine. It exports no symbol, because libraries
+/// that are loaded later, such as libcurl, must not bind to the executable's code.
+func shipped(_ name: String, _ uses: [Target.Dependency], path: String) -> Target {
+    let flags = ["-static-stdlib", "-Xlinker", "--no-export-dynamic"]
+    return .executableTarget(
+        name: name, dependencies: uses, path: path, swiftSettings: strict,
+        linkerSettings: [.unsafeFlags(flags, .when(configuration: .release))])
+}
+
 func tests(_ name: String, _ uses: [Target.Dependency], exclude: [String] = []) -> Target {
-    .testTarget(name: name, dependencies: uses, exclude: exclude, swiftSettings: testing)
+    .testTarget(
+        name: name, dependencies: uses, exclude: exclude, swiftSettings: testing + [unoptimised])
 }
 
 /// Tests of the real binary over real sockets. There are four such targets, because the compiler reads
-/// all files of a target for each file that it compiles.
+/// all files of a target for each file that it compiles. They don't depend on the executable, so they
+/// compile while Node does.
 func serverTests(_ name: String, also: [Target.Dependency] = []) -> Target {
-    tests(name, ["TestClient", "Wire", "needletail", "leash"] + also)
+    tests(name, ["TestClient", "Wire", "leash"] + also)
 }
 
 let openSSL = ["ssl", "crypto"]
@@ -133,19 +153,19 @@ let package = Package(
         module(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
-        program(
+        shipped(
             "needletail", ["Node", "Subcommands", "Machine", "Options", "CGlibc"],
             path: "Sources/Server/needletail"),
 
         // The other two programs.
         module("Sources/Tools/CLI", ["Wire", "COpenSSL"], links: openSSL),
-        program("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
+        shipped("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
         module("Sources/Tools/Bench", ["Machine", "CMachine", "COpenSSL"], links: openSSL),
-        program("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),
+        shipped("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),
 
         // For tests, benchmarks and generated pages only.
         module("Tests/Support/Simulation", ["Journal", "Keyspace", "Cluster"]),
-        module("Tests/Support/Reference"),
+        module("Tests/Support/Reference", [], strict + [unoptimised]),
         program("keyspace-bench", ["Keyspace"], path: "Benchmarks/Keyspace"),
         program(
             "journal-bench", ["Journal", "Keyspace", "Simulation"], testing,
@@ -158,7 +178,7 @@ let package = Package(
             "cluster-soak", ["Cluster", "Simulation"], testing, path: "Tests/Support/ClusterSoak"),
         program("crash-probe", ["CMachine", "Machine"], path: "Tests/Support/CrashProbe"),
         program(
-            "write-pages", ["Options", "Wire", "Reference"], testing,
+            "write-pages", ["Options", "Wire", "Reference"], testing + [unoptimised],
             path: "Tests/Support/write-pages"),
         .executableTarget(name: "leash", path: "Tests/Support/leash"),
         module(
@@ -193,7 +213,7 @@ let package = Package(
         tests("MonitoringTests", ["Monitoring", "Wire"]),
         tests("NodeTests", ["Node", "Subcommands"]),
         tests("OptionsTests", ["Options"]),
-        tests("CLITests", ["CLI", "Wire", "TestClient", "leash", "needletail", "needletail-cli"]),
+        tests("CLITests", ["CLI", "Wire", "TestClient", "leash"]),
         tests("TidyTests", ["write-pages"]),
         serverTests("HTTPServerTests", also: ["COpenSSL", "CNghttp2"]),
         serverTests("RedisServerTests"),
@@ -202,8 +222,21 @@ let package = Package(
     ]
 )
 
-// `./dev test FILTER` names the test targets that it needs, so that the others are not built.
-if let names = Context.environment["NEEDLETAIL_TEST_TARGETS"], !names.isEmpty {
-    let wanted = names.split(separator: ",").map(String.init)
-    package.targets.removeAll { $0.isTest && !wanted.contains($0.name) }
+@MainActor func uses(of name: String) -> [String] {
+    let dependencies = package.targets.first { $0.name == name }?.dependencies ?? []
+    return dependencies.compactMap { if case .byNameItem(let used, _) = $0 { used } else { nil } }
+}
+
+// SwiftPM builds either one product or everything. `./dev` names the targets that it needs, so just
+// these are built, side by side. `tests` means all test targets, and `below-Node` what Node uses.
+if let names = Context.environment["NEEDLETAIL_TARGETS"]?.split(separator: " ").map(String.init) {
+    var left = names
+    if names.contains("tests") { left += package.targets.filter(\.isTest).map(\.name) }
+    if names.contains("below-Node") { left += uses(of: "Node") }
+    var needed = Set<String>()
+    while let name = left.popLast() {
+        if needed.insert(name).inserted { left += uses(of: name) }
+    }
+    package.targets.removeAll { !needed.contains($0.name) }
+    package.products.removeAll { !needed.contains($0.name) }
 }

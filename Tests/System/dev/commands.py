@@ -16,7 +16,7 @@ from harness.run import case, main, same
 # The engines listen 10,000 higher, which must stay below the ports that the kernel gives to clients.
 PORT = 21000 + os.getpid() % 200 * 8
 SCRIPTS = {
-    "test": "./dev test TreeTests && ! ./dev test 'TreeTests.*no such test'",
+    "test": "./dev test TreeTests && ./dev test --release TreeTests && ! ./dev test 'TreeTests.*no such test'",
     "commands": "./dev commands strings",
     "build": "./dev build && ./dev build --debug",
     "docs": "./dev docs && ./dev docs --run docs/guides/cache.md",
@@ -24,8 +24,8 @@ SCRIPTS = {
     "bench": "KEYS=100 LISTENERS=10 ./dev bench",
     **{command: f"./dev {command}" for command in ("engine", "package", "help")},
 }
-#: `check` runs this file, `sanitize` and `soak` take hours, and `clean` would remove what the others need.
-LEFT_OUT = ("check", "sanitize", "soak", "clean")
+#: `check` runs this file, `measure` needs a quiet machine, `sanitize` and `soak` take hours, and `clean` would remove what the others need.
+LEFT_OUT = ("check", "measure", "sanitize", "soak", "clean")
 
 
 def serves(home, port, *words):
@@ -62,4 +62,14 @@ os.environ.pop("NEEDLETAIL_BINARY", None)
 for command in dict.fromkeys(re.findall(r"^\./dev ([a-z]+)", subprocess.check_output(["./dev", "help"], text=True), re.M)):
     if command not in LEFT_OUT:
         case(partial(start, command), name=f"./dev {command}")
+
+
+@case
+def swifts_own_commands_work_and_leave_the_build_of_dev_alone(home):
+    script = """./dev build && before=$(stat -c %y .build/release/needletail) &&
+        swift build && swift test --filter 'StartTests|TreeTests' && swift run needletail --version &&
+        ./dev build && [ "$before" = "$(stat -c %y .build/release/needletail)" ]"""
+    same(Server(["bash", "-c", script], home + "/swift.log").process.wait(), 0)
+
+
 main()

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Green means tested: how ./dev counts steps that fail, die or cannot run, and what it says while it builds."""
+"""Green means tested: how ./dev counts and explains steps that fail, die or cannot run, and what it says while it builds."""
 import os
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
 sys.path[0] += "/.."
 from harness import TOP
@@ -12,11 +13,18 @@ from harness.run import case, main, same
 LACKING = 'echo "skipped browsers: needs Chromium"; echo "2 passed, 0 failed"'
 
 
-def check(script, ci, counts):
+def dev(script, folder, *words, **variables):
+    """Runs a script with the functions of ./dev in an empty folder. Returns its exit code and its lines."""
+    others = {name: value for name, value in os.environ.items() if name != "CI" and not name.startswith("NEEDLETAIL_")}
+    done = subprocess.run(["bash", "-c", f'. ./dev; cd "$0"; {script}', folder, *words], cwd=TOP, env={**others, **variables},
+                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    return done.returncode, done.stdout.splitlines()
+
+
+def check(script, ci, counts, folder):
     """Runs the script as a step beside one that passes."""
-    said = subprocess.run(["bash", "-c", '. ./dev; beside good true; step other bash -c "$0"; summary', script], cwd=TOP,
-                          env={**os.environ, "CI": ci}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
-    same(said.splitlines()[-1], "%d passed, %d failed, %d skipped" % counts)
+    _, lines = dev('beside good true; step other bash -c "$1"; summary', folder, script, CI=ci)
+    same(lines[-1], "%d passed, %d failed, %d skipped" % counts)
 
 
 for name, *row in [
@@ -30,28 +38,65 @@ for name, *row in [
     case(partial(check, *row), name=name)
 
 
+@case
+def a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
+    own = 'echo "FAILED a case"; echo "repeat: program case"; exit 1'
+    code, lines = dev('step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own)
+    same(code, 1)
+    same(lines[-7:-4], ["== failed: First; its output is in .build/logs/first.log", "FAILED a case", "repeat: program case"])
+    same(lines[-2:], ["repeat: ls no\\ file", "1 passed, 2 failed, 0 skipped"])
+    same(Path(folder, ".build/logs/good.log").read_text(), "fine\n")
+
+
+def run_swift_tests(folder, output):
+    bundle = Path(folder, ".build/release/needletailPackageTests.xctest")
+    bundle.parent.mkdir(parents=True)
+    bundle.write_text(f"#!/bin/sh\ncat <<'END'\n{output}\nEND\nexit 1\n")
+    bundle.chmod(0o755)
+    return dev("tests SaveTests", folder, NEEDLETAIL_SEED="7")[1]
+
+
+@case
+def a_swift_test_that_fails_gets_a_command_of_its_own(folder):
+    lines = run_swift_tests(folder, """✘ Test "a user's key (old) stays" with 2 test cases failed after 0.1 seconds with 1 issue.
+✘ Test run with 3 tests in 1 suite failed after 0.2 seconds with 1 issue.""")
+    same(lines[-2:], ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'a user.s key .old. stays'", "2 passed, 1 failed, 0 skipped"])
+
+
+@case
+def swift_tests_that_crash_have_failed(folder):
+    lines = run_swift_tests(folder, "Fatal error: Index out of range")
+    same(lines[-2:], ["repeat: NEEDLETAIL_SEED=7 ./dev test --release 'SaveTests'", "0 passed, 1 failed, 0 skipped"])
+
+
 def build(folder, prelude):
-    """Builds with a stand-in for SwiftPM. Returns the exit code and what ./dev said."""
-    script = f"""
-        . ./dev; cd "$0"; {prelude}
-        swift_build() {{
-            echo "compiling $7" >&2; command sleep ${{slow:-0.2}}
-            [ "$7" != "${{broken:-}}" ] && mkdir -p "$4/release" && touch "$4/release/$7"
-        }}
-        build needletail needletail-cli"""
-    done = subprocess.run(["bash", "-c", script, folder], cwd=TOP, stderr=subprocess.PIPE, text=True)
-    return done.returncode, done.stderr.splitlines()
+    """Builds with a stand-in for SwiftPM."""
+    return dev("""
+        swift_build() {
+            echo "compiling $NEEDLETAIL_TARGETS" >&2
+            mkdir -p "$4/release" && echo new >"$4/release/needletail"
+        }
+        build_memory_mib=1
+        """ + prelude + """
+        build needletail needletail-cli""", folder)
 
 
 @case
-def a_build_leaves_all_its_products_in_one_folder(folder):
-    same(build(folder, "build_memory_mib=1"), (0, ["compiling needletail"]))
-    same(sorted(os.listdir(folder + "/.build/release")), ["needletail", "needletail-cli"])
+def a_build_replaces_what_another_has_left_as_the_release(folder):
+    for old in "mkdir -p .build/release", "mkdir .build/other; ln -sfn other .build/release":
+        same(build(folder, old + "; echo old >.build/release/needletail")[0], 0)
+        same(Path(folder, ".build/release/needletail").read_text(), "new\n")
+    same(Path(folder, ".build/other/needletail").read_text(), "old\n")
 
 
 @case
-def a_tool_that_does_not_build_fails_the_build_and_says_why(folder):
-    same(build(folder, "build_memory_mib=1 broken=needletail-cli"), (1, ["compiling needletail", "compiling needletail-cli"]))
+def a_first_build_begins_with_the_modules_that_node_waits_for(folder):
+    same(build(folder, ""), (0, ["compiling below-Node", "compiling needletail needletail-cli"]))
+
+
+@case
+def a_target_that_does_not_build_fails_the_build(folder):
+    same(build(folder, "swift_build() { echo error; return 1; }"), (1, ["error"]))
 
 
 @case
@@ -61,7 +106,9 @@ def a_lack_of_memory_is_said_before_the_build_begins(folder):
 
 @case
 def a_long_build_shows_the_elapsed_time(folder):
-    assert build(folder, "slow=2; sleep() { :; }")[1][-1].startswith("dev: still building after 0:")
+    endless = "sleep() { :; }; swift_build() { until grep -q building said; do :; done; }"
+    dev(endless + "; mkdir .build; build needletail 2>said", folder)
+    assert "dev: still building after 0:" in Path(folder, "said").read_text()
 
 
 main()
