@@ -8,6 +8,10 @@ import time
 
 TOP = os.path.abspath(os.path.join(__file__, "../../../.."))
 TIMEOUT_S = 30
+#: `./dev measure` sets it, on a quiet machine. Only then may a test judge speed, wake-ups or a tight bound on memory.
+MEASURING = os.environ.get("NEEDLETAIL_MEASURE") == "1"
+#: All random input comes from it. `./dev soak` sets new ones.
+SEED = int(os.environ.get("NEEDLETAIL_SEED") or 1)
 
 
 class Failure(Exception):

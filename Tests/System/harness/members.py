@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 from . import Failure, resp, until
-from .node import Server
+from .node import Server, test_settings
 from .ports import free_port
 from .small_disk import Mount
 
@@ -95,7 +95,7 @@ class Member(Server):
         """A variable that `environment` sets to None is left out."""
         listen = f"{'0.0.0.0' if self.network else self.host}:{self.port}"
         join = [one.address for one in ([member] if member else self.seeds)]
-        environment = {"PATH": os.environ["PATH"], **ENVIRONMENT, **self.environment}
+        environment = {"PATH": os.environ["PATH"], **test_settings, **ENVIRONMENT, **self.environment}
         self.run_start = len(self.log())
         self.launch([*self.inside.split(), *self.command, "--dir", self.directory, *options, listen, *join],
                     {name: value for name, value in environment.items() if value is not None})

@@ -2,11 +2,22 @@
 import os
 import re
 import subprocess
+import time
 from contextlib import closing, suppress
 
-from . import TIMEOUT_S, TOP, Failure, until
+from . import MEASURING, TIMEOUT_S, TOP, Failure, until
 from .http1 import Connection
 from .ports import free_port
+
+#: Variables for every node. Benchmarks don't use the runner, so they get none and measure a real node.
+test_settings = {}
+
+
+def use_test_settings():
+    """Logins are cheap, and a busy machine causes no slow turns."""
+    test_settings["NEEDLETAIL_TEST_CHEAP_HASH"] = "1"
+    if not MEASURING:
+        test_settings["NEEDLETAIL_TEST_TURN"] = "1s"
 
 
 class Server:
@@ -88,6 +99,8 @@ class Server:
 
 class Node(Server):
     """One run of the binary. The kernel chooses its port, unless one is given."""
+    #: How far its clock is ahead of the machine's.
+    ahead_s = 0
 
     def __init__(self, binary, directory, *options, env=None, log=None, shards=None, launcher=(), port=None):
         self.directory = directory
@@ -96,7 +109,27 @@ class Node(Server):
              *(["--shards", str(shards)] if shards else [])],
             log or directory.rstrip("/") + ".log", port,
             # A node does not free its memory when it ends. A sanitizer would report that as a leak.
-            {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ASAN_OPTIONS": "detect_leaks=0", **(env or {})})
+            {"PATH": os.environ["PATH"], "NEEDLETAIL_SIGNUP": "open", "ASAN_OPTIONS": "detect_leaks=0",
+             **test_settings, **(env or {})})
+
+    def advance_clock(self, seconds):
+        """Moves the node's deadlines and its date, also for later starts. A node that runs needs --test-routes."""
+        if self.process.poll() is None:
+            self.ask_test_route(f"clock?ms={round(seconds * 1000)}")
+        self.ahead_s += seconds
+        self.env["NEEDLETAIL_TEST_CLOCK"] = f"{round(self.ahead_s * 1000)}ms"
+
+    def now(self):
+        """The node's date, in seconds."""
+        return time.time() + self.ahead_s
+
+    def test_counts(self):
+        """It needs --test-routes."""
+        return self.ask_test_route("counts")
+
+    def ask_test_route(self, route):
+        with closing(Connection(self, self.timeout_s)) as connection:
+            return connection.expect(200, "GET", "/_test/" + route).json
 
 
 class RedisServer(Server):

@@ -1,6 +1,7 @@
 """The runner of every test program: mark each test with `@case`, and end the file with `main()`.
 
 It prints a line for each case, which begins with `ok`, `FAILED` or `skipped`, and then "N passed, N failed, N skipped".
+After a failure and its reason, a line that begins with `repeat:` has the command that repeats it.
 """
 import argparse
 import asyncio
@@ -9,6 +10,7 @@ import inspect
 import itertools
 import os
 import pathlib
+import shlex
 import shutil
 import signal
 import subprocess
@@ -19,8 +21,8 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
-from . import TOP, Failure
-from .node import find_binary
+from . import MEASURING, TOP, Failure
+from .node import find_binary, use_test_settings
 
 parser = argparse.ArgumentParser(
     formatter_class=argparse.RawDescriptionHelpFormatter, epilog="NEEDLETAIL_BINARY names another binary than the release build.")
@@ -28,6 +30,7 @@ parser = argparse.ArgumentParser(
 option = parser.add_argument
 options = argparse.Namespace()
 CASES, results = [], []
+PROGRAM = os.path.abspath(sys.argv[0])
 
 
 class Skipped(Exception):
@@ -59,11 +62,16 @@ class Case:
 
     With `mode="cluster"` it runs under --cluster, in place of the cases without a mode. With `added_by="long"` it runs
     beside them under --long. A generator counts once for each `(name, exception or None)` that it yields.
+
+    `./dev measure` runs the cases that have `measures`. With "too" a case also runs in the gate, and keeps its tight bounds
+    under `if MEASURING`. With "only" it does not. A case with `follows=True` depends on those before it, so they run again
+    to repeat its failure.
     """
 
-    def __init__(self, function, name=None, mode=None, added_by=None, shared=None):
+    def __init__(self, function, name=None, mode=None, added_by=None, shared=None, measures=None, follows=False):
         self.function, self.name = function, name or function.__name__.replace("_", " ")
         self.mode, self.added_by, self.shared = mode, added_by, shared
+        self.measures, self.follows = measures, follows
 
 
 def case(function=None, **traits):
@@ -102,20 +110,39 @@ def results_of(command, **more):
         raise Failure(f"it ended with {program.returncode}")
 
 
-def record(name, error, began=None):
+def given_options():
+    """The command line without the words that choose cases."""
+    found, is_value = [], False
+    for argument in sys.argv[1:]:
+        if is_value or argument.startswith("-"):
+            found.append(argument)
+        is_value = any(flag.startswith(argument) and action.nargs != 0 for action in parser._actions
+                       for flag in action.option_strings if argument.startswith("--"))
+    return found
+
+
+def repeat_command(words):
+    """This program with its settings, for a shell in the project's root."""
+    settings = [f"{name}={shlex.quote(os.environ[name])}" for name in ("NEEDLETAIL_MEASURE", "NEEDLETAIL_SEED") if os.environ.get(name)]
+    return " ".join([*settings, shlex.join([os.path.relpath(PROGRAM, TOP), *given_options(), *words])])
+
+
+def record(name, error, words=(), began=None):
+    """`words` choose the cases that repeat a failure. An error that knows better has its own, as `repeat_with`."""
     if not error:
         result, text = "passed", f"ok {name}" + (f" ({time.monotonic() - began:.1f} s)" if began else "")
     elif isinstance(error, Skipped):
         result, text = "skipped", f"skipped {name}: {error}"
     else:
         why = "".join(traceback.format_exception(error)) if error.__traceback__ else str(error)
-        result, text = "failed", f"FAILED {name}\n{why}"
+        repeat = repeat_command(getattr(error, "repeat_with", words))
+        result, text = "failed", f"FAILED {name}\n{why}".rstrip() + f"\nrepeat: {repeat}"
     results.append(result)
     print(text.rstrip() + "\n", end="", flush=True)
     return result
 
 
-def run(one, scene, given, timeout_s):
+def run(one, scene, given, timeout_s, words):
     """Returns whether the case has failed."""
     began, verdicts = time.monotonic(), []
     try:
@@ -124,23 +151,29 @@ def run(one, scene, given, timeout_s):
             returned = one.function(*(value if isinstance(value, tuple) else [value])[:count])
             if inspect.isgenerator(returned):
                 for name, error in returned:
-                    verdicts.append(record(name, error))
+                    verdicts.append(record(name, error, words))
                 return "failed" in verdicts
             if inspect.iscoroutine(returned):
                 complete(returned, timeout_s)
     except Exception as error:
-        return record(one.name, error) == "failed"
-    return record(one.name, None, began) == "failed"
+        return record(one.name, error, words) == "failed"
+    return record(one.name, None, began=began) == "failed"
 
 
 def run_in_one_folder(cases, shared, stops, keeps_files, run):
     home, left, has_failed = tempfile.mkdtemp(prefix="needletail-"), cases[:], False
+    words_for_all = options.words if len(cases) > 1 else [cases[0].name]
     try:
         with shared(home) as given:
             while left and not (stops and has_failed):
-                has_failed |= run(left.pop(0), given)
+                one = left.pop(0)
+                has_failed |= run(one, given, words_for_all if one.follows else [one.name])
     except Exception as error:
-        has_failed |= record(left.pop(0).name if left == cases else "the end of the run", error) == "failed"
+        if left == cases:
+            first = left.pop(0)
+            has_failed |= record(first.name, error, [first.name]) == "failed"
+        else:
+            has_failed |= record("the end of the run", error, words_for_all) == "failed"
     finally:
         if has_failed:
             for log in sorted([*pathlib.Path(home).glob("*.log"), *pathlib.Path(home).glob("*/node*.log")]):
@@ -156,8 +189,14 @@ def choose(cases):
     def plain(text):
         return text.lower().replace("_", " ")
     modes = {one.mode for one in cases if one.mode and getattr(options, one.mode)} or {None}
-    return [one for one in cases if one.mode in modes and (not one.added_by or getattr(options, one.added_by))
-            and any(plain(word) in plain(one.name) for word in options.words or [""])]
+    kinds = ("only", "too") if MEASURING else (None, "too")
+    cases = [one for one in cases
+             if one.mode in modes and one.measures in kinds and (not one.added_by or getattr(options, one.added_by))]
+    names = {one.name for one in cases}
+
+    def is_chosen(one, word):
+        return word == one.name if word in names else plain(word) in plain(one.name)
+    return [one for one in cases if any(is_chosen(one, word) for word in options.words or [""])]
 
 
 def main(scene=nullcontext, shared=None, cases=None, at_once=1, stops=False, keeps_files=False, timeout_s=240):
@@ -167,7 +206,7 @@ def main(scene=nullcontext, shared=None, cases=None, at_once=1, stops=False, kee
     scene        a context manager around each case. It gets the value of `shared`, or else a directory, and the case
                  gets its value. A tuple gives several arguments
     cases        a function that returns the cases, if they depend on the options
-    at_once      more than one suits cases that mostly wait
+    at_once      more than one suits cases that mostly wait. Measurements always run one at a time
     stops        after a failure, the other cases of the same `shared` are skipped
     keeps_files  the directory of a failure stays
     timeout_s    for a case that is a coroutine
@@ -177,22 +216,23 @@ def main(scene=nullcontext, shared=None, cases=None, at_once=1, stops=False, kee
         if name not in [action.dest for action in parser._actions]:
             option("--" + name.replace("_", "-"), action="store_true")
     option("--list", action="store_true", help="print the cases, and run none")
-    option("words", nargs="*", metavar="WORD", help="run only the cases that have one of these in their names")
+    option("words", nargs="*", metavar="WORD", help="run only the cases that have one of these in their names; a whole name chooses one case")
     parser.parse_intermixed_args(namespace=options)
     chosen = choose(cases() if cases else CASES)
     if options.list:
         sys.exit(print(*(one.name for one in chosen), sep="\n"))
     if not chosen:
-        record("no case matches", Failure())
+        record("no case matches", Failure(), options.words)
     if "seed" in options:
         print(f"seed {options.seed}", flush=True)
+    use_test_settings()
     groups = []
     for common, row in itertools.groupby(chosen, lambda one: one.shared or shared):
         groups += [(list(row), common)] if common else [([one], nullcontext) for one in row]
 
     def run_group(group):
-        run_in_one_folder(*group, stops, keeps_files, lambda one, given: run(one, scene, given, timeout_s))
-    if at_once > 1:
+        run_in_one_folder(*group, stops, keeps_files, lambda one, given, words: run(one, scene, given, timeout_s, words))
+    if at_once > 1 and not MEASURING:
         with ThreadPoolExecutor(at_once) as pool:
             list(pool.map(run_group, groups))
     else:
