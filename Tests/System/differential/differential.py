@@ -444,7 +444,7 @@ def converse(servers):
     """Holds the conversations with both servers; answers how many replies differ."""
     different = 0
     for conversation in more.CONVERSATIONS:
-        both = [Connection(server, 20) for server in servers]
+        both = [Connection(server) for server in servers]
         for line in conversation.split("; "):
             one, other = (server.ask(line.encode().split()) for server in both)
             if one != other:
@@ -466,7 +466,7 @@ def unknown(ours):
 
 def compare(servers, count, seed):
     """`servers` are redis-server and the node."""
-    redis, ours = (Connection(server, 20) for server in servers)
+    redis, ours = (Connection(server) for server in servers)
     r = random.Random(seed)
     for one in (redis, ours):
         one("FLUSHALL")
