@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Causes each kind of problem, and sees it end.
 
-Most tests wait 30 to 60 s for the node's own clocks, so they run side by side.
+A single node's clock is moved. A cluster has the real clock, and its cases mostly wait, so two cases run side by side.
 """
 import errno
 import itertools
@@ -29,7 +29,7 @@ KEYS = [f"k{number}" for number in range(8)]
 
 
 def start(home, *options, env=None, shards=2):
-    node = Node(binary(), home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards)
+    node = Node(binary(), home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **(env or {})}, shards=shards)
     node.timeout_s = PATIENCE_S
     return node
 
@@ -48,6 +48,14 @@ def admin_redis(node):
 
 def wait(condition, what, node):
     return until(condition, what, node, PATIENCE_S, pause=0.2)
+
+
+def hurry(condition, what, node):
+    """Waits while the node's clock runs about twenty times as fast."""
+    def holds():
+        node.advance_clock(1)
+        return condition()
+    return until(holds, what, node, pause=0.05)
 
 
 def logged(node):
@@ -83,6 +91,13 @@ def ends(node, *names):
     same([name for name in names if f'name="{name}"' in metrics(node)], [])
 
 
+def ends_a_minute_after(caused, node, name):
+    """The last seconds are real, so the node must wake by itself."""
+    node.advance_clock(max(0, caused + 57 - node.now()))
+    ends(node, name)
+    same(node.now() - caused > 59.9, True)
+
+
 def is_well(node):
     code, text = status(node)
     same((code, text.split("\n")[0]), (0, "All is well."))
@@ -107,24 +122,24 @@ def writes_refused_for_memory_are_a_problem_for_a_minute(home):
         same(listed(node, token), [])
         with suppress(Refusal):
             for number in range(1000):
+                refused = node.now()
                 redis("SET", number, "x" * 100_000)
-        refused = time.monotonic()
         begins(node, "memory_full")
         [problem] = listed(node, token)
         same(list(problem), ["name", "since", "message", "remedy", "node"])
         same((problem["node"], before_ms - 1 <= problem["since"] <= time.time() * 1000), (f"{node.host}:{node.port}", True))
         same((node.ask("GET", "/ready").status, node.ask("GET", "/admin/problems").status), (200, 401))
         redis("FLUSHALL")
-        ends(node, "memory_full")
-        same(time.monotonic() - refused > 55, True)
+        ends_a_minute_after(refused, node, "memory_full")
         is_well(node)
 
 
 @case
 def a_slow_turn_is_a_problem_for_a_minute(home):
-    with start(home, "--test-routes").wait_ready() as node:
+    with start(home, "--test-turn", "1s").wait_ready() as node:
         node.ask("GET", "/_test/compute?ms=1200", token=log_in(node, "ann"))
         same("ann" in begins(node, "slow_turn"), False)
+        node.advance_clock(60)
         ends(node, "slow_turn")
         is_well(node)
 
@@ -141,6 +156,7 @@ def a_full_disk_is_a_problem_until_a_minute_after_it_has_room(home):
         faults.disarm("pwrite")
         node.wait_ready()
         same("in the last minute" in begins(node, "disk_refuses_writes"), True)
+        node.advance_clock(60)
         ends(node, "disk_refuses_writes")
         is_well(node)
 
@@ -162,12 +178,13 @@ def a_disk_that_hangs_stalls_syncs_locks_snapshots_and_backups(home):
     with start(home, "--fsync", "always", env=faults.environment).wait_ready() as node:
         redis, token, backup = admin_redis(node), log_in(node), Connection(node, PATIENCE_S)
         faults.arm("sync", HANG)
-        armed = time.monotonic()
+        armed = node.now()
         redis.post(["MULTI"], *(["SET", key, 1] for key in KEYS), ["EXEC"])
         until(lambda: faults.hits("sync"), "nothing is synced", node)
         backup.send(f"GET /admin/backup HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {token}\r\n\r\n".encode())
-        wait(lambda: logged(node), "nothing stalls", node)
-        same(time.monotonic() - armed > 29, True)
+        hurry(lambda: logged(node), "nothing stalls", node)
+        same(node.now() - armed > 29, True)
+        hurry(lambda: logged(node) >= set(names), "not all stalls begin", node)
         begins(node, *names)
         faults.disarm("sync")
         same(backup.read().status, 200)
@@ -183,7 +200,8 @@ def a_failed_snapshot_is_a_problem_until_one_succeeds(home):
         same(node.ask("POST", "/admin/snapshot", token=token).status, 503)
         begins(node, "snapshot_failed")
         os.rmdir(node.directory + "/storage.db.new")
-        until(lambda: node.ask("POST", "/admin/snapshot", token=token).status == 200, "no snapshot", node, PATIENCE_S, 2)
+        node.advance_clock(60)
+        wait(lambda: node.ask("POST", "/admin/snapshot", token=token).status == 200, "no snapshot", node)
         ends(node, "snapshot_failed")
         is_well(node)
 
@@ -250,8 +268,10 @@ def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
         receiver.answers["/orders"] = 500
         http.expect(201, "PUT", "/hooks/orders", hook, token)
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, token)
+        first = receiver.wait("/orders", 1)[0]
+        hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
+        same(node.now() - first.at > 29, True)
         same("orders" in begins(node, "webhook_stalled"), False)
-        same(time.time() - receiver.at("/orders")[0].at > 29, True)
         receiver.answers["/orders"] = 204
         # This makes it try at once.
         same(node.ask("PUT", "/hooks/orders", hook, token).status, 200)
@@ -276,6 +296,7 @@ def client_memory_is_a_problem_only_when_the_admin_is_refused(home):
         begins(node, "client_memory_full")
         for connection in slow:
             connection.close()
+        node.advance_clock(60)
         ends(node, "client_memory_full")
 
 
@@ -301,7 +322,10 @@ def a_user_cannot_turn_the_status_red_by_quota_rate_or_push_hook(home):
         same(node.ask("GET", "/metrics").json["over_limit"], {"quota": over_quota + 1, "rate": 5})
         same("needletail_requests_refused_for_rate_total 5\n" in metrics(node), True)
         same(re.findall(r"warn (user over .*)", node.log()), ["user over quota user=alice", "user over rate user=app:bob"])
-        wait(lambda: (posts := receiver.at("/phone")) and time.time() - posts[0].at > 35, "no push", node)
+        # After the second try, the node knows since when the hook fails.
+        tries = len(receiver.wait("/phone", 2))
+        node.advance_clock(35)
+        receiver.wait("/phone", tries + 1)
         same(set(re.findall(r"problem began name=(\w+)", node.log())) - {"not_ready"}, set())
         is_well(node)
 
@@ -315,7 +339,27 @@ def the_keys_of_tenants_are_counted(home):
         same((http.ask("GET", "/metrics").json["key_count"], http.ask("GET", "/stats").json["total_keys"]), (8, 0))
 
 
+def skip_start(node):
+    """After a start, the main thread wakes ten times to release pages, at growing intervals."""
+    for _ in range(20):
+        node.advance_clock(120)
+
+
 @case
+def an_idle_node_plans_no_look_for_problems(home):
+    def plans_a_long_sleep():
+        node.test_counts()
+        # A request makes the main thread look for a second or two.
+        time.sleep(next(pauses_s))
+        return node.test_counts()["main_sleep_ms"] >= 10_000
+    pauses_s = itertools.count(3)
+    with start(home).wait_ready() as node:
+        is_well(node)
+        skip_start(node)
+        until(plans_a_long_sleep, "the main thread plans to wake again and again", node)
+
+
+@case(measures="only")
 def an_idle_node_does_not_wake_to_look_for_problems(home):
     def wakeups():
         with open(f"/proc/{node.process.pid}/status") as file:
@@ -327,6 +371,7 @@ def an_idle_node_does_not_wake_to_look_for_problems(home):
         return wakeups() == before
     with start(home).wait_ready() as node:
         is_well(node)
+        skip_start(node)
         wait(sleeps, "the main thread wakes again and again", node)
 
 
@@ -357,10 +402,14 @@ def a_cluster_lists_dead_members_lost_groups_and_refused_writes(home):
 
 @case
 def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
+    def weight_at(node):
+        return node.ask("GET", "/membership?detail=1").json[first.address]["weight"]
+
     def changes_too_often():
-        number = first.map()["number"]
-        same(second.redis("CLUSTER", "RESHARD", "node1", next(weights)), "OK")
-        until(lambda: first.map()["number"] > number, "the map does not change", first, PATIENCE_S, pause=0.02)
+        weight = next(weights)
+        same(second.redis("CLUSTER", "RESHARD", "node1", weight), "OK")
+        # A new number would prove less: the next weight could take this one back before it is in a map.
+        until(lambda: weight_at(first) == weight_at(second) == weight, "the map does not change", first, PATIENCE_S, pause=0.02)
         return "map_keeps_changing" in logged(first)
     # These weights move a group or two at most.
     weights = itertools.cycle([1.01, 1])
@@ -398,4 +447,4 @@ def a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
         ends(first, "engine_away")
 
 
-main(at_once=100)
+main(at_once=2)
