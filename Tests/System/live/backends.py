@@ -237,16 +237,17 @@ def no_hook_that_is_put_during_a_revocation_outlives_it(s):
 
 @case
 def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
-    node, token = s.start("--max-memory", "4MiB", shards=1), user("ann")
+    node, token = s.start("--test-routes", "--max-memory", "4MiB", shards=1), user("ann")
     same(507 in statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)]), True)
     revoke(node, "ann")
 
     def revoke_more():
-        backends = [s.enter_context(closing(Connection(node))) for _ in range(100)]
         for backend in backends:
-            backend.send(b"".join(request("POST", "/token/revoke", {"sub": next(names)}, BACKEND) for _ in range(16)))
-        return {backend.read().status for backend in backends for _ in range(16)} - {200}
-    names = iter(range(10**9))
+            backend.send(request("POST", "/token/revoke", {"sub": next(names)}, BACKEND))
+        # A revocation is answered in the next second.
+        node.advance_clock(1)
+        return {backend.read().status for backend in backends} - {200}
+    names, backends = iter(range(10**9)), [s.enter_context(closing(Connection(node))) for _ in range(100)]
     same(until(revoke_more, "the node takes any number of revocations"), {507})
     restart(node)
     same(is_accepted(node, token), False)
@@ -318,7 +319,7 @@ def uploads_that_name_no_ttl_get_that_of_the_node(s):
     until(lambda: client.nlst() == ["kept"], "the uploads do not expire", pause=0.1)
 
 
-@case(mode="long")
+@case(mode="long", measures="too")
 def a_backend_notifies_and_streams_answers_while_a_user_floods(s):
     node, is_over = s.start(*PRODUCTION, shards=1), threading.Event()
     s.callback(is_over.set)

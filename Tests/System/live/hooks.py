@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import TIMEOUT_S, Failure, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, Member
 from harness.node import Node
@@ -36,7 +36,7 @@ class Scene(ExitStack):
 
     def start(self, *options, shards=3, **env):
         self.node = self.enter_context(Node(
-            binary(), self.home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, **env}, shards=shards,
+            binary(), self.home + "/data", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN, **env}, shards=shards,
             port=free_port())).wait_ready()
         self.admin = self.token("admin")
 
@@ -95,6 +95,15 @@ class Scene(ExitStack):
     def paid(self, name, **more):
         return self.wait_hook(name, lambda hook: hook["owed"] == 0, **more)
 
+    def wait_checkpoint(self):
+        """Moves the clock by ten seconds, after which all changes are dealt out and stored.
+
+        That takes a few periods of 250 ms, and a few turns of each shard. A count needs a turn of each.
+        """
+        for _ in range(40):
+            self.node.advance_clock(0.25)
+            self.ask(200, "GET", "/t/count")
+
     def events(self, name, count=0):
         return [(post.json["event"], post.json["key"]) for post in self.receiver.wait("/" + name, count, accepted=True)]
 
@@ -121,7 +130,9 @@ def a_webhook_gets_each_later_event_of_its_topics_and_is_signed(s):
     same(post.headers["webhook-signature"], "v1," + base64.b64encode(code).decode())
     s.ask(200, "DELETE", "/orders/key/a")
     s.events("all", 2)
-    s.put("/users/key/ada?ttl=1s", 1)
+    s.put("/users/key/ada?ttl=1m", 1)
+    s.events("all", 3)
+    s.node.advance_clock(60)
     same(s.events("all", 4), [("Updated", "a"), ("Deleted", "a"), ("Updated", "ada"), ("Expired", "ada")])
     same(len({post.headers["webhook-id"] for post in s.receiver.posts}), 4)
     s.put("/orders/key/long", "x" * 900_000)
@@ -167,10 +178,12 @@ def changes_of_a_key_that_wait_are_merged_and_entries_of_a_log_are_not(s):
 @case
 def a_webhook_goes_on_at_the_oldest_entry_that_is_kept_and_counts_the_gap(s):
     s.start()
-    s.webhook("w", "t/log", wait="2s")
+    s.webhook("w", "t/log", wait="1m")
     with closing(Connection(s.node)) as http:
         http.send(b"".join(request("POST", "/t/append/log?keep=3", {"value": n}, s.admin) for n in range(10)))
         same({http.read().status for _ in range(10)}, {201})
+    s.wait_hook("w", lambda hook: hook["owed"] == 10)
+    s.node.advance_clock(60)
     s.events("w", 3)
     s.paid("w")
     same(([post.json["value"] for post in s.receiver.posts], s.metric("hook_gaps_total")), ([7, 8, 9], 1))
@@ -192,7 +205,18 @@ def unless_tells_nothing_of_a_key_that_another_user_owns(s):
 def a_failure_is_tried_again_under_the_same_id_and_holds_back_no_other_key(s):
     s.start()
     answers = iter([(500, {}), (302, {"Location": s.receiver.url + "/elsewhere"}), (429, {"Retry-After": "1"}), (200, {})])
-    s.receiver.answers["/w"] = lambda post: next(answers) if post.json["key"] == "bad" else (204, {})
+    has_good = threading.Event()
+
+    def answer(post):
+        if post.json["key"] == "good":
+            has_good.set()
+            return 204, {}
+        status, fields = next(answers)
+        # The last try must not come before the test has written the other key.
+        if status == 429:
+            has_good.wait(TIMEOUT_S)
+        return status, fields
+    s.receiver.answers["/w"] = answer
     s.webhook("w", "t/*")
     s.put("/t/key/bad", 1)
     same(s.wait_hook("w", lambda hook: hook["last_error"])["last_error"][:22], "The receiver answered ")
@@ -289,13 +313,14 @@ def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
     s.put("/t/key/stays", 1)
     s.put("/t/key/short?ttl=100ms", 1)
     until(lambda: ("Expired", "short") in s.events("w"), "no expiry")
-    s.put("/t/key/later?ttl=4s", 1)
-    s.put("/t/key/long?ttl=4s", "x" * 5000)
-    end = time.monotonic() + 4
-    time.sleep(2.5)
+    s.put("/t/key/later?ttl=10m", 1)
+    s.put("/t/key/long?ttl=10m", "x" * 5000)
+    until(lambda: {("Updated", key) for key in ("stays", "later", "long")} <= set(s.events("w")), "no events")
+    s.paid("w")
+    s.wait_checkpoint()
     s.node.kill()
     before = len(s.events("w"))
-    time.sleep(max(0, end - time.monotonic()))
+    s.node.advance_clock(600)
     s.restart()
     s.events("w", before + 2)
     s.put("/t/key/end", 1)
@@ -307,23 +332,27 @@ def a_restart_repeats_nothing_old_and_tells_what_expired_meanwhile(s):
 @case
 def only_what_was_missed_is_pushed(s):
     s.start(*PUSH)
-    s.push("p", "inbox/*", wait="2s", unless="online/ada")
+    s.push("p", "inbox/*", wait="1m", unless="online/ada")
+    start = s.node.now()
     s.put("/inbox/key/shown", "1")
     s.ask(200, "DELETE", "/inbox/key/shown")
     s.append("/inbox/append/log", "22")
     s.ask(204, "POST", "/hooks/p", {"seen": "inbox/log", "offset": s.append("/inbox/append/log", "333")})
-    start = time.time()
     s.append("/inbox/append/log", "4444")
     s.put("/inbox/key/missed", "old")
     s.put("/inbox/key/missed?ttl=1h", "55555")
+    s.wait_checkpoint()
+    # The last second of the wait is real.
+    s.node.advance_clock(max(0, start + 59 - s.node.now()))
     same(sorted(s.lengths("p", 2)), [4, 5])
-    same([post.at - start >= 1.99 for post in s.receiver.posts], [True, True])
+    same([post.at + s.node.ahead_s - start >= 59.99 for post in s.receiver.posts], [True, True])
     same(sorted(int(post.headers["ttl"]) // 100 for post in s.receiver.posts), [35, 864])
     s.push("p", "inbox/*", unless="online/ada", status=200)
     s.webhook("online", "online/*")
     with closing(Connection(s.node)) as page:
         page.send(request("GET", "/subscribe?hold=online/ada&linger=1s", token=s.admin))
         same(page.head().status, 200)
+        s.events("online", 1)
         s.webhook("witness", "inbox/*")
         s.put("/inbox/key/while-online", "666666")
         s.append("/inbox/append/log", "666666")
@@ -355,10 +384,12 @@ def a_push_hook_owes_100_changes_and_sends_one_a_second_after_ten(s):
     s.put_many("t", [f"k{number}" for number in range(300)])
     assert s.receiver.wait("/p", 12)[11].at - start >= 1.99
     assert 50 < s.ask(200, "GET", "/hooks/p").json["owed"] <= 100
-    s.push("log", "logs/one", wait="3s")
+    s.push("log", "logs/one", wait="1m")
     with closing(Connection(s.node)) as http:
         http.send(b"".join(request("POST", "/logs/append/one", {"value": "x" * n}, s.admin) for n in range(1, 151)))
         same({http.read().status for _ in range(150)}, {201})
+    s.wait_checkpoint()
+    s.node.advance_clock(60)
     same(s.lengths("log", 3)[:3], [51, 52, 53])
 
 
@@ -410,14 +441,16 @@ def a_hook_keeps_to_the_rights_of_its_maker(s):
     s.put("/inbox/key/bob/1", "1")
     s.put("/inbox/key/ada/1", "22")
     same(s.lengths("p", 1), [2])
-    s.push("p", "inbox/ada/*", wait="1s", token=ada, status=200)
+    s.paid("p", token=ada)
+    s.push("p", "inbox/ada/*", wait="1m", token=ada, status=200)
     same(s.ask(200, "GET", "/hooks", token=narrow).json, {"hooks": [], "next": None})
     s.ask(404, "DELETE", "/hooks/p", token=narrow)
     s.push("p", "inbox/other", token=narrow, status=409)
     s.ask(404, "GET", "/hooks/p", token=s.signed("bob"))
     s.put("/inbox/key/ada/2", "333")
+    s.wait_hook("p", lambda hook: hook["owed"] == 1, token=ada)
     s.ask(200, "PUT", "/inbox", {"read": "admin"})
-    time.sleep(1)
+    s.node.advance_clock(60)
     s.paid("p", token=s.signed("ada"))
     same(s.lengths("p", 1), [2])
     (listed,) = s.ask(200, "GET", "/admin/hooks").json["hooks"]

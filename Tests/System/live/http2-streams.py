@@ -131,18 +131,19 @@ def a_drain_says_goodbye_to_thousands_of_streams(home):
 
 @case
 def a_stream_that_is_behind_gets_nothing_written_after_its_token_expired(home):
-    with start(home) as node:
-        token = subprocess.check_output([binary(), "token", "--sub", "ada", "--read", "private/k", "--for", "4s"], env=ENV).strip()
-        expiry = time.monotonic() + 4
+    def write(word):
+        node.ask("PUT", "/private/key/k", {"value": word * 50}, node.admin)
+        link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
+    with start(home, "--test-routes") as node:
+        # A jump of 30 seconds would end the stream for its stall.
+        token = subprocess.check_output([binary(), "token", "--sub", "ada", "--read", "private/k", "--for", "20s"], env=ENV).strip()
         link = Streams(node, 1, 100, b"/private/subscribe/k", [(b"authorization", b"Bearer " + token)])
         link.read_until(lambda body: b"retry:" in body)
-        while time.monotonic() < expiry + 1:
-            value = "late" if time.monotonic() > expiry + 0.2 else "early"
-            node.ask("PUT", "/private/key/k", {"value": value * 50}, node.admin)
-            link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 50)))
-            if value == "late":
-                break
-            time.sleep(0.2)
+        for _ in range(20):
+            write("early")
+        link.read_until(lambda body: b"early" in body)
+        node.advance_clock(20)
+        write("late")
         link.send(frame(WINDOW_UPDATE, 0, 1, struct.pack(">I", 1 << 20)))
         link.read_until(lambda body: b"event: expired" in body)
         assert b"early" in link.bodies[1] and b"late" not in link.bodies[1], link.bodies[1][-600:]

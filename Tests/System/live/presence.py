@@ -111,10 +111,13 @@ def a_hold_needs_the_right_to_write_and_never_ends_the_record_of_another(scene):
 
 @case
 def a_hold_ends_with_its_token_and_with_its_right(scene):
-    node = scene.start()
+    node = scene.start("--test-routes")
     scene.rules("online", write="granted")
-    watcher, brief = watch(node), hold(node, granted("ann", 3, write=["online/ann"]), "ann")
-    same([name for name, _ in iter(brief.message, None)], ["expiring", "expired"])
+    watcher, brief = watch(node), hold(node, granted("ann", 120, write=["online/ann"]), "ann")
+    node.advance_clock(90)
+    same(brief.message()[0], "expiring")
+    node.advance_clock(30)
+    same([name for name, _ in iter(brief.message, None)], ["expired"])
     same([watcher.next(), watcher.next()], [("Updated", "ann"), ("Expired", "ann")])
     socket_ = Socket(node, granted("ann", write=["online/ann"]))
     same([socket_("hold", table="online", key="ann", linger="1ms"), socket_("auth", token=granted("ann", write=["online/*"])),
@@ -145,19 +148,19 @@ def after_a_restart_the_linger_begins_anew(scene):
     node = scene.start()
     for number, (stop, shards) in enumerate([(Node.kill, 2), (Node.drain, 1)]):
         table = f"online{number}"
-        tabs = [hold(node, scene.alice, key, "2s", table) for key in KEYS]
+        tabs = [hold(node, scene.alice, key, "60s", table) for key in KEYS]
         stop(node)
-        time.sleep(2.1)
-        began = time.monotonic()
-        node = scene.start(shards=shards)
-        watcher, tabs = watch(node, table), [hold(node, scene.alice, KEYS[0], "2s", table)]
-        events = [watcher.event() for _ in range(2 * len(KEYS) - 1)]
-        same(sorted((event["event"], event["key"]) for event in events),
-             [("Expired", key) for key in KEYS[1:]] + [("Updated", key) for key in KEYS])
-        same(time.monotonic() - began >= 2, True)
+        node.advance_clock(61)
+        began = node.now()
+        node = scene.start("--test-routes", shards=shards, ahead_s=node.ahead_s)
+        watcher, tabs = watch(node, table), [hold(node, scene.alice, KEYS[0], "60s", table)]
+        same(sorted(watcher.next() for _ in KEYS), [("Updated", key) for key in KEYS])
+        node.advance_clock(max(0, began + 59 - node.now()))
+        same(sorted(watcher.next() for _ in KEYS[1:]), [("Expired", key) for key in KEYS[1:]])
+        same(node.now() - began >= 60, True)
         scene.is_quiet(watcher, table)
     node.kill()
-    same(scene.start().ask("GET", "/online1/keys").json, [KEYS[0], "marker"])
+    same(scene.start(ahead_s=node.ahead_s).ask("GET", "/online1/keys").json, [KEYS[0], "marker"])
 
 
 def written(node):

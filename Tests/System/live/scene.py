@@ -21,11 +21,12 @@ class Scene(ExitStack):
         super().__init__()
         self.home, self.admin = home, None
 
-    def start(self, *options, shards=3):
-        self.node = self.enter_context(Node(
-            binary(), self.home + "/data", *options, env={"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY},
-            shards=shards)).wait_ready()
-        # Tokens outlive a restart. On a busy machine, three logins take longer than a short linger.
+    def start(self, *options, shards=3, ahead_s=0):
+        """`ahead_s` is how far the node's clock begins ahead."""
+        env = {"ADMIN_PASSWORD": ADMIN, "JWT_SECRET": SIGNING_KEY, "NEEDLETAIL_TEST_CLOCK": f"{round(ahead_s * 1000)}ms"}
+        self.node = self.enter_context(Node(binary(), self.home + "/data", *options, env=env, shards=shards)).wait_ready()
+        self.node.ahead_s = ahead_s
+        # Tokens outlive a restart.
         return self.node if self.admin else self.log_in()
 
     def start_three(self):

@@ -329,7 +329,7 @@ def retention_drops_old_entries_and_a_reader_of_them_is_told(home):
 
 @case
 def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
-    with start(home) as node:
+    with start(home, "--test-routes") as node:
         alice = Writer(node)
         alice.append("t/k", 1)
         reader = Events(node, "/t/subscribe/k")
@@ -346,8 +346,11 @@ def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
         alice.do(201, "PUT", "/t/key/k", {"value": "plain"})
         reader.expect("Updated")
         alice.do(200, "DELETE", "/t/key/k")
-        alice.append("t/k?ttl=300ms", 3)
-        same([reader.next()["event"] for _ in range(3)], ["Deleted", "Appended", "Expired"])
+        alice.append("t/k?ttl=1m", 3)
+        reader.expect("Deleted")
+        reader.expect("Appended")
+        node.advance_clock(60)
+        reader.expect("Expired")
 
 
 @case
