@@ -7,6 +7,7 @@
 import hashlib
 import json
 import os
+import random
 import shutil
 import socket
 import statistics
@@ -18,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
 from attacks import http2_talk
-from harness import Failure, until
+from harness import MEASURING, SEED, Failure, until
 from harness.http1 import Connection, Link, request
 from harness.listeners import Stream
 from harness.members import ADMIN, Member, eventually
@@ -28,7 +29,7 @@ from harness.run import Skipped, binary, case, engine, main, option, options, sa
 from harness.small_disk import Mount
 
 MIB = 1 << 20
-BYTES = os.urandom(20 * MIB + 17)
+BYTES = random.Random(SEED).randbytes(20 * MIB + 17)
 
 
 def head(method, path, token, *fields):
@@ -94,7 +95,8 @@ class User:
 
 @contextmanager
 def start(home, *options, name="data", shards=2):
-    with Node(binary(), f"{home}/{name}", *options, env={"ADMIN_PASSWORD": ADMIN}, shards=shards).wait_ready() as node:
+    with Node(binary(), f"{home}/{name}", "--test-routes", *options, env={"ADMIN_PASSWORD": ADMIN},
+              shards=shards).wait_ready() as node:
         yield node, User(node, "alice")
 
 
@@ -107,6 +109,12 @@ def restart(node):
 
 def stored(node, folder="files"):
     return [entry.stat().st_size for entry in os.scandir(f"{node.directory}/{folder}")]
+
+
+def wait_for_sweep(node, condition, what):
+    """Unused bytes are kept for a few seconds, which the clock skips."""
+    node.advance_clock(3)
+    until(condition, what)
 
 
 def metrics(node):
@@ -134,7 +142,7 @@ def a_file_comes_back_as_it_was_sent_and_listeners_hear_its_record(home):
                      ['kät".JPG', size, "image/jpeg", hashlib.sha256(body).hexdigest()])
                 same(next(events)["value"]["value"], record)
                 same(alice.get("pics/k%C3%A4t%22.JPG") == body, True)
-            until(lambda: stored(node) == [len(BYTES)], "old versions stay on the disk")
+            wait_for_sweep(node, lambda: stored(node) == [len(BYTES)], "old versions stay on the disk")
             restart(node)
             same(alice.get("pics/k%C3%A4t%22.JPG") == BYTES, True)
 
@@ -336,7 +344,7 @@ def no_other_way_writes_a_record_that_names_somebodys_bytes(home):
         bob.ask(403, "DELETE", "/files/key/alice/hers")
         alice.ask(200, "DELETE", "/files/key/alice/hers")
         same(redis("DEL", "bob/his"), 1)
-        until(lambda: stored(node) == [], "the bytes of deleted records stay")
+        wait_for_sweep(node, lambda: stored(node) == [], "the bytes of deleted records stay")
 
 
 def put_in_chunks(user, path, body):
@@ -358,7 +366,7 @@ def an_upload_over_a_limit_leaves_nothing_behind(home):
         alice.put(201, "one", BYTES[1:MIB + 1])
         alice.put(507, "two", BYTES[:MIB])
         same(put_in_chunks(alice, "two", BYTES[:MIB]), 507)
-        until(lambda: (stored(node), stored(node, "uploads")) == ([MIB], []), "a refused upload is on the disk")
+        wait_for_sweep(node, lambda: (stored(node), stored(node, "uploads")) == ([MIB], []), "a refused upload is on the disk")
         restart(node)
         alice.put(507, "two", BYTES[:MIB])
         User(node, "bob").put(201, "one", BYTES[:MIB])
@@ -392,7 +400,7 @@ def after_kill_9_the_old_file_is_whole_and_the_upload_resumes_for_an_hour(home):
         alice.put(416, "film", BYTES[-2000:], f"Content-Range: bytes {len(BYTES) - 2000}-{len(BYTES) - 1}/{len(BYTES)}")
         alice.resume("film", BYTES)
         same(alice.ask(200, "GET", "").json["entries"][0]["sha256"], hashlib.sha256(BYTES).hexdigest())
-        until(lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files")
+        wait_for_sweep(node, lambda: (stored(node), stored(node, "uploads")) == ([len(BYTES)], []), "the sweep leaves files")
 
 
 @case
@@ -434,17 +442,20 @@ def empty_files_do_not_take_the_last_inodes_of_my_disk(home):
 
 @case
 def slow_clients_hold_little_memory_and_a_reader_keeps_its_version(home):
-    with start(home, "--body-timeout", "1s") as (node, alice), ExitStack() as links:
+    with start(home) as (node, alice), ExitStack() as links:
         idle = metrics(node)["client_memory"]["used_bytes"]
+        with closing(alice.begin("drip", MIB, "Expect: 100-continue")) as http:
+            same(http.read().status, 100)
+            http.send(b"x")
+            until(lambda: stored(node, "uploads"), "the upload does not begin")
+            node.advance_clock(30)
+            same(http.read().status, 408)
         alice.put(201, "film", BYTES)
         readers = [links.enter_context(closing(Connection(node))) for _ in range(20)]
         for http in readers:
             http.send(head("GET", "/file/alice/film", alice.token))
             same(http.head().status, 200)
         alice.put(201, "film", b"new")
-        with closing(alice.begin("drip", MIB)) as http:
-            http.send(b"x")
-            same(http.read().status, 408)
         alice.put(201, "marker?ttl=1ms", b"swept")
         until(lambda: 5 not in stored(node), "the sweep does not run")
         if (held := metrics(node)["client_memory"]["used_bytes"]) > len(readers) * MIB // 2:
@@ -526,14 +537,18 @@ def a_download_ends_with_its_login_unless_the_file_is_public(home):
         key = alice.ask(201, "POST", "/apikeys", body={"name": "player"}).json
         return is_whole_after(key["key"], lambda: alice.ask(204, "DELETE", f"/apikeys/{key['id']}"))
 
+    def expire(token):
+        node.advance_clock(20)
+        same(node.ask("GET", "/file/alice/none", token=token).status, 401)
+
     with start(home) as (node, alice):
         admin = User(node, "admin")
         alice.put(201, "film", BYTES)
         same(is_whole_after_revocation(), False)
-        brief = subprocess.check_output([binary(), "token", "--sub", "7", "--read", "files/alice/*", "--for", "4s", "--dir", node.directory],
+        # A jump of 30 seconds would end the download for its stall.
+        brief = subprocess.check_output([binary(), "token", "--sub", "7", "--read", "files/alice/*", "--for", "20s", "--dir", node.directory],
                                         text=True).strip()
-        same(is_whole_after(brief, lambda: until(lambda: node.ask("GET", "/file/alice/none", token=brief).status == 401,
-                                                 "the token does not expire", pause=0.1)), False)
+        same(is_whole_after(brief, lambda: expire(brief)), False)
         admin.ask(200, "PUT", "/files", body={"read": "public"})
         same(is_whole_after_revocation(), True)
         same(is_whole_after(None, lambda: admin.ask(200, "PUT", "/files", body={"read": "owner"})), False)
@@ -573,7 +588,7 @@ def a_backup_has_the_bytes(home):
         alice.put(201, "empty", b"")
         run("backup", f"http://127.0.0.1:{node.port}", f"{home}/live.bak")
         alice.ask(200, "DELETE", "empty")
-        until(lambda: len(stored(node)) == 1, "the sweep does not go on after a backup")
+        wait_for_sweep(node, lambda: len(stored(node)) == 1, "the sweep does not go on after a backup")
         node.drain()
         run("backup", node.directory, f"{home}/stopped.bak")
     for name, names in [("live", ["empty", "film"]), ("stopped", ["film"])]:
@@ -614,13 +629,14 @@ def delays_ms(alice, other, count):
         same(alice.at(other).get(f"pics/{number}") == body, True)
 
 
-@case(mode="cluster")
+@case(mode="cluster", measures="too")
 def a_file_is_heard_and_served_on_every_node_and_survives_its_first(home):
     with members(home) as ((first, second, third), alice):
         alice.put(201, "before-the-join", BYTES[:3 * MIB])
         third.start(first).wait_ready()
         wait_for_bytes(third, 3 * MIB)
-        if (median := statistics.median(delays_ms(alice, second, 9))) > 50:
+        median = statistics.median(delays_ms(alice, second, 9))
+        if MEASURING and median > 50:
             raise Failure(f"another node heard of files after {median:.0f} ms")
         third.kill()
         alice.put(201, "while-away", BYTES[:5 * MIB])
