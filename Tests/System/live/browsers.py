@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 sys.path[0] += "/.."
 from attacks.http2_talk import DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, frame, literal, preface
-from harness import Failure, until
+from harness import MEASURING, Failure, until
 from harness.http1 import Connection, Link
 from harness.node import Node
 from harness.resp import Redis
@@ -71,7 +71,7 @@ class Scene(ExitStack):
             return next(int(line.split()[1]) for line in status if line.startswith("RssAnon")) << 10
 
 
-@case
+@case(measures="too")
 def a_browser_takes_about_25000_bytes(home):
     with Scene(home) as s:
         for _ in range(200):
@@ -81,10 +81,11 @@ def a_browser_takes_about_25000_bytes(home):
             s.listen()
         each = (s.anonymous_bytes() - before) // 1000
         print(f"{each} bytes each")
-        same(max(each, 26_500), 26_500)
+        most = 26_500 if MEASURING else 50_000
+        same(max(each, most), most)
 
 
-@case
+@case(measures="too")
 def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
     with open(home + "/meminfo", "w") as meminfo:
         meminfo.write(f"MemTotal: {96 << 10} kB\n")
@@ -107,7 +108,8 @@ def browsers_that_do_not_fit_are_refused_and_give_way_to_records(home):
         until(lambda: s.redis("PING") and "listeners closed" in s.node.log(), "no listener gives way", s.node)
         s.write("third")
         same(browsers[0].hears(b"third"), True)
-        until(lambda: s.redis("PING") and s.anonymous_bytes() < 84 * MIB, "their memory is not given back", s.node)
+        most = (84 if MEASURING else 96) * MIB
+        until(lambda: s.redis("PING") and s.anonymous_bytes() < most, "their memory is not given back", s.node)
 
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)

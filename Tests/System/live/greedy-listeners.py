@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Subscriptions, held keys and hooks of one client leave memory and time for the others.
 
-A stall is measured in the node's processor time, so a busy machine does not cause one.
+A stall is measured in the node's processor time, and only `./dev measure` judges that.
 """
 import json
 import os
@@ -14,7 +14,7 @@ from unittest.mock import patch
 sys.path[0] += "/.."
 from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
 from attacks.socket_talk import frame as websocket_frame
-from harness import Failure, until
+from harness import MEASURING, TIMEOUT_S, Failure, until
 from harness.http1 import Link
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.node import Node
@@ -63,6 +63,10 @@ class Scene(ExitStack):
         with open(f"/proc/{self.node.process.pid}/stat") as stat:
             fields = stat.read().rsplit(")", 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def has_stalled(self, before_s, most_s):
+        """In the gate, only a hang counts."""
+        return self.processor_s() - before_s > (most_s if MEASURING else TIMEOUT_S)
 
     def anonymous_bytes(self):
         with open(f"/proc/{self.node.process.pid}/status") as status:
@@ -122,7 +126,7 @@ def succeeds(redis, *words):
         return False
 
 
-@case
+@case(measures="too")
 def a_flood_of_messages_does_not_freeze_the_shard(home):
     with start(home, shards=1) as s:
         quiet, writer = Stream(s.node, "/default/subscribe/quiet"), s.redis("alice")
@@ -136,7 +140,7 @@ def a_flood_of_messages_does_not_freeze_the_shard(home):
         s.close()
         same(quiet.next(), ("Updated", "quiet"))
         quiet.close()
-        between(0, s.processor_s() - before, 1.5)
+        same(s.has_stalled(before, 1.5), False)
 
 
 @case
@@ -295,7 +299,7 @@ def what_the_node_stores_of_a_hold_counts_for_the_quota(home):
         same(holds(mallory, long_key("more")), 507)
 
 
-@case
+@case(measures="too")
 def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another(home):
     with Receiver() as receiver, start(home, *PUSH) as s:
         s.webhook(receiver.url + "/web", "orders/*")
@@ -305,7 +309,7 @@ def the_push_hooks_of_one_user_delay_neither_a_webhook_nor_the_pushes_of_another
         s.redis("mallory").pipeline(*[("SET", n, "") for n in range(20_000)])
         before = s.processor_s()
         same(s.ask("alice", "PUT", "/orders/key/1", {"value": 1}).status, 201)
-        until(lambda: receiver.at("/web") and receiver.at("/push") or s.processor_s() - before > 2, "nothing arrives")
+        until(lambda: receiver.at("/web") and receiver.at("/push") or s.has_stalled(before, 2), "nothing arrives")
         same((len(receiver.at("/web")), len(receiver.at("/push"))), (1, 1))
 
 
@@ -393,13 +397,14 @@ def unfinished_http2_heads_and_trailers_count_in_the_share_of_their_address(home
     field = b"\0" + literal(b"x" * 60_000) + literal(b"y" * 60_000)[:-1]
     pieces = [field[at:at + 16384] for at in range(0, len(field), 16384)]
     for opening, flags in [(b"", 0), (head(1, b"POST", b"/t/keys", flags=4), 1)]:
-        with start(home, *SMALL) as s:
+        # No timeout may close them.
+        with start(home, *SMALL, "--header-timeout", "1h", "--body-timeout", "1h", "--idle-timeout", "1h") as s:
             before = s.anonymous_bytes()
             for _ in range(200):
                 with suppress(OSError):
                     s.keep(Link(s.node)).send(preface() + opening + frame(HEADERS, flags, 1, pieces[0])
                                               + b"".join(frame(CONTINUATION, 0, 1, piece) for piece in pieces[1:]))
-            until(lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, 8, 0.05)
+            until(lambda: s.node.ask("GET", "/metrics").json["connections"]["open"] < 20, "they stay", s.node, pause=0.05)
             between(-16 * MIB, s.anonymous_bytes() - before, 16 * MIB)
             same(s.ask("ann", "PUT", "/t/key/k", {"value": 1}).status, 201)
 
@@ -415,7 +420,7 @@ def the_tables_that_ended_http2_streams_leave_count_as_client_memory(home):
         until(lambda: s.used() > 40_000, "the session's tables are not counted", s.node)
 
 
-@case
+@case(measures="too")
 def a_websocket_message_with_a_million_fields_stalls_nobody(home):
     with start(home) as s:
         socket = s.keep(Socket(s.node))
@@ -423,7 +428,7 @@ def a_websocket_message_with_a_million_fields_stalls_nobody(home):
         for _ in range(4):
             socket.send(websocket_frame(b'{"id":1,"op":"ping",' + b'"":1,' * 1_000_000 + b'"a":1}'))
             same(socket.receive()["status"], 400)
-        between(0, s.processor_s() - before, 0.5)
+        same(s.has_stalled(before, 0.5), False)
         s.node.check_books()
 
 

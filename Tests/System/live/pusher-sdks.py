@@ -19,7 +19,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import TIMEOUT_S, TOP, Failure, until
+from harness import SEED, TIMEOUT_S, TOP, Failure, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
 from harness.node import Node
@@ -106,6 +106,7 @@ class Client:
 
 @contextmanager
 def running(home):
+    """Its cases also run in `./dev measure`, where a turn of 100 ms fails the books."""
     with ExitStack() as stack:
         receiver, flags, authority = stack.enter_context(Receiver()), ["--pusher-client-events"], None
         if options.tls:
@@ -144,7 +145,7 @@ def event(**fields):
     return {"name": "n", "channel": "refusals", "data": "d", **fields}
 
 
-@case
+@case(measures="too")
 def events_reach_their_channels_in_order_but_not_their_sender(app):
     one, two, text = Client(app), Client(app), 'ü "/\\\n🙂'
     one.join("news")
@@ -157,7 +158,7 @@ def events_reach_their_channels_in_order_but_not_their_sender(app):
     same(one.hears("news", "text"), [text])
 
 
-@case
+@case(measures="too")
 def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     client = Client(app)
     key = client.join("private-encrypted-chart")["shared_secret"]
@@ -166,7 +167,7 @@ def an_encrypted_channel_carries_what_only_its_clients_can_read(app):
     same(json.loads(nacl.secret.SecretBox(base64.b64decode(key)).decrypt(box["ciphertext"], box["nonce"])), {"pulse": 61})
 
 
-@case
+@case(measures="too")
 def each_node_counts_the_channels_and_members_of_all(app):
     for user in ["ann", "ann", "b/ö b"]:
         client = Client(app)
@@ -190,7 +191,7 @@ def each_node_counts_the_channels_and_members_of_all(app):
     same(node.ask("GET", "/admin/channels", token=token).json["channels"]["presence-count.a"], {"user_count": 2, "subscription_count": 3})
 
 
-@case
+@case(measures="too")
 def the_backend_gets_all_six_webhooks(app):
     one, two, room = Client(app), Client(app), "presence-hooks"
     one.join(room, "ann")
@@ -212,7 +213,7 @@ def the_backend_gets_all_six_webhooks(app):
     same(two.hears("cache-price", "price")[0], "12")
 
 
-@case
+@case(measures="too")
 def a_user_gets_a_message_and_is_disconnected(app):
     client, user, said = Client(app), '{"id":"ann"}', []
     client.connection.bind("pusher:signin_success", said.append)
@@ -228,7 +229,7 @@ def a_user_gets_a_message_and_is_disconnected(app):
     until(lambda: client.connection.state != "connected", "the client stays")
 
 
-@case
+@case(measures="too")
 def wrong_requests_are_refused_and_send_nothing(app):
     client, node = Client(app), app.nodes[0]
     client.join("refusals")
@@ -267,12 +268,12 @@ def wrong_requests_are_refused_and_send_nothing(app):
     same(client.hears("refusals", "n"), ["x" * 10240])
 
 
-@case
+@case(measures="too")
 def damaged_requests_get_an_answer(app):
     def damaged(text, pieces):
         at = dice.randrange(len(text))
         return text[:at] + dice.choice(pieces) + text[at + dice.randrange(4):]
-    dice, one = random.Random(1), event(channel="cache-damaged", socket_id="1.2", info="user_count")
+    dice, one = random.Random(SEED), event(channel="cache-damaged", socket_id="1.2", info="user_count")
     bodies = {"events": {**one, "channels": ["a", "presence-b"]}, "batch_events": {"batch": [one, one]}}
     for _ in range(200):
         path = dice.choice(list(bodies))
@@ -282,7 +283,7 @@ def damaged_requests_get_an_answer(app):
             same((arguments, app.nodes[0].ask(*arguments).status in (200, 400, 401, 404)), (arguments, True))
 
 
-@case
+@case(measures="too")
 def an_event_stream_hears_the_sdk_and_pysher_hears_a_publish(app):
     client, node = Client(app), app.nodes[-1]
     client.join("world")

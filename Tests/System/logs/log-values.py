@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 sys.path[0] += "/.."
 from cluster.logs import fill, numbers
-from harness import Failure, resp, until
+from harness import MEASURING, Failure, resp, until
 from harness.http1 import Connection
 from harness.members import ADMIN, Redis
 from harness.node import Node
@@ -201,7 +201,7 @@ def old_entries_go_although_nobody_writes(place):
     until(lambda: ada("XLEN", "log") == 0 and whole[1] - ada.left()[1] < 1000, "old entries stay", pause=0.05)
 
 
-@case
+@case(measures="too")
 def deleted_entries_cost_only_the_reader_who_passes_them(place):
     node, count = place.node(), 10_500
     ada = User(node)
@@ -220,7 +220,7 @@ def deleted_entries_cost_only_the_reader_who_passes_them(place):
 
     # Both ids are equally hard to find, but only the first is deleted.
     far, near = (processor_s("XCLAIM", "s", "g", "c", 0, *[number] * 1000) for number in (2, 1))
-    if far > 3 * near + 0.03:
+    if MEASURING and far > 3 * near + 0.03:
         raise Failure(f"XCLAIM took {far:.2f} s for a deleted id, and {near:.2f} s for another")
     ids = lambda entries: [entry[0] for entry in entries]
     same(ids(ada("XRANGE", "s", "-", "+")), ["1-0", f"{count}-0"])

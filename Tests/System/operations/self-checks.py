@@ -9,7 +9,7 @@ import threading
 import time
 
 sys.path[0] += "/.."
-from harness import Failure, ftp, until
+from harness import MEASURING, TIMEOUT_S, Failure, ftp, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.node import Node
@@ -17,13 +17,15 @@ from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, same
 
 SECRET = "a long secret"
-# Over the limit of a turn, also in a debug build.
+#: In the gate, no ordinary request reaches this limit of a turn.
+TURN = "100ms" if MEASURING else "1s"
+#: It takes more processor time than that on any machine.
 SLOW = "/_test/compute?ms=1200"
 
 
-def start(home, *options):
-    return Node(binary(), home + "/data", "--test-routes", "--max-memory", "64MiB", "--client-memory", "32MiB", *options,
-                shards=2, env={"ADMIN_PASSWORD": SECRET}).wait_ready()
+def start(home, *options, **env):
+    return Node(binary(), home + "/data", "--test-routes", "--test-turn", TURN, "--max-memory", "64MiB", "--client-memory", "32MiB",
+                *options, shards=2, env={"ADMIN_PASSWORD": SECRET, **env}).wait_ready()
 
 
 def logged_in(node, user):
@@ -64,7 +66,7 @@ def seconds_of(call):
     return time.monotonic() - began
 
 
-@case
+@case(measures="too")
 def a_leak_refuses_users_but_not_the_admin_closes_nobody_and_ends_by_itself(home):
     with start(home, "--ftp", "127.0.0.1:0") as node:
         http = Connection(node)
@@ -91,21 +93,22 @@ def a_leak_refuses_users_but_not_the_admin_closes_nobody_and_ends_by_itself(home
         same(listener.next(), ("Updated", "k"))
 
         http.expect(200, "GET", "/_test/leak?n=0", token=admin)
-        until(lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201, "users are still refused", node, 10, 0.1)
+        until(lambda: http.ask("PUT", "/t/key/a", {"value": 1}, ann).status == 201, "users are still refused", node,
+              seconds=10 if MEASURING else TIMEOUT_S, pause=0.1)
         same([problems(node, admin), redis("SET", "a", 1), unexplained_bytes(node) < 8 << 20], [[], "OK", True])
         node.drain()
 
 
-@case
+@case(measures="too")
 def records_and_password_hashes_are_no_leak(home):
-    with start(home) as node:
+    with start(home, NEEDLETAIL_TEST_CHEAP_HASH="0") as node:
         operator = logged_in(node, "admin")
         for number in range(40):
             operator("SET", number, bytes(1 << 20))
-        end, most, count = time.monotonic() + 3, 0, 0
-        while time.monotonic() < end:
-            count += 1
-            node.ask("POST", f"/auth/user{count}", {"secret": SECRET})
+        most = 0
+        # Together they outlast several samples of the memory.
+        for number in range(20):
+            node.ask("POST", f"/auth/user{number}", {"secret": SECRET})
             most = max(most, unexplained_bytes(node))
         same(most < 16 << 20, True)
         node.check_books()
@@ -153,7 +156,7 @@ def the_admin_is_no_problem_however_slow(home):
         node.drain()
 
 
-@case
+@case(measures="too")
 def time_in_which_the_process_is_stopped_counts_against_nobody(home):
     with start(home) as node:
         ann, is_over = Connection(node).token("ann", SECRET), threading.Event()
