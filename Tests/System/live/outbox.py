@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import TOP, Failure, until
+from harness import SEED, TOP, Failure, until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import PATIENCE_S, Member, eventually
@@ -371,7 +371,7 @@ def append_through(s, faults, topics):
     allowed = [0]
 
     def client(me):
-        chance, sql = random.Random(me), None
+        chance, sql = random.Random(f"{SEED} {me}"), None
         while (number := done[me]) < count and not has_ended.is_set():
             if number > allowed[0]:
                 time.sleep(0.02)
@@ -515,7 +515,7 @@ def a_large_mirror_ends_equal_to_its_table(s):
     for steps in [copy], [copy, truncate_and_fill], [overtake_frozen_reader]:
         has_ended.clear()
         with ThreadPoolExecutor(2) as pool:
-            writers = [pool.submit(change, s.session(), random.Random()) for _ in range(2)]
+            writers = [pool.submit(change, s.session(), random.Random(f"{SEED} {me} {steps[-1].__name__}")) for me in range(2)]
             try:
                 for step in steps:
                     step()

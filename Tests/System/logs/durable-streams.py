@@ -5,7 +5,7 @@ Access rules, quotas, kills, the other ways to the same log, and a cluster.
 """
 import http.client
 import json
-import os
+import random
 import shutil
 import subprocess
 import sys
@@ -14,7 +14,7 @@ import time
 from contextlib import closing
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import SEED, Failure, until
 from harness.http1 import Answer, Connection, request
 from harness.listeners import SIGNING_KEY, EventReader, granted
 from harness.members import ADMIN, PATIENCE_S, Member, eventually
@@ -195,7 +195,8 @@ def a_drain_answers_a_long_poll_and_ends_events(home):
 def a_long_fork_is_exact_and_counts_against_its_maker(home):
     with start(home, "--quota-bytes", "3MiB", "--quota-keys", "3") as node:
         alice, bob = Client(node, log_in(node, "alice")), Client(node, log_in(node, "bob"))
-        parts = [os.urandom(100_000) for _ in range(20)]
+        chance = random.Random(SEED)
+        parts = [chance.randbytes(100_000) for _ in range(20)]
         alice(201, "PUT", "/t/log/source", BYTES)
         offsets = [alice(204, "POST", "/t/log/source", BYTES, part).headers["Stream-Next-Offset"] for part in parts]
         alice.fork(507, "/t/log/hers", "/t/log/source")

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import Failure, until
+from harness import SEED, Failure, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import ADMIN, PATIENCE_S, Member
@@ -404,7 +404,7 @@ def agree(clients, nodes, expected):
 
 
 def members_come_and_go(cluster, victim):
-    chance, tabs = random.Random(1), []
+    chance, tabs = random.Random(SEED), []
 
     def join(user, node):
         tabs.append((str(user), node, Client(node, timeout=PATIENCE_S).join(ROOM, user, {"name": str(user)})))
