@@ -11,7 +11,7 @@ import time
 sys.path[0] += "/.."
 from harness import MEASURING, TIMEOUT_S, Failure, ftp, until
 from harness.http1 import Connection, request
-from harness.listeners import Socket, Stream
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.node import Node
 from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, same
@@ -67,8 +67,8 @@ def seconds_of(call):
 
 
 @case(measures="too")
-def a_leak_refuses_users_but_not_the_admin_closes_nobody_and_ends_by_itself(home):
-    with start(home, "--ftp", "127.0.0.1:0") as node:
+def a_leak_refuses_users_but_no_backend_or_admin_closes_nobody_and_ends_by_itself(home):
+    with start(home, "--ftp", "127.0.0.1:0", JWT_SECRET=SIGNING_KEY) as node:
         http = Connection(node)
         admin, ann = http.token("admin", SECRET), http.token("ann", SECRET)
         redis, operator, socket_, files = logged_in(node, "ann"), logged_in(node, "admin"), Socket(node, ann), ftp.connect(node, "ann", SECRET)
@@ -89,6 +89,7 @@ def a_leak_refuses_users_but_not_the_admin_closes_nobody_and_ends_by_itself(home
         same([message for message in iter(Stream(node, "/t/subscribe/k").message, None) if message[0] != "bye"], [])
         same([node.ask("GET", path).status for path in ["/health", "/ready", "/membership"]], [200] * 3)
         same(operator("SET", "b", 1), "OK")
+        http.expect(201, "POST", "/inbox/append/7", {"value": 1}, granted("backend", needletail="backend", write=["*"]))
         http.expect(201, "PUT", "/t/key/k", {"value": 1}, http.token("admin", SECRET))
         same(listener.next(), ("Updated", "k"))
 

@@ -80,6 +80,7 @@ extension Shard {
     // MARK: Refusals
 
     func refusesForMemory(_ asker: Asker) -> Bool {
-        unsafe state.pointee.checks.refusesForMemory.load(ordering: .relaxed) && !asker.isTrusted
+        unsafe state.pointee.checks.refusesForMemory.load(ordering: .relaxed)
+            && !asker.hasNoUserLimits
     }
 }
