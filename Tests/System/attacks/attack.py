@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Attacks a node over every protocol at once, and looks whether it holds.
 
-    Tests/System/attacks/attack.py [--seconds N] [--seed N] [--sanitize]
+    Tests/System/attacks/attack.py [--rounds N] [--seconds N] [--seed N] [--sanitize]
     Tests/System/attacks/attack.py --seed N --battle M [--only PLACES]      the same battle again, or the parts of it that matter
 
 A battle is a node with small limits. Strangers send it every Redis command with odd arguments, requests about
@@ -9,12 +9,11 @@ anything, streams, WebSockets, HTTP/2, halves of everything, and ask for more th
 The node has to live, to give each command one answer, to show nobody what is closed to them, to stay within its
 memory, to pass its own checks of memory, time and rest, and to have every acknowledged write after a kill.
 
-What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that replays
+What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
 them is printed. --sanitize builds the node with AddressSanitizer and attacks that.
 """
 import itertools
 import os
-import random
 import re
 import subprocess
 import sys
@@ -23,10 +22,9 @@ import time
 
 sys.path[0] += "/.."
 from attacks.battle import Battle, Cast, fight
-from harness import TOP, Failure
+from harness import SEED, TOP, Failure
 from harness.run import binary, case, main, option, options
 
-BATTLE_S = 4
 # How long a failure may be made smaller.
 SHRINK_S = 60
 # The accounts' tokens expire after an hour, so a long attack makes new ones.
@@ -54,14 +52,14 @@ class Attack:
         self.cast = Cast(self.binary, tempfile.mkdtemp(dir=self.home) + "/cast")
         self.cast_ends = time.monotonic() + CAST_S
 
-    def fight(self, number, places=None, seconds=1e9, verifies=True):
+    def fight(self, number, places=None, verifies=True):
         """(the battle, its failure or None)"""
         if time.monotonic() > self.cast_ends:
             self.make_cast()
         with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as place:
             battle = Battle(
                 self.binary, place + "/data", self.cast, options.seed, number, options.sanitize)
-            failure = fight(battle, places, seconds, verifies)
+            failure = fight(battle, places, verifies)
             if failure and battle.node:
                 said = [line for line in battle.node.log().splitlines() if " info " not in line]
                 battle.log += ["the node's log ends with:"] + [line[:300] for line in said[-12:]]
@@ -95,34 +93,40 @@ def parts(place, done):
     return sorted(inner) or [place]
 
 
-@case
+@case(measures="too")
 def battles(home):
     attack = Attack(home)
     if options.battle is not None:
         places = [tuple(map(int, place.split("."))) for place in options.only.split(",")] if options.only else None
-        yield result(*attack.fight(options.battle, places, BATTLE_S if places is None else 1e9))
+        yield result(*attack.fight(options.battle, places))
         return
     end = time.monotonic() + options.seconds
     for number in itertools.count():
-        battle, failure = attack.fight(number, seconds=BATTLE_S)
+        battle, failure = attack.fight(number)
+        places = None
         if failure:
             print(f"battle {number} has failed, and is made smaller: {failure}", flush=True)
             places, battle, failure = attack.shrink(battle, failure)
-            print(f"replay: Tests/System/attacks/attack.py --seed {options.seed} --battle {number} --only",
-                  ",".join(".".join(map(str, place)) for place in places), "--sanitize" * options.sanitize, flush=True)
-        yield result(battle, failure)
-        if time.monotonic() > end:
+        yield result(battle, failure, places)
+        if number + 1 >= options.rounds and time.monotonic() > end:
             return
 
 
-def result(battle, failure):
+def result(battle, failure, places=None):
     name = f"battle {battle.number}: {len(battle.done)} talks and commands, at most {battle.bytes_most >> 20} MiB"
+    if not failure:
+        return name, None
     lines = [str(failure), " ".join(["node", *map(str, battle.options)]), *(line[:2000] for line in battle.log[-40:])]
-    return name, Failure("\n  ".join(lines)) if failure else None
+    error = Failure("\n  ".join(lines))
+    error.repeat_with = ["--battle", str(battle.number)]
+    if places:
+        error.repeat_with += ["--only", ",".join(".".join(map(str, place)) for place in places)]
+    return name, error
 
 
-option("--seconds", type=float, default=20)
-option("--seed", type=int, default=random.randrange(1 << 32))
+option("--rounds", type=int, default=4, help="the number of battles")
+option("--seconds", type=float, default=0, help="more battles follow until this time is over")
+option("--seed", type=int, default=SEED)
 option("--sanitize", action="store_true")
 option("--battle", type=int)
 option("--only")

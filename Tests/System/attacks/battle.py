@@ -4,12 +4,10 @@ A battle is a list of steps, a step some talks that happen at once, and a talk o
 the seed and its place alone. So any part can be left out and the rest stays what it was: that is how a failure is
 brought down to the few commands it takes.
 """
-import itertools
 import random
 import shutil
 import ssl
 import subprocess
-import time
 
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
 from attacks.peer import Peer, carry_out, resident_bytes
@@ -29,13 +27,14 @@ BIG_BYTES = 900_000
 # Connections that were left open in the middle of something.
 HELD_MAX = 120
 REGULARS = 4
+STEPS = 150
 CLIENT_MEMORY_BYTES = 100 * MIB
 # What a process has beside the two that its options bound: code, fixed pools, pages half used.
 FIXED_BYTES = 80 * MIB
 
 
 class Cast:
-    """The accounts, made once: a password's hash takes a tenth of a second. Each battle begins with a copy."""
+    """The accounts, made once. Each battle begins with a copy."""
 
     def __init__(self, binary, directory):
         self.directory = directory
@@ -332,15 +331,12 @@ class Battle:
             self.node.kill()
 
 
-def fight(battle, places=None, seconds=1e9, verifies=True):
-    """The failure, or None. Without places steps follow until the time is over."""
+def fight(battle, places=None, verifies=True):
+    """The failure, or None. Without places all steps happen."""
     choice = Choice(places)
     try:
         battle.set_the_scene()
-        end = time.monotonic() + seconds
-        for number in itertools.count() if places is None else sorted({place[0] for place in places}):
-            if time.monotonic() > end:
-                break
+        for number in range(STEPS) if places is None else sorted({place[0] for place in places}):
             battle.step(number, choice)
         if verifies:
             battle.verify()

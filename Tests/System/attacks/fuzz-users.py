@@ -30,7 +30,7 @@ from attacks import http_talk, socket_talk
 from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
-from harness import Failure, channels, ftp, until
+from harness import SEED, Failure, channels, ftp, until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
 from harness.node import Node
@@ -67,6 +67,8 @@ CLOSED_CHANNELS = ["private-cache-keeper", "presence-cache-keeper", "#server-to-
 OWNERS = ["keeper", "admin"]
 RECORD_KINDS = ["string", "number", "json", "list", "hash", "set", "zset", "stream", "log", "hll", "held"]
 DAY_S = 86400
+#: The least number of rounds in a whole run.
+ROUNDS = 100
 
 
 @dataclass
@@ -175,9 +177,15 @@ class Fuzzer:
         first, last = options.rounds or (0, sys.maxsize)
         end = time.monotonic() + options.seconds
         for self.number in range(first, last + 1):
-            Round(self).run()
-            # A busy machine gets the rounds that it takes to send everything.
-            if not options.rounds and time.monotonic() > end and (self.names <= set(self.answered) or self.number > 1000):
+            try:
+                Round(self).run()
+            except Exception as error:
+                error.repeat_with = ["--rounds", f"{first}-{self.number}"]
+                raise
+            is_long_enough = self.number + 1 >= ROUNDS and time.monotonic() > end
+            # Some seeds need more rounds to send everything.
+            has_sent_all = self.names <= set(self.answered) or self.number > 1000
+            if not options.rounds and is_long_enough and has_sent_all:
                 break
         print(f"{self.number + 1 - first} rounds, {sum(self.answered.values())} requests")
 
@@ -581,30 +589,28 @@ def explaining(fuzzer):
                 print(f"the node ended with {fuzzer.node.process.wait(5)}")
         print("the last requests:", *(f"{who}: {text}" for who, texts in fuzzer.recent.items() for text in texts), sep="\n  ")
         print("the end of the log:", *fuzzer.node.log().splitlines()[-40:], sep="\n  ")
-        print(f"replay: Tests/System/attacks/fuzz-users.py --seed {options.seed} --rounds {(options.rounds or [0])[0]}-{fuzzer.number}"
-              + " --sanitized" * options.sanitized + f" --without '{','.join(options.without)}'" * bool(options.without))
         raise
 
 
-case(Fuzzer.run, name="the node answers everything and keeps its rules")
-case(Fuzzer.check_coverage, name="every command and route was sent")
-case(Fuzzer.check_snapshot, name="a snapshot ends")
+case(Fuzzer.run, name="the node answers everything and keeps its rules", measures="too")
+case(Fuzzer.check_coverage, name="every command and route was sent", follows=True)
+case(Fuzzer.check_snapshot, name="a snapshot ends", measures="too", follows=True)
 
 
-@case
+@case(measures="too", follows=True)
 def memory_and_time_are_accounted_for(fuzzer):
     need(not options.sanitized, "a binary without a sanitizer")
     fuzzer.node.check_books()
 
 
-@case
+@case(follows=True)
 def nothing_is_left_at_rest(fuzzer):
     fuzzer.leave()
     fuzzer.node.drain()
 
 
-option("--seconds", type=float, default=30)
-option("--seed", type=int, default=Random().randrange(1_000_000))
+option("--seconds", type=float, default=0, help="more rounds follow until this time is over")
+option("--seed", type=int, default=SEED)
 option("--rounds", type=lambda text: tuple(map(int, text.split("-"))))
 option("--sanitized", action="store_true")
 option("--without", type=lambda text: [name if "/" in name else name.upper() for name in text.split(",")], default=[])
