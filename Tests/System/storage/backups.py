@@ -11,12 +11,13 @@ import re
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import SEED, Failure, until
 from harness.http1 import Connection, request
 from harness.members import ADMIN, Member, Redis, eventually, together
 from harness.node import Node
@@ -36,9 +37,10 @@ def log_in(node, user="admin", secret=ADMIN):
 
 
 def fill(node, mib):
+    dice = random.Random(SEED)
     with closing(Redis(node)) as redis:
         for batch in range(mib):
-            redis.pipeline(*[("SET", f"big:{batch}:{n}", os.urandom(4096)) for n in range(256)])
+            redis.pipeline(*[("SET", f"big:{batch}:{n}", dice.randbytes(4096)) for n in range(256)])
 
 
 class Place(ExitStack):
@@ -183,7 +185,7 @@ def a_damaged_or_cut_backup_is_refused_with_the_place(place):
         refused(place.run("restore", "-", "new", input=data), words)
         same(os.listdir(place.path("new")), ["lock"])
 
-    for at in [0, 9, 13, 23, 24, 28, starts[3] + 99, len(whole) - 1, *random.sample(range(starts[2] + 8, starts[3]), 3)]:
+    for at in [0, 9, 13, 23, 24, 28, starts[3] + 99, len(whole) - 1, *random.Random(SEED).sample(range(starts[2] + 8, starts[3]), 3)]:
         start = max(start for start in starts if start <= at)
         refuses(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1:], f"at byte {start}:")
     for at in [23, *starts[1:], starts[3] + 99, len(whole) - 1]:
@@ -323,11 +325,11 @@ def a_restore_into_a_running_node_keeps_held_records_and_counts_what_hooks_had_p
     until(lambda: old.ask("GET", "/hooks/h", token=admin).json["owed"] == 2, "the hook has nothing pending", old)
 
     def has_stored_them():
-        """Pending changes reach the journal up to a quarter of a second after their writes."""
-        before = old.ask("GET", "/metrics").json["log"]["written_bytes"]
-        time.sleep(1)
-        return old.ask("GET", "/metrics").json["log"]["written_bytes"] == before
-    until(has_stored_them, "the node goes on writing", old)
+        """Pending changes reach the journal up to a quarter of a second after their writes. Only a restore shows them."""
+        place.back_up(old)
+        with place.node(os.path.basename(tempfile.mkdtemp(dir=place.folder))) as probe:
+            return b" 2 pending changes" in place.do("restore", "backup", f"http://127.0.0.1:{probe.port}", "--dir", probe.directory)
+    until(has_stored_them, "no restore counts the pending changes", old, pause=0.25)
     for hold in "t/doc&linger=1h", "t/online&linger=1ms":
         page = place.enter_context(closing(Connection(old)))
         page.send(request("GET", f"/subscribe?hold={hold}", token=admin))

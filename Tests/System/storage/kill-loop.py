@@ -24,7 +24,7 @@ from contextlib import closing, nullcontext
 from functools import partial
 
 sys.path[0] += "/.."
-from harness import redis_members, Failure
+from harness import SEED, Failure, redis_members, until
 from harness.http1 import Connection, request
 from harness.listeners import Stream
 from harness.node import Node, has_uring
@@ -36,9 +36,10 @@ LEVELS = ["always", "everysec", "no"]
 TABLES = ["t", "orders", "a.b-c_d"]
 # A directory is given up after so many rounds: the time a round takes should not grow.
 ROUNDS_OF_DIRECTORY = 25
-# A round ends after a random number of writes up to this power of two, or after so long.
+# A round ends after a random number of writes up to this power of two.
 WRITES_OF_ROUND_LOG2 = 11.3
-ROUND_S_MAX = 5
+# Only a round that hangs takes this long.
+ROUND_S_MAX = 120
 USERS = {"alice": "alice's secret", "bob": "bob's own secret"}
 ADMIN = "the operator's secret"
 REDIS_WRITERS = 3
@@ -582,6 +583,7 @@ class World:
         redis.close()
 
     def verify_table(self, connection, table):
+        asked = time.time() * 1000
         answer = connection.ask("GET", f"/{table}/store")
         found = answer.json if answer.status == 200 else {}
         now = time.time() * 1000
@@ -590,9 +592,9 @@ class World:
                 raise Failure(f"{table}/{name} is there, and was never written")
         for key in self.keys.values():
             if key.table == table:
-                self.verify_key(key, found.get(key.name), now)
+                self.verify_key(key, found.get(key.name), asked, now)
 
-    def verify_key(self, key, record, now):
+    def verify_key(self, key, record, asked, now):
         """Whether the record is what the acknowledged writes made, or one of those that were under
         way after them; the record is the truth from then on."""
         value, versions = key.value, key.versions
@@ -622,7 +624,7 @@ class World:
             expires_at = record.get("expires_at")
             if not key.maybe and expires_at != key.expires_at:
                 raise Failure(f"{key.path} expires at {expires_at}, not {key.expires_at}")
-            if expires_at and expires_at < now - 1000:
+            if expires_at and expires_at < asked - 1000:
                 raise Failure(f"{key.path} outlived its time by {now - expires_at:.0f} ms")
             key.value = record["value"]
             key.versions = {version}
@@ -644,7 +646,7 @@ class World:
         """All that were under way, and a few of the others: each login takes a tenth of a second."""
         sure = [name for name, state in self.accounts.items() if state == "sure"]
         maybe = [name for name, state in self.accounts.items() if state == "maybe"]
-        chosen = sure[-1:] + self.random.sample(sure[:-1], min(1, len(sure[:-1])))
+        chosen = sure[-1:] + random.Random(len(sure)).sample(sure[:-1], min(1, len(sure[:-1])))
         for name in chosen:
             answer = connection.expect(200, "POST", f"/auth/{name}", {"secret": "of " + name})
             if "message" in answer.json:
@@ -679,7 +681,7 @@ class Returner:
     def listen(self, node, is_enough):
         """One stay; it ends when that is enough, or the node is gone."""
         self.newer = dict(self.known)
-        with closing(Stream(node, self.path, last_id=self.last_id, timeout=10)) as stream:
+        with closing(Stream(node, self.path, last_id=self.last_id)) as stream:
             self.returns += 1
             for fields in stream.blocks:
                 if "data" in fields and fields.get("event") == "reset":
@@ -807,7 +809,7 @@ class Counts:
 class Loop:
     def __init__(self, work):
         self.work = work
-        self.random = random.Random(options.seed)
+        self.random = None
         self.writers = 4
         self.node = None
         self.drivers = ["epoll", "uring"] if has_uring(binary(), work + "/probe") else ["epoll"]
@@ -820,6 +822,7 @@ class Loop:
         return self.node
 
     def run(self, level):
+        self.random = random.Random(f"{options.seed} {level}")
         counts = Counts()
         began = time.monotonic()
         try:
@@ -858,10 +861,11 @@ class Loop:
         # Counted in writes, so that a busy machine sees as many; from the first ones to some
         # segments full.
         target = int(2 ** self.random.uniform(0, WRITES_OF_ROUND_LOG2))
-        end = time.monotonic() + ROUND_S_MAX
-        while sum(writer.acknowledged for writer in writers) < target and time.monotonic() < end \
-                and node.process.poll() is None:
-            time.sleep(self.random.uniform(0, 0.004))
+
+        def is_over():
+            has_failed = node.process.poll() is not None or any(thread.failure for thread in threads)
+            return has_failed or sum(writer.acknowledged for writer in writers) >= target
+        until(is_over, f"{target} writes are not acknowledged", node, ROUND_S_MAX)
         if node.process.poll() is not None:
             raise Failure(f"the node ended by itself:\n{node.log()}")
         node.kill()
@@ -905,5 +909,5 @@ class Loop:
 for level in LEVELS:
     case(partial(Loop.run, level=level), name=f"fsync {level}")
 option("--rounds", type=int, default=200)
-option("--seed", type=int, default=random.randrange(1 << 32))
+option("--seed", type=int, default=SEED)
 main(shared=lambda work: nullcontext(Loop(work)), keeps_files=True)

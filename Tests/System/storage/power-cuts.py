@@ -19,7 +19,7 @@ sys.path[0] += "/.."
 from attacks import http_talk, redis_talk
 from attacks.battle import ADMIN, commands_of
 from attacks.peer import Peer, carry_out
-from harness import redis_members, Failure
+from harness import SEED, redis_members, Failure
 from harness.node import Node, has_uring
 from harness.resp import Redis, Refusal
 from harness.run import binary, case, main, need, option, options
@@ -236,5 +236,5 @@ def no_acknowledged_write_is_lost(work):
 
 
 option("--rounds", type=int, default=50)
-option("--seed", type=int, default=random.randrange(1 << 30))
+option("--seed", type=int, default=SEED)
 main(keeps_files=True)
