@@ -41,10 +41,10 @@ from cluster.redis_collections import Collections
 from cluster.copies import Copies
 from cluster.jobs import Jobs
 from cluster.logs import Appender, Appends
-from cluster.promises import BRIEF, LONG, settle
+from cluster.promises import BRIEF, LONG, MEASURED, settle
 from cluster.spread import SPREAD, Mover, map_of, spread_databases
 from cluster.strong import Histories, Strong
-from harness import Failure
+from harness import SEED, Failure
 from harness.listeners import Stream
 from harness.members import PATIENCE_S, Member, Redis, enter_own_network, eventually, together
 from harness.resp import Refusal
@@ -288,7 +288,7 @@ def faults_strike_in_rounds(nodes):
     seed, dice, mover = options.seed, random.Random(options.seed), Mover(nodes) if options.spread else None
     # The longest fault outlasts an election, and the patience of a strong request.
     lengths = [0.1, 1, 3, 6] + [12] * (rounds > 1)
-    histories = Histories(nodes)
+    histories = Histories(nodes, seed)
     collections, jobs = Collections(nodes, seed), Jobs(nodes, seed)
     appends = Appends(nodes, histories.admin)
     # Six nodes have twice the clients, and pass half of their requests on.
@@ -381,13 +381,13 @@ def promises_and_rounds():
     if unknown := set(options.faults) - set(known):
         sys.exit(f"no such fault {'with' if options.spread else 'without'} --spread: {', '.join(unknown)}")
     promises = SPREAD if options.spread else BRIEF + ([] if options.brief else LONG)
-    return [Case(function) for function in [*promises, faults_strike_in_rounds]]
+    return [Case(function, measures="too" if function in MEASURED else None) for function in [*promises, faults_strike_in_rounds]]
 
 
 option("--brief", action="store_true", help="the quick promises, and one round")
 option("--spread", action="store_true", help="six nodes with three copies, and moves")
 option("--rounds", type=int)
 option("--faults", help=f"some of {','.join(FAULTS)}, or with --spread of {','.join(SPREAD_FAULTS)}")
-option("--seed", type=int, default=random.randrange(1 << 30))
+option("--seed", type=int, default=SEED)
 HAS_NETWORK = enter_own_network()
 main(settled, shared=running, cases=promises_and_rounds, stops=True, keeps_files=True)

@@ -12,6 +12,13 @@ from harness.resp import Refusal
 from harness.run import Skipped, same
 
 BRIEF, LONG = [], []
+MEASURED = []
+
+
+def also_measures(function):
+    """The promise has a tight bound under `if MEASURING`."""
+    MEASURED.append(function)
+    return function
 
 
 def refused(node, *words):

@@ -4,8 +4,8 @@ import time
 from contextlib import closing, suppress
 
 from cluster.operation import gauge
-from cluster.promises import BRIEF, LONG, log_in, settle
-from harness import Failure
+from cluster.promises import BRIEF, LONG, also_measures, log_in, settle
+from harness import MEASURING, Failure
 from harness.members import ADMIN, Redis, eventually
 from harness.resp import Refusal
 from harness.run import same
@@ -58,9 +58,10 @@ def sent_bytes(nodes):
 
 
 @BRIEF.append
+@also_measures
 def a_long_collection_travels_as_its_changes(nodes, spare):
     collections = Collections(nodes, 1)
-    # A member that is slow to confirm gets the whole value, so a busy machine may need another try.
+    # A member that is slow to confirm gets the whole value. So only a quiet machine counts bytes, and may try again.
     for _ in range(10):
         before = sent_bytes(nodes)
         for node in nodes:
@@ -69,7 +70,8 @@ def a_long_collection_travels_as_its_changes(nodes, spare):
                     collections.change(redis)
         settle(nodes)
         same([collections.read(node) for node in nodes[1:]], [collections.read(nodes[0])] * 2)
-        if (count := sent_bytes(nodes) - before) < 150 * 200:
+        count = sent_bytes(nodes) - before
+        if not MEASURING or count < 150 * 200:
             return
     raise Failure(f"150 small changes took {count} bytes")
 

@@ -48,8 +48,9 @@ class Strong(Redis):
 class Histories:
     """What clients of all nodes did to the strong table. Each round has new keys."""
 
-    def __init__(self, nodes):
+    def __init__(self, nodes, seed):
         self.nodes, self.admin = nodes, make_strong(nodes[0])
+        self.random = random.Random(seed)
         self.keys, self.final = {}, {}
         self.answered = {node: 0 for node in nodes}
         self.unanswered = 0
@@ -58,12 +59,12 @@ class Histories:
         self.keys = {f"history{len(self.final) + number}": [] for number in range(3)}
 
     def step(self, node, redis):
-        key = random.choice(list(self.keys))
-        verb = random.choices(["GET", "INCRBY", "SET", "GETSET", "DEL", "SETNX"], [8, 8, 2, 1, 1, 1])[0]
-        argument = None if verb in ["GET", "DEL"] else str(random.randrange(1 << 40))
+        key = self.random.choice(list(self.keys))
+        verb = self.random.choices(["GET", "INCRBY", "SET", "GETSET", "DEL", "SETNX"], [8, 8, 2, 1, 1, 1])[0]
+        argument = None if verb in ["GET", "DEL"] else str(self.random.randrange(1 << 40))
         began = time.monotonic()
         try:
-            if verb in ["GET", "SET"] and random.random() < 0.5:
+            if verb in ["GET", "SET"] and self.random.random() < 0.5:
                 result = self.over_http(node, key, argument)
             else:
                 result = redis(verb, key, *filter(None, [argument]))

@@ -4,6 +4,7 @@
 --long adds the slow tests.
 """
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,7 @@ import time
 from contextlib import closing, contextmanager
 
 sys.path[0] += "/.."
-from harness import Failure, until
+from harness import SEED, Failure, until
 from harness.http1 import Connection, request
 from harness.node import Node
 from harness.receiver import Receiver
@@ -85,7 +86,7 @@ class Scene:
 
     def upload(self, count, size, node=None):
         for _ in range(count):
-            path, body = f"/file/admin/f{len(self.files)}", os.urandom(size)
+            path, body = f"/file/admin/f{len(self.files)}", random.Random(f"{SEED} {len(self.files)}").randbytes(size)
             answer = (node or self.cluster.living[0]).ask("PUT", path, body, self.cluster.token)
             same(answer.status, 201)
             self.files[path], self.versions[path] = body, answer.json["id"]
@@ -193,13 +194,13 @@ def four_nodes(folder):
         yield scene
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def each_node_has_its_share_and_nothing_else(scene):
     same([held(scene.cluster.map, node) for node in scene.cluster.nodes], [64] * 4)
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
     node = scene.cluster.nodes[0]
     keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
@@ -215,7 +216,7 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(s
     scene.write("shop", dict.fromkeys(keys))
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     scene.change(1)
     before = scene.cluster.map
@@ -230,7 +231,7 @@ def a_new_node_copies_only_its_share_and_the_others_free_it(scene):
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scene):
     for node in scene.cluster.nodes:
         node.kill()
@@ -242,7 +243,7 @@ def after_a_crash_of_all_nodes_each_has_its_share_and_nothing_swept_is_back(scen
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     first, node = scene.cluster.nodes[1], scene.cluster.nodes[0]
     same("Unknown node" in refusal(first, "CLUSTER", "RESHARD", "nobody", 0), True)
@@ -259,7 +260,7 @@ def reshard_empties_a_node_and_what_was_deleted_meanwhile_stays_deleted(scene):
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(scene):
     node = scene.cluster.nodes[2]
     same(node.redis("CONFIG", "SET", "heal-after", "2s"), "OK")
@@ -274,7 +275,7 @@ def the_copies_of_a_dead_node_are_made_again_and_it_returns_without_old_records(
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not_forgotten(scene):
     cluster = scene.cluster
     one, other = cluster.holders("k0", "shop")
@@ -304,7 +305,7 @@ def a_group_without_a_living_holder_is_not_given_away_and_its_last_holder_is_not
     scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def config_set_changes_the_number_of_copies(scene):
     same("must be auto, all" in refusal(scene.cluster.living[0], "CONFIG", "SET", "replicas", 1), True)
     for value, count in [("all", 4), ("auto", 3)]:
@@ -312,7 +313,7 @@ def config_set_changes_the_number_of_copies(scene):
         scene.check()
 
 
-@case(shared=four_nodes)
+@case(shared=four_nodes, follows=True)
 def a_table_begins_to_be_spread_at_any_time_and_stops_only_while_it_is_empty(scene):
     same(scene.ask("GET", "/default").json["spread"], False)
     same(scene.ask("PUT", "/default", {"spread": True}).json["spread"], True)
@@ -351,7 +352,8 @@ def remove(cluster, node):
 
 @case
 def going_back_to_one_node_keeps_every_file(folder):
-    with Spread(binary(), folder, 3, replicas=2, shards=1) as cluster:
+    # On a busy machine a slow node must not count as dead.
+    with Spread(binary(), folder, 3, "--ttl", "10s", replicas=2, shards=1) as cluster:
         one, *others = cluster.nodes
         scene = Scene(cluster).fill_lightly().upload(150, 300_000, others[0])
         same(one.redis("CONFIG", "SET", "replicas", "all"), "OK")

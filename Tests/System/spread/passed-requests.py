@@ -5,7 +5,7 @@ All tests share four nodes with two copies, and the last ones stop some of them.
 --time measures a passed GET instead, and fails if its median is above 1 ms.
 """
 import itertools
-import os
+import random
 import signal
 import statistics
 import sys
@@ -15,13 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 sys.path[0] += "/.."
-from harness import until
+from harness import SEED, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, granted
 from harness.run import binary, case, main, same
 from harness.spread import PATIENCE_S, Spread
 
 QUOTA_KEYS = 20
+#: A busy machine's nodes must not pass for dead.
+TTL_S = 10
 
 
 def link(node):
@@ -148,7 +150,7 @@ def subscribers_are_counted_once_on_every_node(cluster):
 
 @case
 def a_private_value_keeps_its_bytes_and_its_type_and_stays_private(cluster):
-    value = os.urandom(3 << 20)
+    value = random.Random(SEED).randbytes(3 << 20)
     for number, node in enumerate(cluster.nodes):
         with link(node) as client:
             put = request("PUT", "/v1/kv/k", value, granted("tenant"))
@@ -214,7 +216,7 @@ def a_durable_stream_is_polled_and_followed_through_a_node_that_does_not_hold_it
         same(poller.expect(200, "GET", path).json, [1, 2])
         next(line for line in events if line.replace(b" ", b"") == b"data:[2]")
         follower.close()
-        until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", seconds=10, pause=0.1)
+        until(lambda: node.ask("GET", "/story/subscribers/k").json == {"count": 0}, "the reader stays", pause=0.1)
 
 
 @case
@@ -268,6 +270,8 @@ def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
         until(lambda: other.ask("GET", "/quiet/key/k").status == 200, "the copy is missing")
         holder.signal(signal.SIGSTOP)
         try:
+            # A passed request waits for 10 s. The holder must count as dead in the middle of that time.
+            time.sleep(TTL_S / 2)
             reader.send(request("GET", "/quiet/key/k"))
             writer.send(request("PUT", "/quiet/key/k", {"value": 2}, cluster.token))
             failure = writer.read()
@@ -277,7 +281,7 @@ def when_a_holder_falls_silent_a_read_is_repeated_and_a_write_is_not(cluster):
             holder.kill()
 
 
-@case
+@case(follows=True)
 def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
     node = stranger(cluster, "quiet")
     for holder in cluster.holders("k", "quiet"):
@@ -305,5 +309,4 @@ def a_passed_get_takes_at_most_a_millisecond(cluster):
     same(medians["passed"] <= 1, True)
 
 
-# The long --ttl keeps a busy machine's nodes from passing for dead.
-main(shared=lambda home: Spread(binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", "4000", env={"JWT_SECRET": SIGNING_KEY}))
+main(shared=lambda home: Spread(binary(), home, 4, "--quota-keys", str(QUOTA_KEYS), "--ttl", f"{TTL_S}s", env={"JWT_SECRET": SIGNING_KEY}))
