@@ -41,7 +41,7 @@ public final class RedisServer {
         let server = try RedisServer(options, dump, port: onPort ? freePort() : 0)
         var loaded = false
         var ended = false
-        _ = becomes(withinMs: 20_000) {
+        _ = becomes {
             if server.fd < 0 { server.fd = (try? server.dial()) ?? -1 }
             if server.fd >= 0 { loaded = (try? server.ask("PING"))?.bytes == Array("PONG".utf8) }
             if !loaded { ended = kill(server.pid, 0) != 0 || server.hasEnded }
@@ -87,22 +87,6 @@ public final class RedisServer {
         var status: Int32 = 0
         isReaped = waitpid(pid, &status, WNOHANG) == pid
         return isReaped
-    }
-
-    /// A port that nobody has at the moment.
-    private static func freePort() -> UInt16 {
-        let fd = socket(AF_INET, Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
-        defer { close(fd) }
-        var address = sockaddr_in()
-        address.sin_family = sa_family_t(AF_INET)
-        address.sin_addr.s_addr = UInt32(0x7F00_0001).bigEndian
-        var length = socklen_t(MemoryLayout<sockaddr_in>.size)
-        return withUnsafeMutablePointer(to: &address) {
-            $0.withMemoryRebound(to: sockaddr.self, capacity: 1) {
-                guard bind(fd, $0, length) == 0, getsockname(fd, $0, &length) == 0 else { return }
-            }
-            return UInt16(bigEndian: $0.pointee.sin_port)
-        }
     }
 
     // MARK: Asking

@@ -1,8 +1,13 @@
 import Glibc
 import Testing
 
-/// The two ways to the kernel. Every test of the server's runs on both.
-public enum IODriver: String, CaseIterable, Sendable { case uring, epoll }
+/// The two I/O backends.
+public enum IODriver: String, CaseIterable, Sendable {
+    case uring, epoll
+
+    /// The backends that can run here.
+    public static let allCases: [IODriver] = hasURing ? [.uring, .epoll] : [.epoll]
+}
 
 /// How a process ended.
 public enum Exit: Equatable, Sendable {
@@ -33,6 +38,8 @@ public final class Server {
     public let pid: pid_t
     public let directory: String
     public private(set) var port: UInt16 = 0
+    /// How far its clock was ahead after the last `advanceClock`. A restart needs it as `--test-clock`.
+    public private(set) var clockAheadMs = 0
     private let logFile: String
     private let home: String
     private var exit: Exit = .stillRunning
@@ -55,6 +62,11 @@ public final class Server {
             !options.contains("--signup")
         {
             arguments += ["--signup", "open"]
+        }
+        // A real password hash takes 100 ms, and more on a busy machine.
+        var environment = environment
+        if !environment.contains(where: { $0.hasPrefix("NEEDLETAIL_TEST_CHEAP_HASH=") }) {
+            environment.append("NEEDLETAIL_TEST_CHEAP_HASH=1")
         }
         let server = try Server(
             arguments + options,
@@ -126,6 +138,33 @@ public final class Server {
 
     public var answers: Bool { (try? ask("GET", "/health"))?.status == 200 }
 
+    // MARK: With --test-routes
+
+    /// Moves the node's deadlines and its date forward, and returns the new date in milliseconds.
+    ///
+    /// The next request sees the new time. Effects in the background follow soon, so wait for them.
+    /// Idle connections expire too.
+    @discardableResult
+    public func advanceClock(ms: Int) throws -> Int {
+        let clock = try askTestRoute("clock?ms=\(ms)")
+        guard let aheadMs = clock["ahead_ms"]?.int, let nowMs = clock["now_ms"]?.int else {
+            throw ClientError.malformed("the clock's reply \(clock.text)")
+        }
+        clockAheadMs = aheadMs
+        return nowMs
+    }
+
+    /// `heap_bytes`, `rendered_bytes`, `shard_sleep_ms` and `main_sleep_ms`.
+    public func testCounts() throws -> JSON { try askTestRoute("counts") }
+
+    /// One number of `testCounts`.
+    public func testCount(_ name: String) throws -> Int {
+        guard let count = try testCounts()[name]?.int else {
+            throw ClientError.malformed("test counts without \(name)")
+        }
+        return count
+    }
+
     // MARK: Looking at it
 
     public var figures: ProcessFigures { ProcessFigures(pid: pid) }
@@ -162,6 +201,14 @@ public final class Server {
     }
 
     // MARK: Private parts
+
+    private func askTestRoute(_ name: String) throws -> JSON {
+        let reply = try ask("GET", "/_test/\(name)")
+        guard reply.status == 200, let json = reply.json else {
+            throw ClientError.malformed("/_test/\(name): \(reply.status) \(reply.text)")
+        }
+        return json
+    }
 
     /// Reads `listening addr=HOST:PORT` from the start-up log.
     private var announcedPort: UInt16? {

@@ -8,7 +8,11 @@ public struct NodeShape: CaseIterable, Hashable, Sendable, CustomTestStringConve
     public var io: IODriver
     public var shards: Int
 
-    public init(io: IODriver, shards: Int) { (self.io, self.shards) = (io, shards) }
+    /// Without io_uring, every shape uses epoll. A test about io_uring itself has `.needsURing`.
+    public init(io: IODriver, shards: Int) {
+        self.io = hasURing ? io : .epoll
+        self.shards = shards
+    }
 
     public static let allCases = IODriver.allCases.flatMap { io in
         [1, 2].map { NodeShape(io: io, shards: $0) }
@@ -48,10 +52,10 @@ public final class TableNode: @unchecked Sendable {
     public let otherDevice: String
     public let backend: String
 
-    /// A node of one's own, for a test that changes the rules of the table `default`.
-    public init(_ shape: NodeShape) throws {
+    /// A node of one's own, for a test that changes the rules of the table `default`, or moves the clock.
+    public init(_ shape: NodeShape, _ options: [String] = []) throws {
         server = try shape.start(
-            ["--scripts", "everyone"],
+            ["--scripts", "everyone"] + options,
             environment: [
                 "ADMIN_PASSWORD=\(Self.adminPassword)", "JWT_SECRET=\(Self.jwtSecret)",
             ])
@@ -245,18 +249,4 @@ public func expectRecord(
     #expect(record["value"]?.text == value, sourceLocation: place)
     if let version { #expect(record["version"]?.int == version, sourceLocation: place) }
     if let owner { #expect(record["owner"]?.string == owner, sourceLocation: place) }
-}
-
-/// Random numbers that a seed brings back: a failure names it.
-public struct Dice {
-    private var state: UInt64
-
-    public init(seed: UInt64) { state = seed &* 0x9E37_79B9_7F4A_7C15 | 1 }
-
-    public mutating func roll(_ sides: Int) -> Int {
-        state ^= state << 13
-        state ^= state >> 7
-        state ^= state << 17
-        return Int((state &* 0x2545_F491_4F6C_DD1D) >> 33) % sides
-    }
 }
