@@ -10,6 +10,9 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
     case uringOneByOne = "uring, one by one"
     case epoll
 
+    /// The drivers that can run here.
+    static let allCases: [DriverKind] = hasURing ? [.uring, .uringOneByOne, .epoll] : [.epoll]
+
     func make(_ limits: DriverLimits, _ waker: Waker) throws -> Driver {
         switch self {
         case .uring: try Driver.uring(limits: limits, features: .all, waker: waker)

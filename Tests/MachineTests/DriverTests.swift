@@ -279,7 +279,8 @@ import Testing
         let started = Clock.monotonicMs()
         for index in 4..<64 { pairs[index].peer.say("b") }
         #expect(rig.until { (4..<64).allSatisfy { rig.heard[$0]?.last == UInt8(ascii: "b") } })
-        #expect(Clock.monotonicMs() - started < DriverRig.patienceMs / 2)
+        // A driver that forgets them finds their bytes only when the wait times out.
+        #expect(Clock.monotonicMs() - started < DriverRig.patienceMs)
         for pair in pairs { pair.peer.close() }
     }
 
@@ -429,7 +430,7 @@ import Testing
         ends.peer.close()
     }
 
-    @Test(arguments: [DriverKind.uring, .epoll])
+    @Test(arguments: DriverKind.allCases.filter { $0 != .uringOneByOne })
     func `a second send before the first has left is our own bug`(_ kind: DriverKind) async {
         await #expect(processExitsWith: .failure) { [kind] in
             let rig = try DriverRig(kind)
@@ -546,7 +547,7 @@ import Testing
 
     // MARK: Waiting
 
-    @Test(arguments: DriverKind.allCases)
+    @Test(.alsoMeasures, arguments: DriverKind.allCases)
     func `waits as long as it is told, and not at all for 0`(_ kind: DriverKind) throws {
         let rig = try DriverRig(kind)
         defer { rig.end() }
@@ -557,7 +558,7 @@ import Testing
             #expect(rig.turn(timeoutMs: 0) == 0)
             shortestNs = min(shortestNs, Clock.monotonicNs() - started)
         }
-        #expect(shortestNs < 40_000_000)
+        if isMeasuring { #expect(shortestNs < 40_000_000) }
         // A signal that some thread of the test's process takes may end one early.
         let waits = (0..<5).map { _ in
             started = Clock.monotonicNs()

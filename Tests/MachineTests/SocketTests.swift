@@ -98,19 +98,23 @@ import Testing
 }
 
 @Suite("The I/O probe") struct IOProbeTests {
-    @Test(arguments: [
-        IOFeatures.all, .all.subtracting(.multishotReceive), .all.subtracting(.multishotAccept),
-        .all.subtracting(.deferTaskrun), .all.subtracting([.deferTaskrun, .singleIssuer]),
-        [.multishotReceive], [],
-    ])
-    func `each set of features carries a byte there and back`(_ features: IOFeatures) throws {
-        let before = openDescriptors()
-        // Other tests open some at the same time, but not one for each of these.
-        for _ in 0..<100 { try IOProbe.attempt(features) }
-        #expect(openDescriptors() < before + 100)
+    @Test(
+        .needsURing,
+        arguments: [
+            IOFeatures.all, .all.subtracting(.multishotReceive), .all.subtracting(.multishotAccept),
+            .all.subtracting(.deferTaskrun), .all.subtracting([.deferTaskrun, .singleIssuer]),
+            [.multishotReceive], [],
+        ])
+    func `each set of features carries a byte there and back`(_ features: IOFeatures) async {
+        // In a process of its own, where no other test opens descriptors.
+        await #expect(processExitsWith: .success) { [bits = features.rawValue as UInt32] in
+            let before = openDescriptors()
+            for _ in 0..<100 { try IOProbe.attempt(IOFeatures(rawValue: bits)) }
+            #expect(openDescriptors() < before + 100)
+        }
     }
 
-    @Test func `what is masked is not chosen`() {
+    @Test(.needsURing) func `what is masked is not chosen`() {
         let allowed = IOFeatures.all.subtracting([.multishotReceive, .registeredRing])
         guard case .uring(let features) = IOProbe.choose(allowed: allowed) else {
             Issue.record("this kernel has io_uring, and it was not chosen")
