@@ -5,7 +5,7 @@ import Testing
 @Suite(.serialized) struct `Large records` {
     private func start(shards: Int = 2) throws -> Server {
         try NodeShape(io: .epoll, shards: shards).start([
-            "--client-memory", "16MiB", "--max-value", "4MiB",
+            "--client-memory", "16MiB", "--max-value", "4MiB", "--test-routes",
         ])
     }
 
@@ -65,14 +65,15 @@ import Testing
         }
     }
 
-    @Test func `HEAD of a large sorted set gives its length without rendering it each time`() throws
-    {
+    @Test(.alsoMeasures)
+    func `HEAD of a large sorted set gives its length without rendering it each time`() throws {
         let server = try start()
         let redis = try RESPCaller(server)
         _ = try redis.ask(["ZADD", "z"] + (0..<20_000).flatMap { ["\($0).1", "m\($0)"] })
         let start = server.figures.ticks
         let whole = try server.ask("GET", "/key/z")
         let once = server.figures.ticks - start + 1
+        let renderedOnce = try server.testCount("rendered_bytes")
         #expect(whole.text.contains("{\"member\":\"m1\",\"score\":1.1}"))
         for client in try (0..<2).map({ _ in try server.connect() }) {
             for _ in 0..<100 {
@@ -80,7 +81,8 @@ import Testing
                 #expect(length == "\(whole.body.count)")
             }
         }
-        #expect(server.figures.ticks - start < 20 * once)
+        if isMeasuring { #expect(server.figures.ticks - start < 20 * once) }
+        #expect(try server.testCount("rendered_bytes") < 20 * renderedOnce)
     }
 
     @Test func `a value whose JSON can never fit is refused at once, or shown without it`() throws {

@@ -3,11 +3,11 @@ import Testing
 
 /// What listeners cost those who write, and each other.
 @Suite(.serialized) struct `The cost of live updates` {
-    @Test(arguments: NodeShape.few)
+    @Test(.alsoMeasures, arguments: NodeShape.few)
     func `a long list takes pushes as fast as before after somebody has listened to another key`(
         _ shape: NodeShape
     ) throws {
-        let server = try shape.start()
+        let server = try shape.start(["--test-routes"])
         let redis = try RESPCaller(server)
         #expect(
             try redis.ask(["RPUSH", "list"] + Array(repeating: "an element", count: 50_000))
@@ -23,7 +23,7 @@ import Testing
         // A stall spoils one try; a cost of each push shows in all of them.
         func leastTimeOfPushes() throws -> ContinuousClock.Duration {
             var least = try timeOfPushes()
-            for _ in 0..<2 {
+            for _ in 0..<(isMeasuring ? 2 : 0) {
                 let time = try timeOfPushes()
                 least = min(least, time)
             }
@@ -39,6 +39,12 @@ import Testing
         #expect(
             try becomes { try asker.ask("GET", "/t/subscribers/k").text == "{\"count\":0}" })
         let after = try leastTimeOfPushes()
+        // All pushes together have rendered less than one read of the list does.
+        let byPushes = try server.testCount("rendered_bytes")
+        expect(200, try asker.ask("GET", "/key/list"))
+        let byRead = try server.testCount("rendered_bytes") - byPushes
+        #expect(byPushes < byRead)
+        guard isMeasuring else { return }
         // Writing the list down as JSON at each push takes a thousand times as long.
         let most = before * 10 + .milliseconds(300)
         #expect(during < most && after < most, "\(before) \(during) \(after)")
@@ -94,7 +100,9 @@ import Testing
         #expect(try again.next()?.event == "Deleted")
     }
 
-    @Test func `a client that leaves thousands of patterns keeps nobody waiting`() throws {
+    @Test(.alsoMeasures) func `a client that leaves thousands of patterns keeps nobody waiting`()
+        throws
+    {
         let server = try NodeShape.few[0].start()
         let crowd = try RESPCaller(server)
         let other = try RESPCaller(server)
@@ -110,7 +118,7 @@ import Testing
             #expect(try becomes { try other.ask("PUBSUB", "NUMPAT") == "0" })
         }
         // Looking for each name among all others took ten times as long.
-        #expect(time < .seconds(10))
+        if isMeasuring { #expect(time < .seconds(10)) }
     }
 
     @Test(arguments: NodeShape.few)

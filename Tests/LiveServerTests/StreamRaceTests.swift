@@ -30,18 +30,26 @@ import Testing
 
     @Test(arguments: NodeShape.allCases)
     func `each ends at the true state, and hears of a key in order`(_ shape: NodeShape) throws {
-        let server = try shape.start(["--heartbeat", "1s"])
+        let server = try shape.start(["--heartbeat", "1s", "--test-routes"])
         let token = try server.token("alice", "alice's secret")
         let port = server.port
-        let seed = UInt64(monotonicNs() & 0xFFFF)
         let stops = Atomic(false)
-        let until = Deadline.after(ms: isSoak ? 60_000 : 2_500)
+        let writes = isSoak ? 200_000 : 4_000
         let writers = 2
+        let finished = Atomic(0)
         let faults = try atOnce(isSoak ? 24 : 10) { number -> [String] in
-            var dice = Dice(seed: seed &+ UInt64(number) &* 7919)
+            var dice = Dice(seed: testSeed &+ UInt64(number) &* 7919)
             if number < writers {
                 let caller = Caller(try Client(port: port), token)
-                while !until.isOver {
+                // Also after an error, or the listeners would go on for ever.
+                defer {
+                    if finished.add(1, ordering: .sequentiallyConsistent).newValue == writers {
+                        // What expires has done so before anybody compares.
+                        _ = try? caller.get("/_test/clock?ms=1100")
+                        stops.store(true, ordering: .sequentiallyConsistent)
+                    }
+                }
+                for _ in 0..<writes {
                     let path = "/t/key/\(Self.keys[dice.roll(12)])"
                     switch dice.roll(20) {
                     case 0, 1: _ = try caller.delete(path)
@@ -50,11 +58,6 @@ import Testing
                         let pad = String(repeating: "x", count: [0, 10, 1000][dice.roll(3)])
                         _ = try caller.put(path, "\"\(dice.roll(1_000_000))\(pad)\"")
                     }
-                }
-                if number == 0 {
-                    // What expires has done so before anybody compares.
-                    nap(ms: 1_300)
-                    stops.store(true, ordering: .sequentiallyConsistent)
                 }
                 return []
             }
@@ -82,10 +85,10 @@ import Testing
                 let feed = try Feed(
                     try Client(port: port), target,
                     lastID.map { "Last-Event-ID: \($0)\r\n" } ?? "")
-                let patience = isFinal ? 300 : [2, 20, 200][dice.roll(3)]
-                let end = Deadline.after(ms: patience)
+                var readsLeft = [2, 20, 200][dice.roll(3)]
                 var known = lastID
-                while isFinal || !end.isOver {
+                while isFinal || (readsLeft > 0 && !stops.load(ordering: .sequentiallyConsistent)) {
+                    readsLeft -= 1
                     let message = try feed.next(withinMs: isFinal ? 300 : 20)
                     // An id by itself covers all that came before it.
                     if feed.lastID != known, message?.id == nil { covered = told }
@@ -108,7 +111,7 @@ import Testing
                 for key in mine {
                     var value: String? = nil
                     // The silence may have been a stall of the server.
-                    let isTold = try becomes(withinMs: 5_000) { () throws -> Bool in
+                    let isTold = try becomes { () throws -> Bool in
                         let record = try asker.get("/t/key/\(key)")
                         value = record.status == 200 ? record.json?["value"]?.text : nil
                         if told.values[key] == value { return true }
@@ -123,7 +126,7 @@ import Testing
                 return told.faults
             }
         }
-        for fault in faults.joined() { Issue.record("seed \(seed): \(fault)") }
+        for fault in faults.joined() { Issue.record("seed \(testSeed): \(fault)") }
         #expect(server.answers)
     }
 }

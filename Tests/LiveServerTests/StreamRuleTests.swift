@@ -104,7 +104,8 @@ import Testing
     @Test(arguments: NodeShape.few)
     func `a stream that needed its token ends with it`(_ shape: NodeShape) throws {
         let server = try shape.start(
-            environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)", "JWT_EXPIRATION=2s"])
+            ["--test-routes"],
+            environment: ["ADMIN_PASSWORD=\(TableNode.adminPassword)", "JWT_EXPIRATION=10m"])
         let admin = Caller(
             try server.connect(), try server.token("admin", TableNode.adminPassword))
         expect([200, 201, 204], try admin.say("PUT", "/closed", "{\"read\":\"authenticated\"}"))
@@ -114,10 +115,12 @@ import Testing
         let open = try Feed(
             try server.connect(), "/open/subscribe/k", "Authorization: Bearer \(token)\r\n")
         #expect(closed.isOpen && open.isOpen)
-        for name in ["expiring", "expired"] {
-            #expect(try closed.next(withinMs: 6000)?.name == name)
-        }
-        #expect(try closed.next(withinMs: 6000) == nil && closed.hasEnded)
+        // The notice comes 30 seconds ahead.
+        try server.advanceClock(ms: 570_000)
+        #expect(try closed.next()?.name == "expiring")
+        try server.advanceClock(ms: 30_000)
+        #expect(try closed.next()?.name == "expired")
+        #expect(try closed.next() == nil && closed.hasEnded)
         #expect(try open.isQuiet(forMs: 50) && !open.hasEnded)
     }
 

@@ -57,8 +57,9 @@ import Testing
         let told = try feed.next(3)
         #expect(Set(told.compactMap(\.key)) == ["a", "b", "c"])
         expect(201, try alice.put("/\(table)/key/a?ttl=1s", "9"))
-        #expect(try feed.next()?.json?["value"]?["expires_at"] != nil)
+        let expires = try #require(try feed.next()?.json?["value"]?["expires_at"]?.int)
         let gone = try #require(try feed.next())
+        #expect(wallClockMs() >= expires - 5)
         #expect(gone.event == "Expired" && gone.key == "a" && gone.version == 3)
     }
 
@@ -173,7 +174,7 @@ import Testing
         }
     }
 
-    @Test(.enabled(if: environment("NEEDLETAIL_BINARY")?.contains("/release/") == true))
+    @Test(.measures)
     func `a long event does not wait for delayed acknowledgements on loopback`() throws {
         let server = try Server.start()
         let writer = try RESPCaller(server)

@@ -287,26 +287,21 @@ private func words(_ message: JSON) -> String {
     func `a client that leaves two pings unanswered is let go, any other is kept`(
         _ io: IODriver
     ) throws {
-        try inOneOfSeveralTries {
-            let server = try Server.start(io: io, ["--heartbeat", "200ms"])
-            let deaf = try server.socket("/ws")
-            let quiet = try server.socket("/t/subscribe/k")
-            for _ in 0..<8 {
-                let heard = try within(ms: 500) {
-                    let heard = try quiet.hear()
-                    try quiet.client.send(Socket.frame(10))
-                    return heard
-                }
-                #expect(heard == .ping([]))
-            }
-            #expect(try deaf.hear() == .ping([]))
-            #expect(try deaf.hear() == .ping([]))
-            #expect(deaf.client.ending().isOver)
-            try quiet.client.send(Socket.close(1000))
-            var heard = try quiet.hear()
-            while heard == .ping([]) { heard = try quiet.hear() }
-            #expect(heard == .close(1000, ""))
+        let server = try Server.start(io: io, ["--test-routes", "--heartbeat", "10m"])
+        let deaf = try server.socket("/ws")
+        let quiet = try server.socket("/t/subscribe/k")
+        for _ in 0..<8 {
+            // The node has read the last pong before the clock moves.
+            #expect(server.answers)
+            try server.advanceClock(ms: 601_000)
+            #expect(try quiet.hear() == .ping([]))
+            try quiet.client.send(Socket.frame(10))
         }
+        #expect(try deaf.hear() == .ping([]))
+        #expect(try deaf.hear() == .ping([]))
+        #expect(deaf.client.ending().isOver)
+        try quiet.client.send(Socket.close(1000))
+        #expect(try quiet.hear() == .close(1000, ""))
     }
 
     @Test(arguments: NodeShape.few)
@@ -314,8 +309,8 @@ private func words(_ message: JSON) -> String {
         _ shape: NodeShape
     ) throws {
         let server = try shape.start(
-            ["--heartbeat", "60s"],
-            environment: ["JWT_EXPIRATION=8s", "ADMIN_PASSWORD=the operator's"])
+            ["--test-routes", "--heartbeat", "1h"],
+            environment: ["JWT_EXPIRATION=10m", "ADMIN_PASSWORD=the operator's"])
         let admin = try server.token("admin", "the operator's")
         let asAdmin = Caller(try server.connect(), admin)
         expect(200, try asAdmin.say("PUT", "/closed", "{\"read\":\"authenticated\"}"))
@@ -325,9 +320,11 @@ private func words(_ message: JSON) -> String {
         let operations = try server.socket("/ws?access_token=\(token)")
         let write = "{\"id\":1,\"op\":\"put\",\"table\":\"open\",\"key\":\"k\",\"value\":1}"
         #expect(try operations.ask(write)["status"]?.int == 201)
-        for event in ["expiring", "expired"] {
-            #expect(try closed.json()["event"]?.string == event)
-        }
+        // The notice comes 30 seconds ahead.
+        try server.advanceClock(ms: 570_000)
+        #expect(try closed.json()["event"]?.string == "expiring")
+        try server.advanceClock(ms: 30_000)
+        #expect(try closed.json()["event"]?.string == "expired")
         guard case .close = try closed.hear() else {
             Issue.record("goes on without its token")
             return
