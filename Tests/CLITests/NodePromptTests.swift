@@ -10,7 +10,8 @@ import Testing
     private let history: String
 
     init() throws {
-        server = try Server.start(["--shards", "2"])
+        // One test stops the node. No other server may then get its port.
+        server = try Server.start(["--shards", "2"], on: "127.0.0.1:\(freePort())")
         history = server.directory + "/history"
     }
 

@@ -6,6 +6,12 @@ import Testing
 private let hasEngine = ConditionTrait.enabled(
     if: Engines.binary != nil, "needs nats-server: ./dev engine")
 
+/// Repeats a step while a condition holds. The limit only detects a hang.
+private func repeatWhile(_ condition: @autoclosure () -> Bool, _ step: () -> Void) {
+    let end = Date() + 30
+    while condition(), Date() < end { step() }
+}
+
 @Suite("Real engines", .serialized, hasEngine) struct EngineTests {
     /// More than one read gives.
     private static let chainCount = EngineLink.readMessagesMax + 10
@@ -61,7 +67,7 @@ private let hasEngine = ConditionTrait.enabled(
         }
         // Another server may be a little behind.
         var all: [Stored] = []
-        for _ in 0..<100 where all.count < Self.chainCount {
+        repeatWhile(all.count < Self.chainCount) {
             all = engines.read(2, "e.2", after: 0)
         }
         #expect(
@@ -72,7 +78,7 @@ private let hasEngine = ConditionTrait.enabled(
         let tidied = engines.newTicket()
         engines.links[0].tidy(bytesMax: 1000, ticket: tidied)
         #expect(engines.hearDone(0, tidied) == .some(nil))
-        for _ in 0..<100 where all.count == Self.chainCount {
+        repeatWhile(all.count == Self.chainCount) {
             all = engines.read(2, "e.2", after: 0)
         }
         #expect((Self.chainCount / 2..<Self.chainCount * 4 / 5).contains(all.count), "\(all.count)")
@@ -82,7 +88,7 @@ private let hasEngine = ConditionTrait.enabled(
         #expect(engines.hearDone(0, ticket) == .some(nil))
         #expect(engines.appendSurely(0, "e.2", "next", expecting: last) == last + 1)
         var left: [Stored] = []
-        for _ in 0..<100 where left.first?.sequence != last {
+        repeatWhile(left.first?.sequence != last) {
             left = engines.read(1, "e.2", after: 0)
         }
         #expect(left.first?.sequence == last)
@@ -118,7 +124,7 @@ private let hasEngine = ConditionTrait.enabled(
         #expect(isBack, "\(engines.supervisors[killed].health())")
         try append(5, by: killed)
         var all: [Stored] = []
-        for _ in 0..<100 where all.count < 45 { all = engines.read(killed, "s.0", after: 0) }
+        repeatWhile(all.count < 45) { all = engines.read(killed, "s.0", after: 0) }
         #expect(all.map(\.sequence) == sequences)
         #expect(
             all.map { String(decoding: $0.payload, as: UTF8.self) } == (0..<45).map(String.init))
@@ -188,7 +194,7 @@ private let hasEngine = ConditionTrait.enabled(
         #expect(engines.provide(0, members: 3) == nil)
         engines.supervisors[2].stop()
         var failure = ""
-        for _ in 0..<100 {
+        for _ in 0..<300 {
             do {
                 try engines.supervisors[0].remove(nodeName: "n2")
                 failure = ""
@@ -343,7 +349,7 @@ private let hasEngine = ConditionTrait.enabled(
     {
         for (user, isSecure, word) in [("ann", true, "secure"), ("eve", false, "Authorization")] {
             try connect("", user: user, isSecure: isSecure) { link in
-                for _ in 0..<100 where link.trouble?.contains(word) != true {
+                repeatWhile(link.trouble?.contains(word) != true) {
                     _ = link.wait(timeoutMs: 50, alsoReadable: -1)
                 }
                 #expect(link.trouble?.contains(word) == true, "\(link.trouble ?? "")")

@@ -76,14 +76,18 @@ final class Engines: @unchecked Sendable {
         return supervisor
     }
 
-    /// The ports lie below those that the kernel gives to other sockets. So they are still free
-    /// when the engines start.
+    /// Ports that no test has had yet. They lie above the blocks that other test programs claim, and
+    /// below the ports that the kernel gives to clients. So they are still free when the engines start.
+    private static let unusedPorts = Machine.Guarded((UInt16(31_000)..<32_768).shuffled())
+
     static func freePorts(_ count: Int) -> [UInt16] {
-        let free = (UInt16(31_000)..<32_768).shuffled().lazy.filter {
-            (try? Listener.listen(on: .resolve(host: "127.0.0.1", port: $0))) != nil
+        var ports: [UInt16] = []
+        while ports.count < count {
+            let port = unusedPorts.withLock { $0.removeLast() }
+            let isFree = (try? Listener.listen(on: .resolve(host: "127.0.0.1", port: port))) != nil
+            if isFree { ports.append(port) }
         }
-        var ports = free.makeIterator()
-        return (0..<count).compactMap { _ in ports.next() }
+        return ports
     }
 
     func newTicket() -> UInt64 {
