@@ -6,7 +6,8 @@ from its first day. Each goes against a large value of each type that has a list
 MULTI or a pipeline, and with very many words. Every case must keep the node within three bounds: its memory, the
 processor time for which others wait, and the bytes journaled.
 
-A word chooses commands or routes, such as `expire` or `patch`. The bound on time is for a release build.
+A word chooses commands or routes, such as `expire` or `patch`. The bound on time is for a release build, and it is tight
+only with NEEDLETAIL_MEASURE=1. Each group of commands has a node of its own.
 """
 import itertools
 import pathlib
@@ -20,7 +21,7 @@ from functools import partial
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import Failure, channels, until
+from harness import MEASURING, Failure, channels, until
 from harness.http1 import Connection, request
 from harness.listeners import UPGRADE
 from harness.node import Node
@@ -30,19 +31,22 @@ from harness.run import Case, binary, main
 MB = 1 << 20
 VALUE_BYTES = 4 * MB
 MEMBERS = 50_000
-OPTIONS = ["--max-memory", "96MiB", "--client-memory", "64MiB", "--quota-bytes", "64MiB", "--snapshot-after", "128MiB"]
+SNAPSHOT_AFTER_BYTES = 128 * MB
+OPTIONS = ["--max-memory", "96MiB", "--client-memory", "64MiB", "--quota-bytes", "64MiB", "--snapshot-after", str(SNAPSHOT_AFTER_BYTES)]
 
 #: The two limits, and room for the code, the journal's buffers and the allocator.
 RESIDENT_BYTES_MAX = (96 + 64 + 64) * MB
-#: SECURITY.md promises it.
-STALL_S_MAX = 0.1
+#: SECURITY.md promises a tenth of a second. A slow machine needs more.
+STALL_S_MAX = 0.1 if MEASURING else 1
+#: A shard can wait for a processor while the other one computes, but not every time.
+TRIES = 5 if MEASURING else 1
 #: A request that leaves the value as it was, and makes no other.
 JOURNAL_BYTES_MAX_UNCHANGED = 64 * 1024
 #: Any request or MULTI. A hundred copies of the value are far beyond it.
 JOURNAL_BYTES_MAX = 16 * VALUE_BYTES
 #: Each PATCH of a pipeline journals the whole new value, and snapshots shorten the journal meanwhile. At this
 #: length the node holds the user back (docs/reference/transactions.md). The write that crosses it still goes in.
-JOURNAL_LENGTH_MAX = (2 * 128 + 32 + 32) * MB + 2 * VALUE_BYTES
+JOURNAL_LENGTH_MAX = 2 * SNAPSHOT_AFTER_BYTES + (32 + 32) * MB + 2 * VALUE_BYTES
 PATIENCE_S = 60
 #: How often the words that may repeat are repeated. The first two counts are within the limits on words.
 REPEATS = [1000, 30_000, 300_000]
@@ -99,6 +103,18 @@ def encoded(*words):
 ENTRIES = b"".join(encoded("XADD", KEY, number + 1, "f", "v" * 60) for number in range(MEMBERS))
 
 
+def collections_filling():
+    for start in range(0, MEMBERS, 1000):
+        numbers = range(start, start + 1000)
+        yield encoded("RPUSH", "kept:list", *numbers)
+        yield encoded("SADD", "kept:set", *numbers)
+        yield encoded("HSET", "kept:hash", *(word for number in numbers for word in (number, "v" * 20)))
+        yield encoded("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
+
+
+FILLING = list(collections_filling())
+
+
 def spellings(argument, repeats):
     """Lists of words for one argument. The first is the plainest."""
     if argument["type"] == "oneof":
@@ -148,12 +164,9 @@ class Arena:
         self.redis("HELLO", 3)
         self.redis("SETRANGE", "kept:string", VALUE_BYTES - 1, "x")
         self.http.expect(201, "PUT", "/key/kept:json", {"value": {"a": "x" * VALUE_BYTES}}, self.token)
-        for start in range(0, MEMBERS, 1000):
-            numbers = range(start, start + 1000)
-            self.redis("RPUSH", "kept:list", *numbers)
-            self.redis("SADD", "kept:set", *numbers)
-            self.redis("HSET", "kept:hash", *(word for number in numbers for word in (number, "v" * 20)))
-            self.redis("GEOADD", "kept:zset", *(word for number in numbers for word in (number / 1e4, 1, number)))
+        for command in FILLING:
+            self.redis.send(command)
+            self.redis.reply()
         self.held, self.longest_stall_s = None, 0
 
     def fill(self, kind):
@@ -210,6 +223,10 @@ class Arena:
         text = self.http.expect(200, "GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body
         return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)", text.decode(), re.M)))
 
+    def await_snapshot(self):
+        """On a slow disk, the writes of earlier cases would hold the user back."""
+        until(lambda: self.metric("log_uncovered_bytes") < SNAPSHOT_AFTER_BYTES, "no snapshot ends", self.node, PATIENCE_S, pause=0.02)
+
     def processor_s(self):
         return [int((shard / "schedstat").read_text().split()[0]) / 1e9 for shard in self.shards]
 
@@ -228,7 +245,11 @@ class Arena:
                 if bystander.socket not in asked:
                     bystander.send(request("GET", "/health"))
                     asked[bystander.socket] = (bystander, self.processor_s())
-            time.sleep(0.001)
+            if MEASURING:
+                time.sleep(0.001)
+            else:
+                # The gate's bound needs fewer questions, and they cost more than most cases.
+                select.select([link] if is_open else list(asked), [link] if is_open and text else [], [], 0.02)
             now = self.processor_s()
             ready = select.select(list(asked), [], [], 0)[0]
             for waiting, (bystander, then) in list(asked.items()):
@@ -305,11 +326,10 @@ class Walk:
     def case(self, what, kind, make_text, is_resp=True, is_over=lambda reply, seconds: False):
         """Returns the start of the reply."""
         try:
-            reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
-            # A shard can wait for a processor while the other one computes, but not every time.
-            for _ in range(4):
-                if list(broken) == ["time"]:
-                    reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
+            for _ in range(TRIES):
+                reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
+                if list(broken) != ["time"]:
+                    break
         except (Failure, OSError) as error:
             reply, broken = b"", {"error": f"{error!r}; the node's log ends:\n{self.arena.node.log()[-2500:]}"}
         if broken:
@@ -403,22 +423,32 @@ def walking(home):
 
 def play(step, arguments, walk):
     walk.faults, walk.arena.longest_stall_s = [], 0
+    walk.arena.await_snapshot()
     step(walk, *arguments)
     if walk.faults:
         raise Failure("\n".join(walk.faults[:6]))
-    print(f"others waited {walk.arena.longest_stall_s * 1000:.0f} ms at most")
+    if MEASURING:
+        print(f"others waited {walk.arena.longest_stall_s * 1000:.0f} ms at most")
 
 
 def commands_and_routes():
     with tempfile.TemporaryDirectory() as home, Node(binary(), home + "/data", shards=1).wait_ready() as node:
-        redis, rows = Redis(node), [("logs", Walk.worst_logs, ()), ("Pusher's socket", Walk.pusher, ())]
+        groups = {"logs": [("logs", Walk.worst_logs, ())], "Pusher": [("Pusher's socket", Walk.pusher, ())]}
+        redis = Redis(node)
         redis.kinds = Redis.RESP3
         for name, docs in redis.pipeline(("HELLO", 3), ("COMMAND", "DOCS"))[1].items():
+            rows = groups.setdefault(docs.get("group"), [])
             rows += [(one, Walk.command, (one, of)) for one, of in docs.get("subcommands", {name: docs}).items()]
         for path, methods in node.ask("GET", "/openapi.json").json["paths"].items():
             methods = [method.upper() for method in methods] + ["HEAD"] * ("get" in methods)
+            rows = groups.setdefault("routes", [])
             rows += [(f"{method} {path}", Walk.route, (method, path)) for method in methods]
-    return [Case(partial(play, step, arguments), name) for name, step, arguments in rows]
+    cases = []
+    for rows in groups.values():
+        # The runner starts a node for each new value of `shared`.
+        own_node = partial(walking)
+        cases += [Case(partial(play, step, arguments), name, shared=own_node, measures="too") for name, step, arguments in rows]
+    return cases
 
 
-main(shared=walking, cases=commands_and_routes)
+main(cases=commands_and_routes, at_once=2)
