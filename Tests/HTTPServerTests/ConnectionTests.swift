@@ -42,16 +42,17 @@ import Testing
         for client in crowd { client.close() }
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a further round of connections leaves no more than the one before`(_ io: IODriver) throws
     {
         // How many are served at the same moment, and so how many buffers are in use, differs from
         // round to round on a busy machine: it may take some until as many were as ever will be.
-        let (perRound, roundsMax) = isSoak ? (10_000, 2) : (2000, 6)
+        let (perRound, roundsMax) = isSoak ? (10_000, 2) : (2000, isMeasuring ? 6 : 2)
         let server = try Server.start(io: io, ["--test-routes"])
         #expect(server.answers)
         let descriptors = server.figures.descriptors
         var residentKiB: [Int] = []
+        var heapBytes: [Int] = []
         var added = Int.max
         for round in 1...roundsMax where added > 256 {
             var opened = 0
@@ -63,11 +64,17 @@ import Testing
                 becomes { server.figures.descriptors <= descriptors },
                 "round \(round): descriptors \(descriptors) → \(server.figures.descriptors)")
             residentKiB.append(server.figures.residentKiB)
+            heapBytes.append(try server.testCount("heap_bytes"))
             if round > 1 { added = residentKiB[round - 1] - residentKiB[round - 2] }
         }
         print("\(perRound) connections a round, \(io): \(residentKiB) KiB resident after each")
-        #expect(server.figures.isSanitized || added <= 256, "\(residentKiB) KiB")
-        #expect(server.answers)
+        if isMeasuring {
+            #expect(server.figures.isSanitized || added <= 256, "\(residentKiB) KiB")
+        }
+        let heapBytesMax = heapBytes[heapBytes.count - 2] + (256 << 10)
+        #expect(try becomes { try server.testCount("heap_bytes") <= heapBytesMax }, "\(heapBytes)")
+        // At a clean stop, the node checks that its clients have left nothing in its pools.
+        server.drain()
     }
 
     @Test(.enabled(if: isSoak), arguments: IODriver.allCases)
@@ -95,8 +102,7 @@ import Testing
         #expect(served == ["{\"shard\":0}": 5, "{\"shard\":1}": 5])
     }
 
-    /// A debug build spends more time in its own code than the kernel's search took.
-    @Test(.enabled(if: environment("NEEDLETAIL_BINARY")?.contains("release") == true))
+    @Test(.measures, .needsURing)
     func `closing a connection costs no more because thousands are open`() throws {
         /// The server's time for closing them all.
         func ticks(_ io: IODriver) throws -> Int {
@@ -113,11 +119,30 @@ import Testing
         #expect(uring <= 3 * epoll + 15)
     }
 
+    /// A periodic timer would keep every sleep of its thread short.
+    @Test func `an idle server plans to sleep for seconds`() throws {
+        let nodes = try NodeShape.allCases.map { shape in
+            let server = try shape.start(["--test-routes"])
+            // Connections are dealt evenly, so each shard gets one.
+            let clients = try (0..<shape.shards).map { _ in try server.connect() }
+            // The first reply covers the time before the node was idle.
+            _ = try shortestSleepMs(clients)
+            return (shape: shape, server: server, clients: clients)
+        }
+        var restless = nodes
+        // A request makes the threads plan short sleeps for two or three seconds.
+        for pauseMs in [3500, 5000, 8000, 12_000] where !restless.isEmpty {
+            nap(ms: pauseMs)
+            restless = try restless.filter { try shortestSleepMs($0.clients) < 3000 }
+        }
+        #expect(restless.map(\.shape) == [])
+    }
+
     /// Each server must pass three seconds without a wake-up or a tick. They may come late: a young
     /// node releases its start-up memory, and a far deadline cascades at any moment.
     ///
     /// All of them idle at once, because this is a test that has to wait.
-    @Test func `an idle server sleeps`() throws {
+    @Test(.measures) func `an idle server sleeps`() throws {
         let servers = try NodeShape.allCases.map { shape in
             let server = try shape.start()
             let idle = try (0..<10).map { _ in try server.connect() }
@@ -139,13 +164,23 @@ import Testing
         }
         #expect(awake.map(\.shape) == [])
         for (shape, server, idle) in servers {
-            if environment("NEEDLETAIL_BINARY")?.contains("release") == true && shape.shards == 1 {
+            if shape.shards == 1 {
                 // The node releases its start-up memory gradually.
                 let figures = server.figures
-                try eventually { figures.isSanitized || figures.residentKiB <= 6 * 1024 }
+                #expect(
+                    becomes { figures.isSanitized || figures.residentKiB <= 6 * 1024 },
+                    "\(shape): \(figures.residentKiB) KiB")
             }
             for client in idle { #expect(try client.ask("GET", "/health").status == 200) }
         }
+    }
+
+    /// Asks the main thread and each client's shard for its longest sleep since the last call.
+    /// Returns the shortest of these.
+    private func shortestSleepMs(_ clients: [Client]) throws -> Double {
+        let counts = try clients.map { try $0.ask("GET", "/_test/counts").json }
+        let sleeps = [counts[0]?["main_sleep_ms"]] + counts.map { $0?["shard_sleep_ms"] }
+        return sleeps.map { $0?.number ?? 0 }.min() ?? 0
     }
 
     /// Opens so many at once, asks on each, and closes them in one of three ways.

@@ -181,8 +181,8 @@ import Testing
         withExtendedLifetime(links) {}
     }
 
-    @Test func `streams that nobody reads leave blocks for the clients of other protocols`() throws
-    {
+    @Test(.alsoMeasures)
+    func `streams that nobody reads leave blocks for the clients of other protocols`() throws {
         // The node closes such connections after a second.
         try inOneOfSeveralTries {
             let server = try NodeShape(io: .epoll, shards: 1).start([
@@ -214,23 +214,22 @@ import Testing
 
     @Test func `a client that is always in the middle of another head keeps its connection`() throws
     {
-        let server = try Server.start(["--header-timeout", "1s"])
-        try inOneOfSeveralTries {
-            let link = try link(server)
-            #expect(try link.ask("GET", "/health").status == "200")
-            var rest: [UInt8] = []
-            for _ in 0..<25 {
-                link.http.ask("PUT", "/t/key/k", body: [], ends: false)
-                let bytes = rest + link.http.output()
-                try within(ms: 800) {
-                    try link.client.send(Array(bytes.dropLast()))
-                    nap(ms: 100)
-                }
-                rest = bytes.suffix(1)
-            }
-            try link.client.send(rest)
-            #expect(try link.ask("GET", "/health").status == "200")
+        let server = try Server.start([
+            "--test-routes", "--header-timeout", "100s", "--body-timeout", "1h",
+            "--idle-timeout", "1h",
+        ])
+        let link = try link(server)
+        #expect(try link.ask("GET", "/health").status == "200")
+        var rest: [UInt8] = []
+        for _ in 0..<25 {
+            link.http.ask("PUT", "/t/key/k", body: [], ends: false)
+            let bytes = rest + link.http.output()
+            try link.client.send(Array(bytes.dropLast()))
+            try server.advanceClock(ms: 10_000)
+            rest = bytes.suffix(1)
         }
+        try link.client.send(rest)
+        #expect(try link.ask("GET", "/health").status == "200")
     }
 
     /// Its last request must not be read again from a buffer that others use by then.

@@ -23,8 +23,8 @@ enum Delivery: CaseIterable, Sendable {
         let server = try Server.start(
             io: io,
             [
-                "--test-routes", "--max-value", "65536", "--header-timeout", "5",
-                "--idle-timeout", "10",
+                "--test-routes", "--max-value", "65536", "--header-timeout", "10m",
+                "--idle-timeout", "10m",
             ])
         #expect(server.answers)
         let descriptors = server.figures.descriptors

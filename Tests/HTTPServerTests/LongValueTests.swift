@@ -10,6 +10,15 @@ import Testing
         try server.ask("GET", "/metrics").json?["client_memory"]?["used_bytes"]?.int ?? -1
     }
 
+    /// Whether the node stops polling: at once when measuring, otherwise at some time.
+    private func fallsAsleep(_ server: Server) -> Bool {
+        becomes(withinMs: isMeasuring ? 0 : patienceMs) {
+            let waits = server.figures.waits
+            nap(ms: 300)
+            return server.figures.isSanitized || server.figures.waits - waits < 100
+        }
+    }
+
     /// What a crowd asks for that then reads nothing of it.
     private static let greedy: [(about: String, request: [UInt8])] = [
         ("GET, pipelined", (0..<50).flatMap { _ in Client.request("GET", "/t/key/a") }),
@@ -71,7 +80,7 @@ import Testing
         #expect(replies.allSatisfy { $0 == "all" }, "\(replies)")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(.alsoMeasures, arguments: NodeShape.few)
     func `who asks for a long value while others hold all memory gets it when they go`(
         _ shape: NodeShape
     ) throws {
@@ -100,12 +109,10 @@ import Testing
         reader.reset()
         listener.reset()
         #expect(try becomes { try used(server) < 1 << 20 })
-        let waits = server.figures.waits
-        nap(ms: 300)
-        #expect(server.figures.isSanitized || server.figures.waits - waits < 100)
+        #expect(fallsAsleep(server))
     }
 
-    @Test
+    @Test(.alsoMeasures)
     func `clients that stop reading hold no more than the limit, whichever shard has the keys`()
         throws
     {
@@ -131,9 +138,7 @@ import Testing
         // With everybody gone the node holds nothing, and sleeps.
         for holder in holders { holder.reset() }
         #expect(try becomes { try used(server) < 1 << 20 })
-        let waits = server.figures.waits
-        nap(ms: 300)
-        #expect(server.figures.isSanitized || server.figures.waits - waits < 100)
+        #expect(fallsAsleep(server))
     }
 
     @Test func `nobody is refused memory for a text that is kept only for the next reader`() throws
@@ -202,14 +207,21 @@ func `a read that finds no memory is refused after seconds, also behind a stream
 @Test func `a list that finds no memory gets one refusal, and the next request its own reply`()
     throws
 {
-    let server = try Server.start(["--client-memory", "16MiB", "--max-value", "2MiB"])
+    let server = try Server.start([
+        "--client-memory", "16MiB", "--max-value", "2MiB", "--test-routes", "--idle-timeout", "12h",
+    ])
     let redis = try RESPCaller(server)
     #expect(try redis.ask("SET", "k", "v") == "OK")
     #expect(try redis.ask("MULTI") == "OK")
     while try !redis.ask("SET", "queued", String(repeating: "x", count: 4000)).hasPrefix("-") {}
     let client = try server.connect()
     try client.send(Client.request("GET", "/default/keys") + Client.request("GET", "/health"))
-    #expect(try client.reply(withinMs: 60_000).status == 503)
+    // The node waits some seconds for memory.
+    try eventually {
+        try server.advanceClock(ms: 5000)
+        return (try? client.hears(withinMs: 100)) == true
+    }
+    #expect(try client.reply().status == 503)
     #expect(try client.reply().text.contains("healthy"))
 }
 

@@ -124,7 +124,7 @@ import Testing
             io: io,
             [
                 "--test-routes", "--body-budget", "2097152", "--max-value", "1048576",
-                "--body-timeout", "3",
+                "--body-timeout", "10m",
             ])
         let request =
             Array("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 1048576\r\n\r\n".utf8)
@@ -135,11 +135,11 @@ import Testing
         for client in clients { statuses[try client.reply().status, default: 0] += 1 }
         print("12 bodies on a budget of 2, \(io): \(statuses)")
         #expect(statuses[200, default: 0] >= 2)
-        #expect(Set(statuses.keys).isSubset(of: [200, 408, 503]))
+        #expect(Set(statuses.keys).isSubset(of: [200, 503]))
         #expect(server.answers)
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `one greedy pipeliner starves none of 63 polite clients`(_ io: IODriver) throws {
         let rounds = isSoak ? 400 : 30
         let server = try Server.start(io: io, ["--test-routes"])
@@ -230,9 +230,7 @@ final class Flood: Sendable {
         background {
             Self.yieldToOthers()
             while !self.stopping.load(ordering: .relaxed) {
-                do throws(ClientError) { try self.client.send(requests, withinMs: 1000) } catch {
-                    break
-                }
+                do throws(ClientError) { try self.client.send(requests) } catch { break }
             }
             self.client.finishSending()
             self.running.subtract(1, ordering: .releasing)
@@ -248,7 +246,9 @@ final class Flood: Sendable {
 
     /// The greedy client would be on a machine of its own. Here it takes of the processors what the
     /// server and the others leave, or the scheduler would be measured, and not the server.
+    /// On a busy machine they leave nothing, so the gate keeps the normal priority.
     private static func yieldToOthers() {
+        guard isMeasuring else { return }
         let idleClass: Int32 = 5
         var parameters = sched_param()
         _ = sched_setscheduler(0, idleClass, &parameters)

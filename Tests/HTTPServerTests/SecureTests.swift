@@ -84,7 +84,10 @@ import Testing
     @Test(arguments: IODriver.allCases)
     func `what is no handshake is refused, and nobody else suffers`(_ io: IODriver) throws {
         let server = try Server.start(
-            io: io, try TestCertificate.options() + ["--header-timeout", "0.5"])
+            io: io,
+            try TestCertificate.options() + [
+                "--test-routes", "--header-timeout", "1m", "--idle-timeout", "12h",
+            ])
         let good = try server.connect(tls: .init())
         #expect(throws: ClientError.self) {
             try server.connect(tls: .init(version: TLS1_1_VERSION))
@@ -96,6 +99,9 @@ import Testing
         ] as [[UInt8]] {
             let client = try server.connect(tls: Self.plain)
             try? client.send(garbage)
+            // The node has read the garbage before the clock moves. A part of a hello then times out.
+            #expect(server.answers)
+            try server.advanceClock(ms: 60_000)
             // An alert may come first.
             while (try? client.drop()) ?? 0 > 0 {}
             #expect(client.ending().isOver)

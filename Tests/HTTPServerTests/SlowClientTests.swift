@@ -1,13 +1,14 @@
 import TestClient
 import Testing
 
-/// The limits of time are set low here, and judged with much room: a busy machine makes a server
-/// late, never early.
+/// A busy machine makes a server late, never early. So a test that waits for a timeout has a short
+/// one, and a test that must stay ahead of a timeout has a long one and moves the clock.
 @Suite(.serialized) struct `Slow clients` {
     static let limitMs = 500
-    static let soonEnoughMs = 6000
+    static let soonEnoughMs = isMeasuring ? 6000 : patienceMs
+    static let minuteMs = 60_000
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a head that trickles in gets 408`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--header-timeout", "0.5"])
         let begun = monotonicMs()
@@ -22,7 +23,7 @@ import Testing
         #expect(server.answers)
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `the second head of a connection is timed as the first`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--header-timeout", "0.5"])
         let client = try server.connect()
@@ -32,7 +33,7 @@ import Testing
         #expect(client.ending().isOver)
     }
 
-    @Test(arguments: IODriver.allCases, [true, false])
+    @Test(.alsoMeasures, arguments: IODriver.allCases, [true, false])
     func `a body that trickles in gets 408`(_ io: IODriver, _ chunked: Bool) throws {
         let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
         let begun = monotonicMs()
@@ -50,7 +51,7 @@ import Testing
     }
 
     /// What came fast at the start buys no hours to sit on the memory of all bodies.
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a body that comes fast and then not at all gets 408`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
         let client = try server.connect()
@@ -63,18 +64,15 @@ import Testing
 
     @Test(arguments: IODriver.allCases)
     func `a body that comes slowly but steadily is taken`(_ io: IODriver) throws {
-        try inOneOfSeveralTries {
-            let server = try Server.start(io: io, ["--test-routes", "--body-timeout", "0.5"])
-            let client = try server.connect()
-            try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 6000\r\n\r\n")
-            for _ in 0..<15 {
-                try within(ms: 400) {
-                    try client.send([UInt8](repeating: 1, count: 400))
-                    nap(ms: 100)
-                }
-            }
-            #expect(try client.reply().body.count == 6000)
+        let server = try Server.start(
+            io: io, ["--test-routes", "--body-timeout", "1m", "--idle-timeout", "12h"])
+        let client = try server.connect()
+        try client.send("POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 720000\r\n\r\n")
+        for _ in 0..<15 {
+            try server.advanceClock(ms: Self.minuteMs / 5)
+            try client.send([UInt8](repeating: 1, count: 48_000))
         }
+        #expect(try client.reply().body.count == 720_000)
     }
 
     /// Each head has the whole time, also where the one before it ended in the same piece.
@@ -82,22 +80,18 @@ import Testing
     func `heads that straddle the pieces they come in are timed one by one`(
         _ io: IODriver
     ) throws {
-        try inOneOfSeveralTries {
-            let server = try Server.start(io: io, ["--header-timeout", "1"])
-            let client = try server.connect()
-            try client.send("GET /health HT")
-            for _ in 0..<10 {
-                let reply = try within(ms: 900) {
-                    nap(ms: 200)
-                    try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
-                    return try client.reply()
-                }
-                #expect(reply.status == 200)
-            }
+        let server = try Server.start(
+            io: io, ["--test-routes", "--header-timeout", "10m", "--idle-timeout", "12h"])
+        let client = try server.connect()
+        try client.send("GET /health HT")
+        for _ in 0..<10 {
+            try server.advanceClock(ms: 2 * Self.minuteMs)
+            try client.send("TP/1.1\r\nHost: t\r\n\r\nGET /health HT")
+            #expect(try client.reply().status == 200)
         }
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a body that nobody wants is timed too`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--body-timeout", "0.5"])
         let client = try server.connect()
@@ -107,10 +101,11 @@ import Testing
         #expect(client.ending(withinMs: Self.soonEnoughMs).isOver)
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a connection that says nothing is closed`(_ io: IODriver) throws {
         let server = try Server.start(
             io: io, ["--header-timeout", "0.5", "--idle-timeout", "0.5"])
+        let begun = monotonicMs()
         let client = try server.connect()
         do throws(ClientError) {
             let reply = try client.reply(withinMs: Self.soonEnoughMs)
@@ -118,16 +113,19 @@ import Testing
         } catch {
             #expect(error == .ended(unfinished: ""))
         }
+        #expect(monotonicMs() - begun >= Self.limitMs - 50)
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `a connection that goes quiet is closed without a word`(_ io: IODriver) throws {
-        let server = try Server.start(io: io, ["--idle-timeout", "0.5"])
-        let begun = monotonicMs()
+        let server = try Server.start(io: io, ["--test-routes", "--idle-timeout", "10m"])
         let client = try server.connect()
         #expect(try client.ask("GET", "/health").status == 200)
+        try server.advanceClock(ms: 9 * Self.minuteMs)
+        #expect(server.answers)
+        #expect(client.ending(withinMs: 0) == .stillOpen)
+        try server.advanceClock(ms: Self.minuteMs)
         #expect(client.ending(withinMs: Self.soonEnoughMs) == .closed)
-        #expect(monotonicMs() - begun >= Self.limitMs - 50)
         #expect(server.answers)
     }
 
@@ -136,17 +134,16 @@ import Testing
         let server = try Server.start(
             io: io,
             [
-                "--idle-timeout", "2", "--header-timeout", "1", "--body-timeout", "1",
+                "--idle-timeout", "20m", "--header-timeout", "10m", "--body-timeout", "10m",
                 "--test-routes",
             ])
         let client = try server.connect()
-        let deadline = Deadline.after(ms: 3500)
-        while !deadline.isOver {
+        for _ in 0..<35 {
             #expect(try client.ask("GET", "/health").status == 200)
             try client.send(
                 "POST /_test/echo HTTP/1.1\r\nHost: t\r\nContent-Length: 2\r\n\r\nok")
             #expect(try client.reply().text == "ok")
-            nap(ms: 100)
+            try server.advanceClock(ms: Self.minuteMs)
         }
     }
 
@@ -174,12 +171,13 @@ import Testing
         }
     }
 
-    @Test(arguments: IODriver.allCases)
+    @Test(.alsoMeasures, arguments: IODriver.allCases)
     func `who vanishes in the middle leaves nothing behind`(_ io: IODriver) throws {
         let server = try Server.start(io: io, ["--test-routes"])
         #expect(server.answers)
         let descriptors = server.figures.descriptors
         var residentKiB: [Int] = []
+        var heapBytes: [Int] = []
         for _ in 0..<3 {
             for index in 0..<200 {
                 try vanish(from: server, at: index)
@@ -189,10 +187,17 @@ import Testing
                 "descriptors went from \(descriptors) to \(server.figures.descriptors)")
             #expect(server.answers)
             residentKiB.append(server.figures.residentKiB)
+            heapBytes.append(try server.testCount("heap_bytes"))
         }
-        #expect(
-            server.figures.isSanitized || residentKiB[2] <= residentKiB[1] + 1024,
-            "resident KiB after each round: \(residentKiB)")
+        if isMeasuring {
+            #expect(
+                server.figures.isSanitized || residentKiB[2] <= residentKiB[1] + 1024,
+                "resident KiB after each round: \(residentKiB)")
+        }
+        let heapBytesMax = heapBytes[1] + (1 << 20)
+        #expect(try becomes { try server.testCount("heap_bytes") <= heapBytesMax }, "\(heapBytes)")
+        // At a clean stop, the node checks that its clients have left nothing in its pools.
+        server.drain()
     }
 
     /// Breaks off in one of eight ways.

@@ -59,7 +59,7 @@ import Testing
 
     @Test(arguments: IODriver.allCases)
     func `a thousand wrong logins a second keep nobody waiting`(_ io: IODriver) throws {
-        let server = try Server.start(io: io)
+        let server = try Server.start(io: io, environment: ["NEEDLETAIL_TEST_CHEAP_HASH=0"])
         let alice = Caller(try server.connect(), try server.token("alice", "hers"))
         expect(201, try alice.put("/t/key/stays", "1"))
         let quiet = try latencies(alice, forMs: 5000)

@@ -27,13 +27,15 @@ import Testing
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         for key in 0..<20 { expect(201, try alice.put("/t/key/\(key)", "1")) }
         for accept in ["", "Accept: */*\r\n", "Accept: application/json\r\n"] {
+            let before = wallClockMs()
             let reply = expect(200, try alice.get("/metrics", accept))
             let metrics = try #require(reply.json, "\(reply.text.prefix(200))")
             #expect(metrics["node_id"]?.string == "node-a")
             #expect(metrics["key_count"]?.int == 20)
             #expect(metrics["wal_size"]?.int != nil)
             let time = try #require(metrics["timestamp"]?.int)
-            #expect(abs(time - wallClockMs()) < 10_000 || abs(time * 1000 - wallClockMs()) < 10_000)
+            let meanwhile = (before - 2000)...(wallClockMs() + 2000)
+            #expect(meanwhile.contains(time) || meanwhile.contains(time * 1000))
         }
         for accept in [
             "text/plain", "text/plain;version=0.0.4", "application/openmetrics-text; version=1.0.0",

@@ -140,9 +140,9 @@ import Testing
         let sorted = inOrder((0..<count).map { "k\($0)" })
         let slow = try node.server.connect(receiveBuffer: 8192)
         try slow.send("GET /\(table)/store HTTP/1.1\r\nHost: t\r\n\r\n")
-        nap(ms: 50)
+        // The slow reader begins when the two others have read everything.
         for reply in [
-            try slow.reply(), try alice.get("/\(table)/store"), try oldReply(node, table),
+            try alice.get("/\(table)/store"), try oldReply(node, table), try slow.reply(),
         ] {
             expect(200, reply)
             let store = try #require(reply.json)

@@ -61,7 +61,7 @@ import Testing
                 .init(name: "alice", token: node.alice), .init(name: "bob", token: node.bob),
             ],
             keys: keys)
-        var dice = Dice(seed: seed)
+        var dice = Dice(seed: seed &+ (testSeed &- 1) &* 1000)
         let client = try node.server.connect()
         var done = 0
         while done < commands {
@@ -71,7 +71,7 @@ import Testing
             for (index, exchange) in exchanges.enumerated() {
                 let reply = try client.reply(toHead: exchange.isHead)
                 if let fault = model.judge(exchange, reply) {
-                    Issue.record("seed \(seed), command \(done + index): \(fault)")
+                    Issue.record("seeds \(testSeed) and \(seed), command \(done + index): \(fault)")
                     return
                 }
             }

@@ -251,17 +251,17 @@ import Testing
 
     @Test(arguments: NodeShape.allCases)
     func `a record is gone when its time is up`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode(shape, ["--test-routes", "--idle-timeout", "12h"])
         let (table, alice) = (node.table(), try node.asAlice())
-        for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=3s", "1")) }
+        for key in keys { expect(201, try alice.put("/\(table)/key/\(key)?ttl=30m", "1")) }
         expect(201, try alice.put("/\(table)/key/stays", "1"))
-        let put = expect(201, try alice.put("/\(table)/key/late?ttl=3", "1"))
+        let put = expect(201, try alice.put("/\(table)/key/late?ttl=1800", "1"))
         let expires = try #require(put.json?["expires_at"]?.int)
+        let now = try node.server.advanceClock(ms: 29 * 60_000)
         #expect(try alice.get("/\(table)/keys").json?.strings?.count == keys.count + 2)
-        #expect(
-            try becomes(everyMs: 20) { try alice.get("/\(table)/key/late").status == 404 })
-        let now = wallClockMs()
-        #expect(now >= expires - 5 && now < expires + 3000)
+        // The node's date may be a few milliseconds coarse.
+        try node.server.advanceClock(ms: expires - now + 10)
+        expect(404, try alice.get("/\(table)/key/late"))
         for key in keys {
             let path = "/\(table)/key/\(key)"
             expect(404, try alice.get(path))
