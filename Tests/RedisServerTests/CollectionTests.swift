@@ -81,11 +81,7 @@ import Testing
 
     /// Waits until a client stands in line: what it waits for is pushed after that.
     private func whenBlocked(_ count: Int, _ redis: RESPCaller) throws {
-        for _ in 0..<2000 {
-            if try redis.ask("INFO", "clients").contains("blocked_clients:\(count)\r\n") { return }
-            usleep(2000)
-        }
-        Issue.record("nobody waits")
+        try eventually { try redis.ask("INFO", "clients").contains("blocked_clients:\(count)\r\n") }
     }
 
     @Test(arguments: [1, 2, 4])
@@ -219,7 +215,8 @@ import Testing
         #expect(server.answers)
     }
 
-    @Test func `clients that leave long queues together do not hold up the others`() throws {
+    @Test(.alsoMeasures)
+    func `clients that leave long queues together do not hold up the others`() throws {
         let server = try NodeShape(io: .epoll, shards: 1).start()
         let (words, other) = (["BLPOP"] + Self.names(1000) + ["0"], try RESPCaller(server))
         let waiters = try (0..<200).map { _ in try RESPCaller(server) }
@@ -229,7 +226,7 @@ import Testing
         let entered = server.figures.ticks
         for waiter in waiters.dropLast() { waiter.client.close() }
         try whenBlocked(1, other)
-        #expect(server.figures.ticks - entered <= 5 + (entered - start) / 2)
+        if isMeasuring { #expect(server.figures.ticks - entered <= 5 + (entered - start) / 2) }
         _ = try other.ask("RPUSH", "queue500", "a")
         #expect(RESPCaller.text(try waiters[199].hear()) == "[queue500 a]")
     }

@@ -54,12 +54,15 @@ import Testing
     @Test func `sources that expire one after another do not keep a union's keys locked`() throws {
         let server = try shape.start()
         let redis = try RESPCaller(server)
-        try add(0..<4000, to: "s", redis)
-        let keys = (1...1000).map { "e\($0)" } + repeatElement("s", count: 20)
+        // On any machine, the union takes far longer than the 20 ms between two expiries.
+        for first in stride(from: 0, to: 200_000, by: 20_000) {
+            try add(first..<first + 20_000, to: "s", redis)
+        }
+        let keys = (1...1000).map { "e\($0)" } + repeatElement("s", count: 4)
         let fill =
             "for i = 1, 1000 do redis.call('SADD', 'e' .. i, i) redis.call('PEXPIRE', 'e' .. i, i * 20) end"
         _ = try redis.ask("EVAL", fill, "0")
-        #expect(try redis.ask(["ZUNIONSTORE", "d", "1020"] + keys).hasSuffix("try again"))
+        #expect(try redis.ask(["ZUNIONSTORE", "d", "1004"] + keys).hasSuffix("try again"))
         #expect(try redis.ask("EXISTS", "d") == "0")
     }
 

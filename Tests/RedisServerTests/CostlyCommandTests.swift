@@ -177,7 +177,7 @@ import Testing
         #expect(server.answers)
     }
 
-    @Test(arguments: ["t", "cjson.encode(t)", "cmsgpack.pack(t)"])
+    @Test(.alsoMeasures, arguments: ["t", "cjson.encode(t)", "cmsgpack.pack(t)"])
     func `a script can be killed while a huge table becomes text`(_ result: String) throws {
         let server = try NodeShape(io: .epoll, shards: 1).start()
         let script = "local t = {} for i = 1, 40 do t = {t, t, t, t} end return \(result)"
@@ -185,12 +185,14 @@ import Testing
         try inOneOfSeveralTries {
             let (runner, other) = (try RESPCaller(server), try RESPCaller(server))
             try runner.say("EVAL", script, "0")
+            var isKilled = false
             try eventually {
-                if try other.ask("SCRIPT", "KILL") == "OK" { return true }
-                try requireInTime(!runner.isHeardNow())
-                return false
+                isKilled = try other.ask("SCRIPT", "KILL") == "OK"
+                return isKilled || (try? runner.client.hears(withinMs: 0)) == true
             }
-            #expect(RESPCaller.text(try runner.hear()).contains("killed"))
+            try requireInTime(isKilled)
+            let reply = RESPCaller.text(try runner.hear())
+            #expect(reply.contains(isKilled ? "killed" : "memory"), "\(reply.prefix(100))")
         }
     }
 

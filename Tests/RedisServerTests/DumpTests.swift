@@ -104,6 +104,7 @@ import Testing
         let good = try dump()
         var refused = 0
         let rounds = isSoak ? 1000 : 40
+        var dice = SeededRandom()
         for round in 0..<rounds {
             let directory = try Server.temporaryDirectory()
             defer { Server.removeTree(directory) }
@@ -117,10 +118,12 @@ import Testing
                 // Most of the file is one large value; what is before and after it has the forms.
                 for _ in 0...round % 5 {
                     let end = min(600, file.count)
-                    file[Int.random(in: 9..<end)] = UInt8.random(in: 0...255)
+                    file[9 + dice.roll(end - 9)] = UInt8(dice.roll(256))
                 }
-            case 1: file.removeLast(Int.random(in: 1..<file.count))
-            default: file[Int.random(in: 9..<file.count)] ^= 1 << UInt8.random(in: 0..<8)
+            case 1: file.removeLast(1 + dice.roll(file.count - 1))
+            default:
+                let place = 9 + dice.roll(file.count - 9)
+                file[place] ^= 1 << UInt8(dice.roll(8))
             }
             try write(file, to: directory + "/in.rdb")
             let run = try Server.run(

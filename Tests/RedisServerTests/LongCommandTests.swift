@@ -24,7 +24,7 @@ import Wire
         case transaction, pipeline, keys, manyKeys
     }
 
-    @Test(arguments: Work.allCases)
+    @Test(.alsoMeasures, arguments: Work.allCases)
     func `others are answered while one client asks for something long`(_ work: Work) throws {
         let server = try NodeShape(io: .uring, shards: 1).start()
         let (one, other) = (try RESPCaller(server), try RESPCaller(server))
@@ -45,14 +45,18 @@ import Wire
         // In front of it something whose reply tells that the node has begun.
         asked.insert(["ECHO", "begun"], at: 0)
         let words = asked.flatMap { RESPCaller.bytes($0.map { Array($0.utf8) }) }
+        let stepsBefore = try LongMemberTests.steps(server)
         try one.client.send(words)
         #expect(RESPCaller.text(try one.hear()) == "begun")
         #expect(try other.ask("GET", "other") == "value")
         // The last of the replies has not come.
         var replies = asked.count - 1
         while try one.isHeardNow() { replies -= 1 }
-        #expect(replies > 0)
+        if isMeasuring { #expect(replies > 0) }
         for _ in 0..<replies { _ = try one.hear() }
+        // Others are served between two steps. EXISTS has no steps: it only arrives in pieces.
+        if work == .manyKeys { return }
+        try eventually { try LongMemberTests.steps(server) - stepsBefore >= 50 }
     }
 
     @Test(arguments: NodeShape.few)
@@ -61,9 +65,10 @@ import Wire
     ) throws {
         let server = try shape.start()
         let (one, other) = (try RESPCaller(server), try RESPCaller(server))
-        _ = try one.ask(["MSET"] + Self.keys.flatMap { [$0, "v"] })
+        // This transaction would take many seconds. The test does not wait for its end.
+        _ = try one.ask(["MSET"] + (0..<60_000).flatMap { ["key\($0)", "v"] })
         #expect(try one.ask("MULTI") == "OK")
-        for _ in 0..<1000 { #expect(try one.ask("KEYS", "*9*9*9*") == "QUEUED") }
+        for _ in 0..<10_000 { #expect(try one.ask("KEYS", "*9*9*9*") == "QUEUED") }
         try one.say("EXEC")
         for key in Self.keys[..<20] { #expect(try other.ask("SET", key, "w") == "OK") }
         #expect(try !one.isHeardNow())
@@ -86,7 +91,7 @@ import Wire
         #expect(try other.ask("SET", "key", "value") == "OK")
     }
 
-    @Test(arguments: NodeShape.few)
+    @Test(.alsoMeasures, arguments: NodeShape.few)
     func `what a client asked for ends when the client is gone`(_ shape: NodeShape) throws {
         let server = try shape.start()
         let other = try RESPCaller(server)
@@ -107,7 +112,9 @@ import Wire
             figures.split(whereSeparator: \.isNewline).first { $0.hasPrefix("cmdstat_lpos") })
         let calls = try #require(
             line.split(separator: "=").dropFirst().first?.split(separator: ",").first)
-        #expect(try #require(Int(calls)) < 2 * count, "\(line)")
+        // On a busy machine, the node may have finished before the client is gone.
+        let callsMax = isMeasuring ? 2 * count - 1 : 2 * count
+        #expect(try #require(Int(calls)) <= callsMax, "\(line)")
     }
 
     @Test(arguments: NodeShape.few)

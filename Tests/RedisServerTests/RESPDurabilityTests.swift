@@ -160,15 +160,17 @@ import Testing
             let first = try RESPCaller(server)
             // What earlier rounds left is whole, too.
             try Self.expectWhole(first, keys)
+            let begun = Guarded(0)
             _ = try atOnce(3) { number in
                 guard let redis = try? RESPCaller(port: port) else { return }
                 if number == 2 {
-                    usleep(UInt32(20_000 + round * 7_000 % 60_000))
+                    try eventually { begun.withLock { $0 } >= 100 + round * 37 }
                     Glibc.kill(pid, SIGKILL)
                     return
                 }
                 // The connection ends with the node.
                 for turn in 0..<100_000 {
+                    begun.withLock { $0 += 1 }
                     let value = "\(round)-\(number)-\(turn)"
                     if turn % 2 == 0 {
                         let words = ["MSET"] + keys.flatMap { [$0, value] }

@@ -98,37 +98,32 @@ import Wire
     }
 
     @Test func `half a command does not keep its connection, nor does a stranger`() throws {
-        try inOneOfSeveralTries {
-            let server = try Server.start([
-                "--resp", "0.0.0.0:0", "--header-timeout", "0.2", "--body-timeout", "0.2",
-                "--idle-timeout", "0.2",
-            ])
-            func connect(_ port: UInt16, sending bytes: [UInt8]) throws -> RESPCaller {
-                try within(ms: 150) {
-                    let caller = try RESPCaller(port: port)
-                    try caller.client.send(bytes)
-                    return caller
-                }
+        let server = try Server.start([
+            "--test-routes", "--resp", "0.0.0.0:0", "--header-timeout", "1m", "--body-timeout",
+            "1m", "--idle-timeout", "1h",
+        ])
+        let (minuteMs, hourMs) = (60_000, 3_600_000)
+        let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)
+        for bytes in [Array("*".utf8), half, half + Array(repeating: 0x78, count: 9000)] {
+            let slow = try RESPCaller(server)
+            try slow.client.send(bytes)
+            // The time counts from when the node has read the bytes, so one jump may be too early.
+            try eventually {
+                try server.advanceClock(ms: minuteMs)
+                return (try? slow.client.hears(withinMs: 0)) != nil
             }
-            let half = Array("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$100000\r\nx".utf8)
-            for bytes in [Array("*".utf8), half, half + Array(repeating: 0x78, count: 9000)] {
-                let slow = try connect(server.port, sending: bytes)
-                #expect(
-                    RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
-                #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
-            }
-            let line = try #require(
-                server.log.split(separator: "\n").first { $0.contains("for RESP") })
-            let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
-            let stranger = try connect(port, sending: Array("GET k\r\n".utf8))
-            #expect(RESPCaller.text(try stranger.hear()).hasPrefix("-DENIED "))
-            #expect(stranger.client.ending().isOver)
-            // Who is served may be quiet for as long as they like: here three times the limit.
-            let known = try connect(server.port, sending: RESPCaller.bytes([Array("PING".utf8)]))
-            #expect(RESPCaller.text(try known.hear()) == "PONG")
-            #expect(throws: (any Error).self) { try known.client.heard(withinMs: 600) }
-            #expect(try known.ask("PING") == "PONG")
+            #expect(RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
+            #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
         }
+        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
+        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+        let (stranger, known) = (try RESPCaller(port: port), try RESPCaller(server))
+        #expect(try stranger.ask("GET", "k").hasPrefix("-DENIED "))
+        #expect(try known.ask("PING") == "PONG")
+        // Who is served may be quiet for as long as they like: here three times the limit.
+        try server.advanceClock(ms: 3 * hourMs)
+        #expect(stranger.client.ending().isOver)
+        #expect(try known.ask("PING") == "PONG")
     }
 
     @Test func `a web page cannot write through the port for Redis clients`() throws {

@@ -80,14 +80,17 @@ import Testing
         let redis = try RESPCaller(server)
         defer { withExtendedLifetime(server) {} }
         _ = try redis.ask("CLIENT", "SETNAME", "reporter")
-        #expect(try redis.ask("SLOWLOG", "LEN") == "0")
         #expect(try redis.ask("DEBUG", "SLEEP", "0.02") == "OK")
         let entry = try redis.ask("SLOWLOG", "GET", "1")
         #expect(entry.contains("[DEBUG SLEEP 0.02]") && entry.hasSuffix("reporter]]"), "\(entry)")
         #expect(try redis.ask("CONFIG", "SET", "slowlog-log-slower-than", "0") == "OK")
         _ = try redis.ask("SET", "a", "b")
         #expect(try redis.ask("SLOWLOG", "GET").contains("[SET a b]"))
+        // On a busy machine, any command may take longer than the default limit.
+        #expect(try redis.ask("CONFIG", "SET", "slowlog-log-slower-than", "60000000") == "OK")
         #expect(try redis.ask("SLOWLOG", "RESET") == "OK")
+        _ = try redis.ask("SET", "a", "b")
+        #expect(try redis.ask("SLOWLOG", "LEN") == "0")
     }
 
     @Test func `a listener to a cluster's channels hears SPUBLISH, and PUBLISH does not reach it`()

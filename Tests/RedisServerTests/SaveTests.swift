@@ -44,7 +44,8 @@ import Wire
             try becomes { try figure("aof_rewrite_in_progress", "persistence", redis) == "0" })
     }
 
-    @Test func `a snapshot does not wait for a union that has written nothing yet`() throws {
+    @Test(.alsoMeasures)
+    func `a snapshot does not wait for a union that has written nothing yet`() throws {
         try inOneOfSeveralTries {
             let data = try Server.temporaryDirectory()
             defer { Server.removeTree(data) }
@@ -56,7 +57,8 @@ import Wire
             #expect(try redis.ask("BGREWRITEAOF").contains("started"))
             try eventually { try figure("aof_rewrites", "persistence", redis) == "1" }
             // The union has not ended.
-            try requireInTime(!storer.isHeardNow())
+            try requireInTime((try? storer.client.hears(withinMs: 0)) == nil)
+            #expect(RESPCaller.text(try storer.hear()) == "4000")
         }
     }
 
@@ -192,7 +194,7 @@ import Wire
     func `LASTSAVE and INFO tell what was saved, when, and what has changed since`(
         _ shape: NodeShape
     ) throws {
-        let before = time(nil)
+        let before = wallClockMs() / 1000
         let server = try shape.start()
         let redis = try RESPCaller(server)
         #expect(try figure("loading", "persistence", redis) == "0")
@@ -201,7 +203,7 @@ import Wire
         #expect(try figure("rdb_last_save_time", "persistence", redis) == "\(started)")
         #expect(try figure("rdb_last_bgsave_time_sec", "persistence", redis) == "-1")
         for number in 0..<100 {
-            let life = number < 10 ? ["PX", "100000000"] : []
+            let life = number < 10 ? ["PX", "99999999"] : []
             #expect(try redis.ask(["SET", "k\(number)", "v"] + life) == "OK")
         }
         #expect(try redis.ask("SELECT", "3") == "OK")
@@ -214,7 +216,7 @@ import Wire
         #expect(try figure("rdb_changes_since_last_save", "persistence", redis) == "0")
         #expect(try figure("rdb_saves", "persistence", redis) == "1")
         let saved = try #require(Int(try redis.ask("LASTSAVE")))
-        #expect(saved >= started && saved <= time(nil))
+        #expect(saved >= started && saved <= wallClockMs() / 1000)
         #expect(try redis.ask("DEL", "elsewhere") == "1")
         #expect(try figure("rdb_changes_since_last_save", "persistence", redis) == "1")
         #expect(try figure("db3", "keyspace", redis) == nil)
@@ -348,7 +350,7 @@ struct SavedInRedisTests {
     ) throws {
         let server = try shape.start()
         let redis = try RESPCaller(server)
-        var dice = SystemRandomNumberGenerator()
+        var dice = SeededRandom()
         func bytes(_ count: Int) -> [UInt8] {
             (0..<count).map { _ in .random(in: 0...255, using: &dice) }
         }

@@ -1,4 +1,3 @@
-import Glibc
 import TestClient
 import Testing
 
@@ -12,10 +11,7 @@ import Testing
         #expect(try admin.ask("FUNCTION", "LOAD", text) == "l")
         #expect(try admin.ask("CONFIG", "SET", "lua-time-limit", "10") == "OK")
         try caller.say("FCALL", "loop", "0")
-        for _ in 0..<4000 {
-            if try admin.ask("PING") != "PONG" { break }
-            usleep(5000)
-        }
+        try eventually { try admin.ask("PING") != "PONG" }
         #expect(try admin.ask("PING").hasPrefix("-BUSY "))
         #expect(try admin.ask("FUNCTION", "STATS").contains("command [FCALL loop 0]"))
         #expect(try admin.ask("SCRIPT", "KILL").hasPrefix("-BUSY "))

@@ -178,7 +178,9 @@ import Testing
         ] {
             try redis.say("EVAL", script, "0")
             var heard: [UInt8] = []
-            while heard.count < raw.utf8.count { heard += try redis.client.heard(withinMs: 10_000) }
+            while heard.count < raw.utf8.count {
+                heard += try redis.client.heard(withinMs: patienceMs)
+            }
             #expect(String(decoding: heard, as: UTF8.self) == raw, "\(script)")
         }
     }

@@ -155,6 +155,8 @@ import Wire
     ) throws {
         let server = try shape.start()
         let (looping, other) = (try RESPCaller(server), try RESPCaller(server))
+        // After this time, others get BUSY.
+        #expect(try other.ask("CONFIG", "SET", "busy-reply-threshold", "600000") == "OK")
         #expect(
             try other.ask("SCRIPT", "KILL") == "-NOTBUSY No scripts in execution right now.")
         for body in ["while true do end", "while true do redis.pcall('GET', KEYS[1]) end"] {
@@ -218,8 +220,7 @@ import Wire
         let server = try NodeShape(io: .epoll, shards: 1).start()
         let (looper, other) = (try RESPCaller(server), try RESPCaller(server))
         try looper.say("EVAL", "while true do redis.pcall('nothing') end", "0")
-        #expect(
-            becomes(withinMs: 20_000, everyMs: 5) { (try? other.ask("SCRIPT", "KILL")) == "OK" })
+        #expect(becomes { (try? other.ask("SCRIPT", "KILL")) == "OK" })
         #expect(RESPCaller.text(try looper.hear()).contains("killed"))
         #expect(server.answers)
     }
