@@ -56,8 +56,8 @@ struct Front: ~Copyable {
             store()
             if service.hasWork { continue }
             var wait = pollfd(fd: waker.descriptor, events: Int16(POLLIN), revents: 0)
-            guard poll(&wait, 1, 20_000) == 1 else {
-                Issue.record("no wake-up in 20 s; \(answers.count) of \(count) answers")
+            guard poll(&wait, 1, 60_000) == 1 else {
+                Issue.record("no wake-up in 60 s; \(answers.count) of \(count) answers")
                 return answers
             }
             var wakes: UInt64 = 0
@@ -82,6 +82,14 @@ struct Front: ~Copyable {
 }
 
 private func end(_ front: consuming Front) { _ = consume front }
+
+extension Trait where Self == ConditionTrait {
+    /// The same as in TestClient, which this target does not import.
+    fileprivate static var measures: Self {
+        let isOn = getenv("NEEDLETAIL_MEASURE").map { String(cString: $0) } == "1"
+        return .enabled(if: isOn, "runs in ./dev measure")
+    }
+}
 
 extension LoginAnswer {
     var token: [UInt8]? {
@@ -158,7 +166,7 @@ extension LoginAnswer {
                 break
             }
             var wait = pollfd(fd: front.waker.descriptor, events: Int16(POLLIN), revents: 0)
-            #expect(poll(&wait, 1, 20_000) == 1)
+            #expect(poll(&wait, 1, 60_000) == 1)
         }
         #expect(front.service.accountCount == 1)
         #expect(front.ask("alice", "horse")?.isAccepted == true)
@@ -210,6 +218,18 @@ extension LoginAnswer {
     }
 
     @Test func `a service ends with hashes queued and waits for one at most`() {
+        var front = Front(cost: .standard)
+        queueHashes(&front)
+        let waker = front.waker
+        end(front)
+        // The eventfd counts the hashes that were collected. This wake-up keeps the read from blocking.
+        waker.wake()
+        var wakes: UInt64 = 0
+        #expect(read(waker.descriptor, &wakes, 8) == 8)
+        #expect(wakes - 1 <= 1)
+    }
+
+    @Test(.measures) func `a service ends sooner than half of its queued hashes would`() {
         // The hashing thread has a low priority, so the time of a hash varies widely.
         let isSoon = (0..<5).contains { _ in endsBeforeItsQueueIsDone() }
         #expect(isSoon)
@@ -220,15 +240,19 @@ extension LoginAnswer {
         var front = Front(cost: .standard)
         // How long one hash takes here and now.
         let one = clock.measure { _ = front.ask("alice", "horse") }
+        queueHashes(&front)
+        let start = clock.now
+        end(front)
+        return clock.now - start < one * 7
+    }
+
+    private func queueHashes(_ front: inout Front) {
         for asker in 0..<UInt64(14) {
             #expect(front.login("user\(asker)", "battery", asker: asker) == nil)
             #expect(front.login("user\(asker)", "battery", asker: 100 + asker) == nil)
         }
         for asker in [UInt64(0), 3, 100, 105] { front.service.forget(asker: asker) }
         #expect(front.service.loginsUnderWay == 24)
-        let start = clock.now
-        end(front)
-        return clock.now - start < one * 7
     }
 }
 

@@ -49,7 +49,7 @@ import Testing
     func `a record is shown to those who may see it, and to nobody else`(
         _ shape: NodeShape
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode(shape, ["--test-routes", "--idle-timeout", "1h"])
         var cells = 0
         for (rule, audience) in Self.sees {
             // The devices' tokens name keys of tables that begin so.
@@ -78,16 +78,25 @@ import Testing
             return reply.status == 200 && reply.text.contains("hers")
                 || reply.text.contains("secret")
         }
-        let socket = try server.socket("/ws", caller.credentials)
         func answer(_ operation: String) throws -> Bool {
+            let socket = try server.socket("/ws", caller.credentials)
             let answer = try socket.ask("{\"id\":1,\"table\":\"\(table)\",\(operation)}")
             return answer["status"]?.int == 200
                 && (answer.text.contains("hers") || answer.text.contains("secret"))
         }
         func stream(_ target: String) throws -> Bool {
             let feed = try Feed(try server.connect(), target, caller.credentials)
-            // Who may see none of many records is told nothing at all.
-            return try feed.isOpen && !feed.isQuiet(forMs: isDue ? patienceMs : 1000)
+            guard feed.isOpen else { return false }
+            if isDue { return try feed.next() != nil }
+            // Who may see none of many records is told nothing. A heartbeat follows the present state.
+            let before = feed.comments
+            var isShown = false
+            try eventually {
+                try server.advanceClock(ms: 15_000)
+                isShown = try feed.next(withinMs: 20) != nil
+                return isShown || feed.comments > before
+            }
+            return isShown
         }
         return [
             ("GET", shows(try caller.get("/\(table)/key/hers"))),

@@ -2,6 +2,21 @@ import TestClient
 import Testing
 
 @Suite(.serialized) struct `Accounts` {
+    /// A node whose password hashes take their real time, so that logins wait for each other.
+    private func startWithSlowHashes(_ shape: NodeShape, directory: String? = nil) throws -> Server
+    {
+        try shape.start(directory: directory, environment: ["NEEDLETAIL_TEST_CHEAP_HASH=0"])
+    }
+
+    /// Sends a login behind another request, whose reply shows that the node has read both.
+    private func beginLogin(_ user: String, _ server: Server) throws -> Client {
+        let client = try server.connect()
+        let login = Client.request("POST", "/auth/\(user)", body: Array("{\"secret\":\"s\"}".utf8))
+        try client.send(Client.request("GET", "/health") + login)
+        expect(200, try client.reply())
+        return client
+    }
+
     @Test(arguments: NodeShape.allCases)
     func `the first to come is made a user, and known from then on`(_ shape: NodeShape) throws {
         let server = try shape.start()
@@ -93,7 +108,7 @@ import Testing
     @Test(arguments: NodeShape.few)
     func `of twenty who make the same user, one does`(_ shape: NodeShape) throws {
         let node = try TableNode.shared(shape)
-        for round in 0..<(isSoak ? 50 : 1) {
+        for round in 0..<(isSoak ? 50 : 5) {
             let user = node.table("twenty-\(round)")
             let replies = try atOnce(20) { _ in try node.server.login(user, "the same") }
             #expect(replies.allSatisfy { $0.status == 200 }, "\(replies.map(\.status))")
@@ -124,7 +139,7 @@ import Testing
         let home = try Server.temporaryDirectory()
         defer { Server.removeTree(home) }
         for round in 0..<2 {
-            let server = try shape.start(directory: home + "/data")
+            let server = try startWithSlowHashes(shape, directory: home + "/data")
             if round == 0 { expect(200, try server.login("alice", "hers")) }
             let people = try (0..<50).map { _ in try server.connect() }
             let programs = try (0..<50).map { _ in try RESPCaller(server) }
@@ -256,55 +271,31 @@ import Testing
 
     @Test(arguments: NodeShape.few)
     func `hashing keeps nobody waiting`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
-        let alice = try node.asAlice()
-        let table = node.table()
-        expect(201, try alice.put("/\(table)/key/k", "1"))
-        let user = node.table("slow")
-        let logins = try (0..<6).map { number in
-            let client = try node.server.connect()
-            try client.send(
-                Client.request(
-                    "POST", "/auth/\(user)-\(number)", body: Array("{\"secret\":\"s\"}".utf8)))
-            return client
-        }
-        let before = monotonicMs()
-        for _ in 0..<20 { expect(200, try alice.get("/\(table)/key/k")) }
-        let spent = monotonicMs() - before
-        for client in logins { expect(200, try client.reply()) }
-        let all = monotonicMs() - before
-        #expect(spent < max(200, all), "\(spent) of \(all) ms")
+        let server = try startWithSlowHashes(shape)
+        let logins = try (0..<15).map { try beginLogin("slow-\($0)", server) }
+        expect(404, try server.ask("GET", "/t/key/k"))
+        // Hashes are made one after another and at a low priority, so a busy machine delays them most.
+        let isLastAnswered = (try? logins[14].hears(withinMs: 0)) != nil
+        #expect(!isLastAnswered)
+        expect(200, try logins[0].reply(withinMs: 120_000))
     }
 
     @Test(arguments: NodeShape.few)
     func `who leaves while the hash is made leaves nothing behind`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
-        let user = node.table("gone")
+        let server = try startWithSlowHashes(shape)
         for number in 0..<6 {
-            let client = try node.server.connect()
-            try client.send(
-                Client.request(
-                    "POST", "/auth/\(user)-\(number / 2)", body: Array("{\"secret\":\"s\"}".utf8)))
+            let client = try beginLogin("gone-\(number / 2)", server)
             if number % 2 == 0 { client.close() } else { client.reset() }
         }
-        for number in 0..<3 { expect(200, try node.server.login("\(user)-\(number)", "s")) }
-        #expect(node.server.answers)
+        for number in 0..<3 { expect(200, try server.login("gone-\(number)", "s")) }
+        #expect(server.answers)
     }
 
     @Test(arguments: NodeShape.few)
     func `a password is not hashed for who has left`(_ shape: NodeShape) throws {
-        let server = try shape.start()
+        let server = try startWithSlowHashes(shape)
         expect(200, try server.login("known", "s"))
-        // What is asked for before the login is heard, so the login is under way.
-        let people = try (0..<10).map { number in
-            let client = try server.connect()
-            try client.send(
-                Client.request("GET", "/health")
-                    + Client.request(
-                        "POST", "/auth/user-\(number)", body: Array("{\"secret\":\"s\"}".utf8)))
-            expect(200, try client.reply())
-            return client
-        }
+        let people = try (0..<10).map { try beginLogin("user-\($0)", server) }
         let programs = try (0..<10).map { number in
             let caller = try RESPCaller(server)
             try caller.client.send(
@@ -323,15 +314,14 @@ import Testing
         #expect(answered >= 2 && answered < 12, "\(answered) of 22 logins were answered")
     }
 
-    /// Each password hash takes tens of milliseconds, so the long form has a thousand names; the service
-    /// itself, with a cheaper hash, plays ten thousand.
+    /// The long form has a thousand names. The test of the service itself plays ten thousand.
     @Test(arguments: NodeShape.few)
     func `of two who race for a name, again and again, one makes the user each time`(
         _ shape: NodeShape
     ) throws {
         let node = try TableNode.shared(shape)
         let racer = node.table("racer")
-        let names = (0..<(isSoak ? 1000 : 5)).map { "\(racer)-\($0)" }
+        let names = (0..<(isSoak ? 1000 : 20)).map { "\(racer)-\($0)" }
         let barrier = Barrier(2)
         let statuses = try atOnce(2) { _ -> [String] in
             let client = try node.server.connect()

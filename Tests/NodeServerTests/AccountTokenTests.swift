@@ -81,16 +81,23 @@ import Testing
 
     @Test(arguments: NodeShape.few)
     func `a token is good for its time and no longer`(_ shape: NodeShape) throws {
-        let server = try shape.start(environment: ["JWT_EXPIRATION=2s"])
+        let server = try shape.start(
+            ["--test-routes", "--idle-timeout", "1h"], environment: ["JWT_EXPIRATION=10m"])
         let alice = Caller(try server.connect(), try server.token("alice", "secret"))
         let claims = try #require(TokenText(alice.token ?? "")?.claims)
         let expires = try #require(claims["exp"]?.int)
-        #expect(try expires - #require(claims["iat"]?.int) == 2)
+        #expect(try expires - #require(claims["iat"]?.int) == 600)
         for key in 0..<4 { expect(201, try alice.put("/t/key/\(key)", "1")) }
-        // It was verified and remembered; it ends all the same.
-        #expect(try becomes(everyMs: 20) { try alice.put("/t/key/0", "2").status == 401 })
-        #expect(wallClockMs() >= expires * 1000 - 5)
-        #expect(wallClockMs() < expires * 1000 + 3000)
+        // It was verified and remembered; it ends all the same. Its last moments pass in real time.
+        let (expiresMs, startMs) = (expires * 1000, try server.advanceClock(ms: 0))
+        try server.advanceClock(ms: expiresMs - 200 - startMs)
+        try eventually {
+            let sentMs = try server.advanceClock(ms: 0)
+            if try alice.put("/t/key/0", "2").status == 401 { return true }
+            try #require(sentMs < expiresMs + 1000, "the token is accepted after its end")
+            return false
+        }
+        #expect(try server.advanceClock(ms: 0) >= expiresMs - 5)
         for key in 0..<4 {
             expect(401, try alice.put("/t/key/\(key)", "2"))
             expect(401, try alice.delete("/t/key/\(key)"))

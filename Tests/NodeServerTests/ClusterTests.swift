@@ -15,7 +15,7 @@ private final class Nodes {
     }
 
     static func start(
-        _ join: [String] = [], shards: Int = 2, directory: String? = nil, port: UInt16 = 0
+        _ join: [String] = [], shards: Int = 2, directory: String? = nil, port: UInt16 = freePort()
     ) throws -> Server {
         let server = try Server.start(
             join + ["--engine", enginePath, "--shards", "\(shards)"], directory: directory,

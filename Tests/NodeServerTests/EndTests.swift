@@ -62,10 +62,12 @@ import Testing
         // The client's own shard has to have read the head: a connection without a request is closed.
         // The head was sent together with GET /health, so this reply shows that it has.
         #expect(try client.reply().status == 200)
-        nap(ms: 200)
+        // One on each shard: when all have ended, each shard knows of the drain.
+        let idle = try (0..<3).map { _ in try server.connect() }
+        for other in idle { #expect(try other.ask("GET", "/health").status == 200) }
         server.signal(SIGTERM)
+        for other in idle { #expect(other.ending().isOver) }
         #expect(becomes { (try? server.connect()) == nil })
-        nap(ms: 100)
         try client.send(String(keys.dropFirst(5)))
         let reply = try client.reply()
         #expect([200, 404].contains(reply.status))

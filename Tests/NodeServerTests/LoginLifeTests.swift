@@ -117,6 +117,7 @@ import Testing
         _ shape: NodeShape
     ) throws {
         let server = try shape.start(
+            ["--test-routes", "--idle-timeout", "1h", "--heartbeat", "1h"],
             environment: [
                 "ADMIN_PASSWORD=\(TableNode.adminPassword)", "JWT_SECRET=\(TableNode.jwtSecret)",
             ])
@@ -126,10 +127,12 @@ import Testing
         let long = try Server.signed("device", "--read", "d/k")
         let other = try Server.signed("device", "--read", "d/other")
         // Signed last, because its time runs from now on.
-        let short = try Server.signed("device", "--read", "d/k", "--for", "3s")
+        let short = try Server.signed("device", "--read", "d/k", "--for", "2m")
         let socket = try server.socket("/ws", "Authorization: Bearer \(short)\r\n")
         let subscribe = "{\"id\":1,\"op\":\"subscribe\",\"table\":\"d\",\"key\":\"k\"}"
         #expect(try socket.ask(subscribe)["status"]?.int == 200)
+        // The notice comes 30 seconds before the end.
+        try server.advanceClock(ms: 90_000)
         #expect(try socket.hear() == .text("{\"event\":\"expiring\"}"))
         let refused = try socket.ask("{\"id\":2,\"op\":\"auth\",\"token\":\"no.good.token\"}")
         #expect(refused["status"]?.int == 401)
@@ -137,9 +140,9 @@ import Testing
         #expect(renewed["status"]?.int == 200)
         let feed = try stream(server, "d", short)
         #expect(feed.isOpen == false || feed.head.status == 200)
-        // The first token has ended by now.
-        #expect(
-            try becomes { try Caller(try server.connect(), short).get("/d/key/k").status == 401 })
+        // The first token ends.
+        try server.advanceClock(ms: 31_000)
+        expect(401, try Caller(try server.connect(), short).get("/d/key/k"))
         expect(201, try admin.put("/d/key/k", "1"))
         guard case .text(let event) = try socket.hear() else {
             Issue.record("no event after another token")

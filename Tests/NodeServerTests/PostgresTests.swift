@@ -3,10 +3,11 @@ import TestClient
 import Testing
 
 /// What only `DATABASE_URL` has. `The service` runs on this store, too.
-@Suite(.serialized) struct `Accounts in PostgreSQL` {
+@Suite(.serialized, .needsPostgres) struct `Accounts in PostgreSQL` {
     private static func start(_ url: String, directory: String? = nil) throws -> Server {
         try Server.start(
-            `The service`.options + ["--shards", "2", "--signup", "open"], directory: directory,
+            `The service`.options + ["--shards", "2", "--signup", "open", "--test-routes"],
+            directory: directory,
             environment: [
                 "DATABASE_URL=\(url)", "JWT_SECRET=\(TableNode.jwtSecret)", "ADMIN_PASSWORD=root",
             ])
@@ -114,6 +115,8 @@ import Testing
         let server = try Self.start(url)
         let ada = try Tenant("ada", on: server)
         expect(200, try ada.program(server).put("k", "v"))
+        // Usage is saved at intervals.
+        try server.advanceClock(ms: 60_000)
         #expect(becomes(withinMs: 60_000) { server.log.contains("usage not saved") })
         #expect(try ada.caller(server).delete("/apikeys/\(ada.keyID)").status == 204)
         try postgres.ask("ALTER TABLE needletail.usage DROP CONSTRAINT no", in: url)
@@ -130,24 +133,18 @@ import Testing
         let postgres = try ServiceShape.postgres()
         let url = try postgres.makeDatabase()
         let server = try Self.start(url)
-        var tries = 0
-        try inOneOfSeveralTries {
-            tries += 1
-            let ada = try Tenant("ada\(tries)", on: server)
-            let redis = try RESPCaller(server)
-            let reply = try within(ms: 2000) {
-                try postgres.ask(
-                    "UPDATE needletail.api_keys SET expires_at = now() + '2 s'", in: url)
-                try eventually {
-                    let key = try ada.caller(server).get("/apikeys").json?["api_keys"]?[0]
-                    return key?["expires_at"]?.text ?? "null" != "null"
-                }
-                return try redis.ask("AUTH", ada.key)
-            }
-            try #require(reply == "OK")
-            #expect(becomes(everyMs: 50) { (try? redis.ask("GET", "k")) != "nil" })
-            #expect(server.answers)
+        let ada = try Tenant("ada", on: server)
+        try postgres.ask("UPDATE needletail.api_keys SET expires_at = now() + '10 min'", in: url)
+        try eventually {
+            let key = try ada.caller(server).get("/apikeys").json?["api_keys"]?[0]
+            return key?["expires_at"]?.text ?? "null" != "null"
         }
+        let redis = try ada.redis(server)
+        try server.advanceClock(ms: 5 * 60_000)
+        #expect(try redis.ask("GET", "k") == "nil")
+        try server.advanceClock(ms: 5 * 60_000)
+        #expect(becomes { (try? redis.ask("GET", "k")) != "nil" })
+        #expect(server.answers)
     }
 
     @Test

@@ -58,13 +58,14 @@ import Testing
         let first = try NodeShape(io: .epoll, shards: 2).start(
             ["--max-memory", "24MiB"], directory: home.data)
         let redis = try RESPCaller(first)
-        var dice = SystemRandomNumberGenerator()
+        var dice = SeededRandom()
         var sizes: [String: Int] = [:]
         var refused = 0
         while refused < 20 {
             // Keys are written more than once, and lists grow.
             let name = "k\(Int.random(in: 0..<200, using: &dice))"
-            let size = Int.random(in: 1...(Bool.random(using: &dice) ? 1_500_000 : 50_000))
+            let sizeMax = Bool.random(using: &dice) ? 1_500_000 : 50_000
+            let size = Int.random(in: 1...sizeMax, using: &dice)
             let text = String(repeating: "v", count: size)
             let isList = name.hasSuffix("7")
             let reply = try redis.ask(isList ? "RPUSH" : "SET", name, text)
@@ -222,13 +223,11 @@ import Testing
         let shape = NodeShape(io: .epoll, shards: 2)
         let first = try shape.start(directory: home.data)
         let alice = Caller(try first.connect(), try first.token("alice", "alice's secret"))
-        expect(201, try alice.put("/t/key/brief?ttl=1", "1"))
+        expect(201, try alice.put("/t/key/brief?ttl=10m", "1"))
         expect(201, try alice.put("/t/key/long?ttl=1h", "1"))
         let before = try alice.get("/t/key/long").json?["expires_at"]?.int
         first.crash()
-        let written = wallClockMs()
-        while wallClockMs() < written + 1100 { usleep(20_000) }
-        let second = try shape.start(directory: home.data)
+        let second = try shape.start(["--test-clock", "11m"], directory: home.data)
         expect(404, try second.ask("GET", "/t/key/brief"))
         #expect(try second.ask("GET", "/t/key/long").json?["expires_at"]?.int == before)
         #expect(before != nil)

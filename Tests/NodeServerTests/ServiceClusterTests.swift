@@ -3,7 +3,7 @@ import TestClient
 import Testing
 
 @Suite(.needsEngine) struct `The service on three nodes` {
-    @Test(arguments: [false, true])
+    @Test(arguments: ServiceShape.stores)
     func `keys, spaces and quotas hold on the others when one is killed`(usesPostgres: Bool) throws
     {
         var environment: [String] = []

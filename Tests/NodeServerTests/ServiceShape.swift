@@ -2,6 +2,14 @@ import Glibc
 import TestClient
 import Testing
 
+private let hasPostgres = entries(of: "/usr/lib/postgresql").contains {
+    access("/usr/lib/postgresql/\($0)/bin/initdb", X_OK) == 0
+}
+
+extension Trait where Self == ConditionTrait {
+    static var needsPostgres: Self { .enabled(if: hasPostgres, "needs PostgreSQL") }
+}
+
 /// What the tests of the service run on: a node's shape, and one of the two stores for accounts.
 struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
     var node: NodeShape
@@ -11,11 +19,15 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
 
     static let all =
         NodeShape.few.map { ServiceShape(node: $0) }
-        + [ServiceShape(node: NodeShape(io: .uring, shards: 2), usesPostgres: true)]
-        + (getenv("NEEDLETAIL_SOAK") == nil ? [] : [false, true]).map {
-            ServiceShape(
-                node: NodeShape(io: .uring, shards: 2), usesPostgres: $0, isInCluster: true)
+        + (hasPostgres ? [ServiceShape(node: twoShards, usesPostgres: true)] : [])
+        + (isSoak ? stores : []).map {
+            ServiceShape(node: twoShards, usesPostgres: $0, isInCluster: true)
         }
+
+    /// The values of `usesPostgres` that can run here.
+    static let stores = hasPostgres ? [false, true] : [false]
+
+    private static let twoShards = NodeShape(io: .uring, shards: 2)
 
     var testDescription: String {
         node.testDescription + (usesPostgres ? ", PostgreSQL" : "")
@@ -50,7 +62,9 @@ struct ServiceShape: Hashable, Sendable, CustomTestStringConvertible {
         }
         let options = node.options + options
         let port = Self.clusters.withLock { $0.ports[directory ?? ""] }
-        let first = try Self.member(options, environment, directory: directory, port: port ?? 0)
+        // It starts again on the same port, which no other program may take meanwhile.
+        let first = try Self.member(
+            options, environment, directory: directory, port: port ?? freePort())
         if port != nil { return first }
         let joining = ["127.0.0.1:\(first.port)"] + options
         let second = try Self.member(joining, environment)

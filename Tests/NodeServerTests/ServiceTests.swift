@@ -120,8 +120,7 @@ import Testing
         #expect(expect(404, try ada.get("b")).errorSentence == "Key not found")
 
         expect(200, try ada.client.ask("PUT", "/v1/kv/s?ttl=50ms", ada.credentials, body: "x"))
-        let deadline = monotonicMs() + 5000
-        while try ada.get("s").status == 200, monotonicMs() < deadline {}
+        try eventually { try ada.get("s").status != 200 }
         expect(404, try ada.get("s"))
         for query in ["?ttl=never", "?ttl=-1", "?ttl=", "?expires=5"] {
             expect(
@@ -413,14 +412,15 @@ import Testing
         let made = expect(
             201, try Caller(try server.connect(), token).post("/apikeys", #"{"name":"k"}"#))
         let program = Program(try server.connect(), try #require(made.json?["key"]?.string))
-        let statuses = try (0..<14).map { _ in try program.get("k").status }
+        // In one packet, so that the allowance has no time to grow again.
+        let request = Client.request("GET", "/v1/kv/k", program.credentials)
+        try program.client.send((0..<14).flatMap { _ in request })
+        let replies = try (0..<14).map { _ in try program.client.reply() }
+        let statuses = replies.map(\.status)
         #expect(statuses.prefix(10).allSatisfy { $0 == 404 }, "\(statuses)")
-        #expect(statuses.contains(429), "\(statuses)")
-        let told = try program.get("k")
-        if told.status == 429 {
-            #expect(told.header("ratelimit-limit") == "10")
-            #expect(told.header("retry-after") != nil)
-        }
+        let told = try #require(replies.first { $0.status == 429 }, "\(statuses)")
+        #expect(told.header("ratelimit-limit") == "10")
+        #expect(told.header("retry-after") != nil)
         // Tables have no limit unless somebody asks for one.
         let caller = Caller(try server.connect(), token)
         for _ in 0..<30 { expect(404, try caller.get("/t/key/k")) }

@@ -137,11 +137,13 @@ import Testing
         #expect(opened.contains("io_uring") == (io == .uring))
     }
 
-    @Test(arguments: [
-        "defer-taskrun", "single-issuer", "coop-taskrun", "multishot-accept", "multishot-recv",
-        "registered-ring",
-        "defer-taskrun,single-issuer,coop-taskrun,multishot-accept,multishot-recv,registered-ring",
-    ])
+    @Test(
+        .needsURing,
+        arguments: [
+            "defer-taskrun", "single-issuer", "coop-taskrun", "multishot-accept", "multishot-recv",
+            "registered-ring",
+            "defer-taskrun,single-issuer,coop-taskrun,multishot-accept,multishot-recv,registered-ring",
+        ])
     func `it serves without the newer features of io_uring`(_ mask: String) throws {
         let server = try Server.start(
             io: .uring, ["--test-routes", "--io-mask", mask, "--shards", "2"])
