@@ -63,7 +63,7 @@ import Testing
             #expect(
                 becomes { server.figures.descriptors <= descriptors },
                 "round \(round): descriptors \(descriptors) → \(server.figures.descriptors)")
-            residentKiB.append(server.figures.residentKiB)
+            residentKiB.append(server.figures.anonymousKiB)
             heapBytes.append(try server.testCount("heap_bytes"))
             if round > 1 { added = residentKiB[round - 1] - residentKiB[round - 2] }
         }
@@ -197,5 +197,14 @@ import Testing
             default: client.close()
             }
         }
+    }
+}
+
+extension ProcessFigures {
+    /// Resident memory without the executable's pages, which the node releases and reads again.
+    var anonymousKiB: Int {
+        let rows = contents("/proc/\(pid)/status")?.split(separator: "\n") ?? []
+        let row = rows.first { $0.hasPrefix("RssAnon:") } ?? ""
+        return Int(String(row.filter(\.isNumber))) ?? 0
     }
 }

@@ -186,7 +186,7 @@ import Testing
                 becomes { server.figures.descriptors <= descriptors },
                 "descriptors went from \(descriptors) to \(server.figures.descriptors)")
             #expect(server.answers)
-            residentKiB.append(server.figures.residentKiB)
+            residentKiB.append(server.figures.anonymousKiB)
             heapBytes.append(try server.testCount("heap_bytes"))
         }
         if isMeasuring {
