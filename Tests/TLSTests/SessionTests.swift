@@ -246,7 +246,8 @@ private func context(
     }
 
     /// OpenSSL passes over a warning, and over records of early data that it has declined.
-    @Test(arguments: [[0x15, 3, 3, 0, 2, 1, 90], [0x17, 3, 3, 0, 0]] as [[UInt8]], [false, true])
+    @Test(
+        arguments: [[0x15, 3, 3, 0, 2, 1, 90], [0x17, 3, 3, 0, 0]] as [[UInt8]], [false, true])
     func `another record does not hide the length of a second ClientHello`(
         _ record: [UInt8], _ isAfterFirst: Bool
     ) throws {
@@ -258,14 +259,26 @@ private func context(
         #expect(pair.server.phase == .failed)
     }
 
+    @Test(arguments: [(0x10, .handshake), (0x41, .failed)] as [(UInt8, TLSSession.Phase)])
+    func `a few bytes cannot announce a long chain of certificates`(
+        _ lengthByte: UInt8, _ phase: TLSSession.Phase
+    ) throws {
+        let asking = try context(clientAuthorities: authority.certificatePEM)
+        let pair = try Pair(asking, .init(version: TLS1_2_VERSION))
+        _ = pair.client.read()
+        _ = pair.server.taking(pair.client.output() + [0x16, 3, 3, 0, 4, 11, 0, lengthByte, 0])
+        #expect(pair.server.phase == phase)
+    }
+
     @Test func `a ClientHello that begins after the handshake holds no memory`() throws {
-        let names = (0..<8).map { String(repeating: "\($0)", count: 200) }
-        let pair = try Pair(
-            context(), .init(version: TLS1_2_VERSION, applications: names + ["http/1.1"]))
+        let pair = try Pair(context(), .init(version: TLS1_2_VERSION))
         pair.exchange()
         try #require(pair.server.phase == .open)
+        // With a long name and its ticket, the ClientHello needs two of the shortest records.
+        var name = Array(String(repeating: "a", count: 250).utf8CString)
+        SSL_ctrl(pair.client.handle, SSL_CTRL_SET_TLSEXT_HOSTNAME, 0, &name)
         SSL_ctrl(pair.client.handle, SSL_CTRL_SET_MAX_SEND_FRAGMENT, 512, nil)
-        try #require(SSL_renegotiate(pair.client.handle) == 1)
+        try #require(SSL_renegotiate_abbreviated(pair.client.handle) == 1)
         SSL_do_handshake(pair.client.handle)
         let hello = pair.client.output()
         let firstRecordBytes = 5 + Int(hello[3]) * 256 + Int(hello[4])

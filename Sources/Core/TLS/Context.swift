@@ -83,6 +83,10 @@ public enum TLSApplication: String, Sendable, CaseIterable {
         | 1 << 22  // CIPHER_SERVER_PREFERENCE
         | 1 << 30  // NO_RENEGOTIATION: a client could make the node sign again and again.
 
+    /// OpenSSL makes room for a client's certificates as soon as a stranger announces their length.
+    /// A real chain has a few thousand bytes.
+    private static let clientChainBytesMax = 16_384
+
     private func require(clientsOf pem: [UInt8]) throws(TLSFailure) {
         let authorities = unsafe readCertificates(pem)
         guard unsafe !authorities.isEmpty else {
@@ -97,6 +101,7 @@ public enum TLSApplication: String, Sendable, CaseIterable {
             unsafe X509_free(authority)
         }
         unsafe SSL_CTX_set_verify(handle, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT, nil)
+        unsafe SSL_CTX_ctrl(handle, SSL_CTRL_SET_MAX_CERT_LIST, Self.clientChainBytesMax, nil)
         // A ticket is valid only in the session id context that issued it. A resuming client is not
         // asked for its certificate again, so that context must change with the authorities.
         var name = [UInt8](repeating: 0, count: Int(SHA256_DIGEST_LENGTH))
