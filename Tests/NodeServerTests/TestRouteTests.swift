@@ -12,7 +12,9 @@ import Testing
         #expect(server.log.contains("Fatal error"))
     }
 
-    @Test func `the test clock wakes a shard that sleeps until a deadline`() throws {
+    /// The waiters' timeouts for sending expire in the same turn, which must not close them.
+    @Test func `blocked clients get their replies when the clock jumps past their timeout`() throws
+    {
         let server = try Server.start(["--test-routes", "--shards", "2"])
         let waiters = try (0..<2).map { _ in try RESPCaller(server) }
         for waiter in waiters { try waiter.say("BLPOP", "jobs", "3600") }

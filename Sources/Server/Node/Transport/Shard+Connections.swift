@@ -241,6 +241,10 @@ extension Shard {
         case .send where awaitsAnswer(line):
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
             if line.flags.contains(.receivePaused) { _ = unblock(line, error: Self.sentTooMuch) }
+        case .send
+        where line.firstBlock != Connection.noBlock && !line.flags.contains(.sendInFlight):
+            // The awaited reply has just arrived, so the client has had no chance to read it.
+            setDeadline(line, .send, after: ShardSettings.sendStallMs)
         case .send, .linger: close(line)
         case .idle, .head, .body, .beat: expireSession(line)
         }
