@@ -42,6 +42,11 @@ extension Shard {
         TimeCheck.Reading(ticks: Clock.ticks(), ns: ns, processorNs: Clock.processorNs())
     }
 
+    /// The longest sleep that the shard has planned since the last call. For tests.
+    mutating func takeLongestSleepMs() -> UInt64 {
+        Swift.exchange(&metrics.checks.longestSleepMs, with: 0)
+    }
+
     // MARK: Charging
 
     @inline(__always)

@@ -49,7 +49,7 @@ extension Shard {
             return replyFiller(line, shape, count: 0)
         }
         if request.path.equals("/_test/unbalance") {
-            clientMemory.hold(1)
+            clientMemory.hold(max(1, Int(number(request, "n"))))
             return replyFiller(line, shape, count: 0)
         }
         if request.path.equals("/_test/clock") {
@@ -81,8 +81,7 @@ extension Shard {
 
     private mutating func replyCounts(_ line: Line, _ shape: ReplyShape) {
         let neverMs = UInt64(Int32.max)
-        let shardSleepMs = min(metrics.checks.longestSleepMs, neverMs)
-        metrics.checks.longestSleepMs = 0
+        let shardSleepMs = min(takeLongestSleepMs(), neverMs)
         replyNumbers(
             line, shape,
             [
