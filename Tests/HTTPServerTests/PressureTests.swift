@@ -62,6 +62,18 @@ import Testing
         #expect(RESPCaller.text(try waiting.hear()) == "[list element]")
     }
 
+    @Test func `a long page is refused while client memory is full, and its connection stays`()
+        throws
+    {
+        let server = try Server.start(["--test-routes", "--client-memory", "16MiB"])
+        let client = try server.connect()
+        #expect(try client.ask("GET", "/openapi.json").status == 200)
+        #expect(try client.ask("GET", "/_test/unbalance?n=\(16 << 20)").status == 200)
+        let refusal = try client.ask("GET", "/openapi.json")
+        #expect(refusal.status == 503 && refusal.header("retry-after") == "1")
+        #expect(try client.ask("GET", "/metrics").status == 200)
+    }
+
     @Test(arguments: IODriver.allCases)
     func `a stream waits for its reader`(_ io: IODriver) throws {
         let size = isSoak ? 1 << 30 : 64 << 20

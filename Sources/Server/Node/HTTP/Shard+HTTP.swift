@@ -1,4 +1,5 @@
 import Accounts
+import Buffers
 import HTTPAPI
 import Monitoring
 import Storage
@@ -154,6 +155,17 @@ extension Shard {
             line, shape, .serviceUnavailable,
             "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory",
             reply)
+    }
+
+    /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
+    /// written, only closing the connection is left. True: the request is answered.
+    mutating func refuseBody(_ line: Line, _ shape: ReplyShape, bytes: Int) -> Bool {
+        if shape.contains(.headOnly) || hasRoom(forCopyOf: bytes) { return false }
+        replyMemory.callForRoom()
+        var reply = beginReply(line, shape, .serviceUnavailable)
+        HTTPReplyHead.field("Retry-After", "1", into: &reply)
+        finishError(line, shape, .serviceUnavailable, "Clients have filled --client-memory", reply)
+        return true
     }
 
     /// What the reply needs to know about the request, and whether it is the connection's last one.

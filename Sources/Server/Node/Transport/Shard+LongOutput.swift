@@ -102,6 +102,14 @@ extension Shard {
         return unsafe append(line, UnsafeRawBufferPointer(rebasing: text[range]), isNeeded: true)
     }
 
+    /// Whether free blocks or client memory can take a copy of some output.
+    mutating func hasRoom(forCopyOf bytes: Int) -> Bool {
+        let freeBytes = (transport.pool.capacity - transport.pool.used) * BlockPool.blockBytes
+        if bytes <= min(freeBytes, ReplyMemory.copiedBytesMax) { return true }
+        replyMemory.dropUnusedTexts(for: bytes)
+        return clientMemory.hasRoom(bytes)
+    }
+
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
     mutating func appendCopy(

@@ -46,6 +46,7 @@ extension Shard {
         varies: Bool = false
     ) {
         var text = text
+        if refuseBody(line, shape, bytes: text.utf8.count) { return }
         var writer = beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
@@ -54,7 +55,9 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        let isWhole = text.withUTF8 { unsafe append(line, UnsafeRawBufferPointer($0)) }
+        let isWhole = text.withUTF8 {
+            unsafe append(line, UnsafeRawBufferPointer($0), isNeeded: true)
+        }
         if !isWhole { close(line) }
     }
 

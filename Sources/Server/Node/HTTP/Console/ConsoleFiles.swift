@@ -38,6 +38,7 @@ extension Shard {
     ) {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
+        if refuseBody(line, shape, bytes: bytes.count) { return }
         var writer = beginReply(line, shape, .ok)
         unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
@@ -49,6 +50,6 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !append(line, bytes) { close(line) }
+        if unsafe !append(line, bytes, isNeeded: true) { close(line) }
     }
 }
