@@ -270,10 +270,25 @@ private func context(
         #expect(pair.server.phase == phase)
     }
 
-    @Test func `a ClientHello that begins after the handshake holds no memory`() throws {
-        let pair = try Pair(context(), .init(version: TLS1_2_VERSION))
-        pair.exchange()
-        try #require(pair.server.phase == .open)
+    /// A client that resumes is done before the node is, so it can send both at once.
+    @Test(arguments: [false, true])
+    func `a ClientHello that begins after the handshake holds no memory`(
+        _ comesWithFinished: Bool
+    ) throws {
+        let context = try context()
+        let first = try Pair(context, .init(version: TLS1_2_VERSION))
+        first.exchange()
+        let session = SSL_get1_session(first.client.handle)
+        defer { SSL_SESSION_free(session) }
+        let pair = try Pair(context, .init(version: TLS1_2_VERSION, session: session))
+        _ = pair.client.read()
+        _ = pair.server.taking(pair.client.output())
+        pair.client.receive(pair.server.givenOut())
+        _ = pair.client.read()
+        try #require(pair.client.isOpen)
+        let finished = pair.client.output()
+        if !comesWithFinished { _ = pair.server.taking(finished) }
+        try #require(pair.server.phase == (comesWithFinished ? .handshake : .open))
         // With a long name and its ticket, the ClientHello needs two of the shortest records.
         var name = Array(String(repeating: "a", count: 250).utf8CString)
         SSL_ctrl(pair.client.handle, SSL_CTRL_SET_TLSEXT_HOSTNAME, 0, &name)
@@ -283,7 +298,7 @@ private func context(
         let hello = pair.client.output()
         let firstRecordBytes = 5 + Int(hello[3]) * 256 + Int(hello[4])
         try #require(firstRecordBytes < hello.count)
-        _ = pair.server.taking(Array(hello.prefix(firstRecordBytes)))
+        _ = pair.server.taking((comesWithFinished ? finished : []) + hello.prefix(firstRecordBytes))
         #expect(pair.server.phase == .failed)
     }
 

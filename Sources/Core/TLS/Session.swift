@@ -254,10 +254,14 @@ import Invariant
         return total
     }
 
-    /// A ClientHello has begun after the handshake. `Opening` cannot read its length, and OpenSSL
-    /// refuses it only once it is complete.
+    /// A ClientHello has begun after the client's Finished. `Opening` cannot read its length, and
+    /// OpenSSL refuses it only once it is complete. `phase` misses one that came in the same read.
     private var isRenegotiating: Bool {
-        unsafe phase == .open && SSL_get_state(state.pointee.handle) == TLS_ST_SR_CLNT_HELLO
+        guard unsafe SSL_get_state(state.pointee.handle) == TLS_ST_SR_CLNT_HELLO else {
+            return false
+        }
+        var unused: UInt8 = 0
+        return unsafe SSL_get_peer_finished(state.pointee.handle, &unused, 0) > 0
     }
 
     private func fail() {
