@@ -27,8 +27,10 @@ let testing: [SwiftSetting] = [
     checked,
 ]
 
-/// For test code, which would take longer to optimise than it runs.
-let unoptimised = SwiftSetting.unsafeFlags(["-Onone"], .when(configuration: .release))
+/// For test code, which would take longer to optimise than it runs. A separate job for the module's
+/// interface would expand every macro a second time.
+let unoptimised = SwiftSetting.unsafeFlags(
+    ["-Onone", "-no-emit-module-separately-wmo"], .when(configuration: .release))
 
 /// For modules that run at start, or do work that takes far longer than its own code: small is better.
 let small = strict + [.unsafeFlags(["-Osize"], .when(configuration: .release))]

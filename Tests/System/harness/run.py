@@ -123,7 +123,8 @@ def given_options():
 
 def repeat_command(words):
     """This program with its settings, for a shell in the project's root."""
-    settings = [f"{name}={shlex.quote(os.environ[name])}" for name in ("NEEDLETAIL_MEASURE", "NEEDLETAIL_SEED") if os.environ.get(name)]
+    names = ("NEEDLETAIL_MEASURE", "NEEDLETAIL_SEED", "NEEDLETAIL_BINARY")
+    settings = [f"{name}={shlex.quote(os.environ[name])}" for name in names if os.environ.get(name)]
     return " ".join([*settings, shlex.join([os.path.relpath(PROGRAM, TOP), *given_options(), *words])])
 
 
