@@ -33,3 +33,14 @@ extension Client {
         background { try? self.send(bytes, withinMs: 60_000) }
     }
 }
+
+extension String {
+    /// Takes the place of the standard library's, which appends one repetition at a time. That was
+    /// a quarter of the time of the tests with long values.
+    public init(repeating text: String, count: Int) {
+        let total = text.utf8.count * count
+        var bytes = count > 0 ? Array(text.utf8) : []
+        while bytes.count < total { bytes += bytes.prefix(total - bytes.count) }
+        self.init(decoding: bytes, as: UTF8.self)
+    }
+}
