@@ -102,7 +102,9 @@ let package = Package(
         systemLibrary("CZstd", package: "libzstd-dev"),
         .target(name: "CMachine", path: "Sources/Platform/CMachine"),
         .target(name: "CBytes", path: "Sources/Platform/CBytes"),
-        .target(name: "CConsole", path: "Sources/Console", exclude: ["files"]),
+        // Node knows only the header. Otherwise each edit of a page would compile Node again.
+        .systemLibrary(name: "CConsole", path: "Sources/Console/include"),
+        .target(name: "CConsoleFiles", path: "Sources/Console", exclude: ["files"]),
         .target(name: "CGlibc", path: "Sources/Platform/CGlibc"),
         .target(name: "CPostgres", path: "Sources/Platform/CPostgres"),
         .target(name: "CCurl", path: "Sources/Platform/CCurl"),
@@ -156,7 +158,7 @@ let package = Package(
             "Sources/Server/Subcommands",
             ["Accounts", "Replication", "HTTPAPI", "Hooks", "Files", "TLS"], small),
         shipped(
-            "needletail", ["Node", "Subcommands", "Machine", "Options", "CGlibc"],
+            "needletail", ["Node", "Subcommands", "Machine", "Options", "CGlibc", "CConsoleFiles"],
             path: "Sources/Server/needletail"),
 
         // The other two programs.
@@ -213,7 +215,7 @@ let package = Package(
         tests("AccountsTests", ["Accounts"]),
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
-        tests("NodeTests", ["Node", "Subcommands"]),
+        tests("NodeTests", ["Node", "Subcommands", "CConsoleFiles"]),
         tests("OptionsTests", ["Options"]),
         tests("CLITests", ["CLI", "Wire", "TestClient", "leash"]),
         tests("TidyTests", ["write-pages"]),
