@@ -87,8 +87,9 @@ extension Shard {
     mutating func resumeRoomWaiters() {
         guard turn.nowMs >= replyMemory.retryMs else { return }
         replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
-        // The first waiting request may generate long text even if this turn's budget is used up.
-        replyMemory.bytesMade = 0
+        // The first waiting request may generate long text even if this turn's budget is used up,
+        // unless it has only just arrived. Otherwise a pipeline would get two budgets in one turn.
+        if transport.room.waiters.first?.sinceMs != turn.nowMs { replyMemory.bytesMade = 0 }
         dropEndedWaiters()
         refuseLateWork()
         let waiters = transport.room.waiters
