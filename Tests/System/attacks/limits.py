@@ -82,7 +82,7 @@ EXAMPLES = {
 #: The worst logs, each with the requests that it makes costly. They are the row `logs`.
 WORST_LOGS = {
     "stream of deleted entries": [
-        f"XCLAIM {KEY} g c 0 {'2 ' * 1000}", f"XREAD STREAMS {f'{KEY} ' * 1000}{'1 ' * 1000}", f"XRANGE {KEY} - +",
+        f"XCLAIM {KEY} g c 0 {'9 8 7 6 5 4 3 2 ' * 125}", f"XREAD STREAMS {f'{KEY} ' * 1000}{'1 ' * 1000}", f"XRANGE {KEY} - +",
         f"XREADGROUP GROUP g c STREAMS {KEY} 0", f"XINFO STREAM {KEY}", f"XSETID {KEY} {3 * MEMBERS}",
         f"GET /default/key/{KEY}?from=-2", f"GET /default/log/{KEY}"],
     "stream of many groups": [f"XINFO STREAM {KEY} FULL", f"XINFO GROUPS {KEY}", f"DUMP {KEY}"],

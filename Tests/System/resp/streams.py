@@ -11,7 +11,7 @@ sys.path[0] += "/.."
 from harness.http1 import Connection, request
 from harness.node import Node, RedisServer
 from harness.resp import Redis, Refusal
-from harness.run import Skipped, binary, case, main
+from harness.run import Skipped, binary, case, main, same
 
 #: With four shards these lie on more than one.
 KEYS = ["s1", "s2", "s3", "s4"]
@@ -67,6 +67,26 @@ def contents(redis):
         return [without(names, one) for before, one in zip([None] + reply, reply) if one not in names and before not in names]
     return [(without(["radix-tree-keys", "radix-tree-nodes", "active-time"], redis("XINFO", "STREAM", key, "FULL", "COUNT", 0)),
              redis("PEXPIRETIME", key)) for key in KEYS + ["empty"]]
+
+
+@case
+def pending_entries_are_found_across_pages_holes_and_a_trimmed_start(home):
+    with start(home) as node:
+        redis = Redis(node)
+        numbers = range(2, 3000, 2)
+        redis.pipeline(*[("XADD", "s", n, "f", "x" * (n % 200)) for n in numbers])
+        redis("XGROUP", "CREATE", "s", "g", 0)
+        redis("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", ">")
+        redis("XDEL", "s", *range(1000, 1600, 2), *numbers[::7])
+        redis("XTRIM", "s", "MINID", 400)
+        kept = dict(redis("XRANGE", "s", "-", "+"))
+        pending = [f"{n}-0" for n in numbers]
+        same(redis("XREADGROUP", "GROUP", "g", "ann", "STREAMS", "s", 0)[0][1], [[id, kept.get(id)] for id in pending])
+        _, claimed, deleted = redis("XAUTOCLAIM", "s", "g", "bob", 0, 0, "COUNT", 2000)
+        same([dict(claimed), deleted], [kept, [id for id in pending if id not in kept]])
+        # Rising, falling and repeated ids, of which the odd ones never existed.
+        asked = [f"{n}-0" for n in [*range(1, 3100), *range(3100, 0, -5), 600, 600]]
+        same(redis("XCLAIM", "s", "g", "ann", 0, *asked, "JUSTID"), [id for id in asked if id in kept])
 
 
 @case

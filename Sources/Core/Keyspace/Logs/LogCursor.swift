@@ -43,6 +43,17 @@ public enum LogPlace: Equatable, Sendable {
     /// The place of the oldest entry in this page that is not trimmed.
     var lowest: Int { page.number == log.state.firstPage ? log.state.firstPlace : 0 }
 
+    /// This cursor, moved forward past the entries with smaller ids. nil: that leads to another page.
+    public func advanced(to id: LogID) -> LogCursor? {
+        guard place < page.count, id <= page.entry(before: page.count).id else { return nil }
+        var cursor = self
+        while case let entry = page.entry(at: cursor.place), entry.id < id {
+            cursor.place += entry.size
+            cursor.offset = entry.offset
+        }
+        return cursor
+    }
+
     fileprivate mutating func stop(_ state: State) -> LogEntry? {
         self.state = state
         return nil

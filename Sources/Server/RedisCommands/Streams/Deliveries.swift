@@ -71,8 +71,9 @@ extension Call {
         _ edits: inout GroupEdits
     ) -> Int? {
         var (left, count, hasFailed) = (budget, 0, false)
+        var lastSearch: LogCursor?
         group.eachPending(ranks) { old in
-            guard let found = entry(old.id, of: log) else {
+            guard let found = entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
             }
@@ -150,8 +151,9 @@ extension Call {
         edits.replace(group.position, with: position)
         // An id may be named twice.
         var changed: [LogID: Pending?] = [:]
+        var lastSearch: LogCursor?
         for id in ids where !out.isFull {
-            guard let found = entry(id, of: log) else { return }
+            guard let found = entry(id, of: log, &lastSearch) else { return }
             let old = changed[id] ?? group.pending(id)
             var new: Pending?
             if let found {
@@ -223,13 +225,14 @@ extension Call {
             left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax / ReadBudget.searchCost)
         var (edits, next, taken, hasFailed) = (GroupEdits(), LogID.zero, 0, false)
         var deleted: [LogID] = []
+        var lastSearch: LogCursor?
         group.eachPending(group.pendingRanks(from: first)) { old in
             guard left.isLeft, attempts > 0 else {
                 next = old.id
                 return false
             }
             attempts -= 1
-            guard let found = entry(old.id, of: log) else {
+            guard let found = entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
             }

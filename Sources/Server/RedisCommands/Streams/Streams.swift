@@ -75,8 +75,14 @@ extension Call {
     }
 
     /// The entry with an id, if any. nil: the error has been written.
-    func entry(_ id: LogID, of log: Log) -> LogEntry?? {
-        var cursor = seek(log, .from(id), bound: id)
+    ///
+    /// A search walks through a page, which may have a thousand entries. So for rising ids it
+    /// continues where `lastSearch` ended.
+    func entry(_ id: LogID, of log: Log, _ lastSearch: inout LogCursor?) -> LogEntry?? {
+        if let lastID = lastSearch?.boundID, id < lastID { lastSearch = nil }
+        var cursor = lastSearch?.advanced(to: id) ?? seek(log, .from(id))
+        cursor.boundID = id
+        lastSearch = cursor
         let entry = store.next(&cursor)
         return isWhole(cursor) ? .some(entry?.id == id ? entry : nil) : .none
     }
