@@ -75,6 +75,20 @@ import Testing
         #expect(try client.reply().body.count == 720_000)
     }
 
+    /// With epoll, the sends of a long reply complete at once, so none of them sets a deadline.
+    @Test func `a long reply is whole if its request came just before the idle timeout`() throws {
+        let server = try Server.start(io: .epoll, ["--test-routes", "--idle-timeout", "25s"])
+        let token = try server.token("ann", "hers")
+        let client = try server.connect()
+        let value = "\"\(String(repeating: "x", count: 700_000))\""
+        #expect(try Caller(client, token).put("/t/key/long", value).status == 201)
+        // One turn serves both, and the next turn sees the new time.
+        let jump = "POST /_test/clock?ms=26000 HTTP/1.1\r\nHost: t\r\n\r\n"
+        try client.send(jump + "GET /t/key/long HTTP/1.1\r\nHost: t\r\n\r\n")
+        #expect(try client.reply().status == 200)
+        #expect(try client.reply().body.count > 700_000)
+    }
+
     /// Each head has the whole time, also where the one before it ended in the same piece.
     @Test(arguments: IODriver.allCases)
     func `heads that straddle the pieces they come in are timed one by one`(

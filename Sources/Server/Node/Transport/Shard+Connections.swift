@@ -246,7 +246,15 @@ extension Shard {
             // The awaited reply has just arrived, so the client has had no chance to read it.
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
         case .send, .linger: close(line)
-        case .idle, .head, .body, .beat: expireSession(line)
+        case .beat: expireSession(line)
+        case .idle, .head, .body:
+            if line.isRequestReply, line.firstBlock != Connection.noBlock {
+                // A long reply takes several turns. Until a send has to wait, the deadline is still
+                // that of its request, which has arrived in time.
+                setDeadline(line, .send, after: ShardSettings.sendStallMs)
+            } else {
+                expireSession(line)
+            }
         }
     }
 
