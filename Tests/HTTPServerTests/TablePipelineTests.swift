@@ -208,7 +208,8 @@ import Testing
 
     @Test(arguments: NodeShape.allCases)
     func `who vanishes with answers due is forgotten`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+        // On a shared node, other tests open sockets, and their writes open journal files.
+        let node = try TableNode(shape)
         let (table, alice) = (node.table(), try node.asAlice())
         expect(200, try alice.post("/\(table)/store", "{\"0\":0,\"1\":1,\"2\":2,\"3\":3}"))
         let before = node.server.figures.openFiles.count
