@@ -129,7 +129,7 @@ import Testing
     func `what can't be replayed is said, and the present state follows`(
         _ shape: NodeShape
     ) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode(shape)
         let table = node.table()
         let alice = try node.asAlice()
         expect(201, try alice.put("/\(table)/key/k", "1"))
@@ -137,10 +137,9 @@ import Testing
         _ = try feed.next(1)
         let last = try #require(feed.lastID)
         for id in [
-            "nonsense", "0", String(repeating: "f", count: 16) + "-0.1", last + "0000",
-            String(last.dropLast(1)) + "ffffff", "\u{7F}",
+            "nonsense", "0", String(repeating: "f", count: 16) + "-0.1", last + "1000",
+            String(last.dropLast(1)) + "ffffff",
         ] {
-            if id == "\u{7F}" { continue }
             for query in ["", "?initial=false"] {
                 let again = try node.feed(
                     "/\(table)/subscribe/k\(query)", "Last-Event-ID: \(id)\r\n")
@@ -149,9 +148,12 @@ import Testing
                 #expect(told[1].isInitial && told[1].value == "1", "\(id)")
             }
         }
-        // More changes than are remembered.
+        // More changes than are remembered. Each is awaited, because conflated ones might fit.
         let long = JSON.quoted(String(repeating: "x", count: 200_000))
-        for _ in 0..<12 { expect(201, try alice.put("/\(table)/key/k", long)) }
+        for version in 2...13 {
+            expect(201, try alice.put("/\(table)/key/k", long))
+            #expect(try feed.next(1)[0].version == version)
+        }
         let again = try node.feed("/\(table)/subscribe/k", "Last-Event-ID: \(last)\r\n")
         let told = try again.next(2)
         #expect(told[0].name == "reset")

@@ -216,7 +216,7 @@ private func words(_ message: JSON) -> String {
 
     @Test(arguments: NodeShape.few)
     func `long answers and events never stand in each other`(_ shape: NodeShape) throws {
-        let node = try TableNode.shared(shape)
+        let node = try TableNode(shape)
         let table = node.table("live")
         let socket = try node.socket(node.alice)
         #expect(
@@ -256,7 +256,7 @@ private func words(_ message: JSON) -> String {
 
     @Test(arguments: IODriver.allCases)
     func `a slow reader is told that it lags, and then the newest state`(_ io: IODriver) throws {
-        let node = try TableNode.shared(NodeShape(io: io, shards: 2))
+        let node = try TableNode(NodeShape(io: io, shards: 2))
         let table = node.table("live")
         let alice = try node.asAlice()
         let socket = try node.server.socket("/\(table)/subscribe", receiveBuffer: 4096)

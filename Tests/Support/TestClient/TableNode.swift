@@ -52,7 +52,8 @@ public final class TableNode: @unchecked Sendable {
     public let otherDevice: String
     public let backend: String
 
-    /// A node of one's own, for a test that changes the rules of the table `default`, or moves the clock.
+    /// A node of one's own, for a test that changes the rules of the table `default`, moves the clock,
+    /// or causes megabytes of events. Those would push other tests' events out of the history.
     public init(_ shape: NodeShape, _ options: [String] = []) throws {
         server = try shape.start(
             ["--scripts", "everyone"] + options,
