@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 sys.path[0] += "/.."
-from harness import SEED, until
+from harness import SEED, Failure, until
 from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, granted
 from harness.run import binary, case, main, same
@@ -287,10 +287,14 @@ def a_key_without_a_living_holder_is_unavailable_and_not_missing(cluster):
     for holder in cluster.holders("k", "quiet"):
         if holder.is_running:
             holder.kill()
+    # Until then a write is sent to a holder, and the node can't promise that it did not run.
+    until(lambda: node.hears() == len(cluster.living), "the holders do not count as dead", node, PATIENCE_S)
     with link(node) as client:
         for method, path, body in [("GET", "key/k", None), ("PUT", "key/k", {"value": 1}), ("GET", "log/k", None),
                                    ("POST", "keys", ["k"]), ("POST", "store", {"k": 1})]:
-            same(b"nothing was changed" in client.expect(503, method, "/quiet/" + path, body, cluster.token).body, True)
+            error = client.expect(503, method, "/quiet/" + path, body, cluster.token).json["error"]
+            if "nothing was changed" not in error:
+                raise Failure(f"{method} {path}: {error}")
 
 
 @case(mode="time")
