@@ -115,6 +115,7 @@ let package = Package(
         // The server, from the lowest module up.
         module("Sources/Platform/Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
         module("Sources/Core/Invariant"),
+        module("Sources/Core/Pools"),
         module("Sources/Core/Wire", ["Invariant", "CBytes"], alwaysOptimised),
         module("Sources/Core/Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
         module(
@@ -130,17 +131,21 @@ let package = Package(
             "Sources/Server/Engine", ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
             small),
         module("Sources/Core/Options", [], small),
-        module("Sources/Server/Buffers", ["Machine", "Wire", "Keyspace", "Compression"]),
+        module("Sources/Server/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
         module(
             "Sources/Server/Storage",
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
         module("Sources/Server/RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
         module(
             "Sources/Server/HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
-        module("Sources/Server/Hooks", ["HTTPAPI", "Wire", "Keyspace", "Identity"], small),
         module(
-            "Sources/Server/Pusher", ["Wire", "Identity", "Options", "Cluster", "COpenSSL"], small),
-        module("Sources/Server/Files", ["Machine", "Wire", "COpenSSL"], small, links: ["crypto"]),
+            "Sources/Server/Hooks", ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"], small),
+        module(
+            "Sources/Server/Pusher",
+            ["Pools", "Wire", "Identity", "Options", "Cluster", "COpenSSL"], small),
+        module(
+            "Sources/Server/Files", ["Pools", "Machine", "Wire", "COpenSSL"], small,
+            links: ["crypto"]),
         module("Sources/Server/Accounts", ["Storage", "CPostgres"]),
         module("Sources/Server/Replication", ["Engine", "Journal", "Options"], small),
         module(
@@ -216,6 +221,7 @@ let package = Package(
         tests("OutboxTests", ["Outbox"]),
         tests("MonitoringTests", ["Monitoring", "Wire"]),
         tests("NodeTests", ["Node", "Subcommands", "CConsoleFiles"]),
+        tests("PoolsTests", ["Pools"]),
         tests("OptionsTests", ["Options"]),
         tests("CLITests", ["CLI", "Wire", "TestClient", "leash"]),
         tests("TidyTests", ["write-pages"]),

@@ -5,6 +5,7 @@ import Keyspace
 import Replication
 import Storage
 import Machine
+import Pools
 
 /// A snapshot in the text format of Prometheus 0.0.4 or of OpenMetrics 1.0.
 ///
@@ -26,6 +27,13 @@ public struct MetricsText {
     private mutating func add(_ snapshot: NodeSnapshot) {
         addFacts(snapshot)
         addRows(snapshot)
+        begin(
+            "needletail_pool_refusals_total", "counter",
+            "Clients that were refused, delayed or disconnected because a shared pool was full.")
+        for pool in PoolName.allCases {
+            let count = pool.counters.refusals
+            text += "needletail_pool_refusals_total{pool=\"\(pool.rawValue)\"} \(count)\n"
+        }
         begin("needletail_problem", "gauge", "1 for each problem that the node has now.")
         for entry in snapshot.problems {
             text += "needletail_problem{name=\"\(entry.problem.rawValue)\"} 1\n"

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Machine
 import Monitoring
+import Pools
 import Replication
 import Storage
 import Synchronization
@@ -22,6 +23,7 @@ import Synchronization
     private let durability: Durability
     private let exchange: ClusterExchange
     private let seen: Guarded<[Seen]>
+    private let unfairRefusals = Guarded([PoolName: UInt64]())
 
     init(
         _ state: UnsafeMutablePointer<NodeState>, _ durability: Durability,
@@ -50,11 +52,33 @@ import Synchronization
             // This may end without a turn of any shard.
             if reason != nil { problems.checkSoon() }
             for shard in seen.indices { check(shard, &seen[shard]) }
+            checkPools()
 
             let sockets = unsafe state.pointee.sockets
             let areFew = sockets.count * 100 > sockets.countMax * Self.connectionsPercentMax
             problems.set(
                 .fewConnections, areFew ? "The node is close to its connection limit." : nil)
+        }
+    }
+
+    private func checkPools() {
+        for (source, pool) in PoolName.allCases.enumerated() {
+            let count = pool.counters.unfairRefusals
+            let before = unfairRefusals.withLock { $0.updateValue(count, forKey: pool) } ?? 0
+            guard count > before else { continue }
+            problems.begin(
+                Self.problem(of: pool),
+                "The pool \(pool.rawValue) was full in the last minute: the node refused or "
+                    + "delayed a backend, or a client within its share.",
+                source: source + 1, forMs: Problem.recentMs)
+        }
+    }
+
+    private static func problem(of pool: PoolName) -> Problem {
+        switch pool {
+        case .connections: .fewConnections
+        case .clientMemory, .requestBodies: .clientMemoryFull
+        default: .poolFull
         }
     }
 
