@@ -1,7 +1,7 @@
 import TestClient
 import Testing
 
-/// Of 200 sockets, 186 are for anybody, 4 more for listeners, and the last 10 for requests.
+/// Of 200 sockets, 190 may listen. One address may hold 192, and listen on 186.
 @Suite struct `A node near its limit of connections` {
     private static let small = ["--max-connections", "200", "--shards", "2"]
 
@@ -26,7 +26,7 @@ import Testing
     ) throws {
         let server = try Server.start(io: io, Self.small)
         let feeds = try listeners(server)
-        #expect(feeds.count == 188)
+        #expect(feeds.count == 186)
         let (writer, subscriber) = (try RESPCaller(server), try RESPCaller(server))
         #expect(try writer.ask("SET", "k", "v") == "OK")
         #expect(try subscriber.ask("SUBSCRIBE", "news") == "-ERR max number of clients reached")
@@ -51,7 +51,7 @@ import Testing
             while held.count < 200, case let client = try server.connect(), try isServed(client) {
                 held.append(client)
             }
-            #expect(held.count == 191)
+            #expect(held.count == 192)
             let other = try Client(port: server.port, from: 2)
             #expect(try isServed(other))
             let feed = try Feed(try Client(port: server.port, from: 3), "/t/subscribe/k")
@@ -60,16 +60,16 @@ import Testing
             let descriptors = server.figures.descriptors
             for client in held + [other] { client.close() }
             feed.close()
-            #expect(becomes { server.figures.descriptors <= descriptors - 193 })
+            #expect(becomes { server.figures.descriptors <= descriptors - 194 })
         }
     }
 
     @Test func `counts the listeners behind a trusted proxy by their own networks`() throws {
         let server = try Server.start(Self.small + ["--trusted-proxy", "127.0.0.1"])
         let first = try listeners(server, "X-Forwarded-For: 2001:db8::1\r\n")
-        #expect(first.count == 188)
+        #expect(first.count == 186)
         #expect(try listeners(server, "X-Forwarded-For: 2001:db8::2\r\n").isEmpty)
-        #expect(try listeners(server, "X-Forwarded-For: 2001:db8:0:1::1\r\n").count == 1)
+        #expect(try listeners(server, "X-Forwarded-For: 2001:db8:0:1::1\r\n").count >= 4)
         let pool = try (0..<7).map { _ in try server.connect() }
         #expect(try pool.allSatisfy(isServed))
         withExtendedLifetime(first) {}

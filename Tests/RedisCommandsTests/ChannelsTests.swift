@@ -106,28 +106,3 @@ import Testing
         #expect(channels.isEmpty && channels.patternCount == 0)
     }
 }
-
-@Suite struct `Fair shares` {
-    @Test func `one address takes half, and there is always something left for the next`() {
-        var shares = FairShares(countMax: 1000)
-        func takeAll(_ network: UInt64) -> Int {
-            var count = 0
-            while shares.take(1, for: network) { count += 1 }
-            return count
-        }
-        #expect(takeAll(1) == 500)
-        #expect(takeAll(2) == 250)
-        #expect(takeAll(3) == 125)
-        #expect(takeAll(1) == 0)
-        shares.give(500, from: 1)
-        #expect(shares.count == 375)
-        #expect(takeAll(3) > 100)
-    }
-
-    @Test func `a greedy client does not shut out the others behind the same proxy`() {
-        var shares = FairShares(countMax: 1000)
-        while shares.take(1, for: 1) {}
-        while shares.take(1, for: 1, ignoresShare: true) {}
-        #expect(shares.count == 1000)
-    }
-}

@@ -1,26 +1,57 @@
+import Pools
 import Testing
+import Wire
 
 @testable import Buffers
 
 @Suite("Memory for clients") struct ClientMemoryTests {
     @Test func `is refused past its bound and there again when it was let go`() {
         let memory = ClientMemory(bytesMax: 100)
-        let first = memory.reserve(60)
-        let second = memory.reserve(41)
-        let third = memory.reserve(40)
+        let first = memory.take(60, for: .backend)
+        let second = memory.take(41, for: .backend)
+        let third = memory.take(40, for: .backend)
         #expect(first && !second && third)
-        memory.release(60)
-        let fourth = memory.reserve(60)
+        memory.give(60, from: .backend)
+        let fourth = memory.take(60, for: .backend)
         #expect(fourth)
         #expect(memory.heldBytes == 100)
     }
 
     @Test func `an answer that has to be held is counted past the bound`() {
         let memory = ClientMemory(bytesMax: 100)
-        memory.hold(150)
-        let more = memory.reserve(1)
+        memory.hold(150, for: .backend)
+        let more = memory.take(1, for: .backend)
         #expect(!more)
         #expect(memory.heldBytes == 150)
+    }
+
+    @Test func `keeps its last eighth for payers who hold little`() {
+        let memory = ClientMemory(bytesMax: 800)
+        while memory.take(10, for: .user(1)) {}
+        #expect(memory.heldBytes == 700)
+        #expect(memory.take(50, for: .user(2)))
+        #expect(memory.take(50, for: .backend))
+        #expect(memory.excess?.payer == .user(1))
+    }
+
+    @Test func `a burst of buffers does not take the reserve before they are counted`() {
+        let memory = ClientMemory(bytesMax: 800)
+        while memory.takeBuffer(10, for: .address(1)) {}
+        #expect(memory.heldBytes == 730)
+        memory.setBuffers([.address(1): 730], ofShard: 0)
+        #expect(memory.excess == nil)
+        #expect(memory.takeBuffer(50, for: .address(2)))
+        #expect(memory.excess?.payer == .address(1))
+    }
+
+    @Test func `readers of one text pay equal parts of it`() {
+        let text = SharedBytes(4, countedIn: ClientMemory(bytesMax: 800)) { $0.write("text") }
+        var count = BufferCount()
+        count.add(text, to: 1)
+        count.add(text, to: 2)
+        count.add(eventBytes: 100, to: 2)
+        count.add(eventBytes: 100, to: 3)
+        #expect(count.bytes(frameBytes: 100) == [1: 2, 2: 52, 3: 50])
     }
 
     @Test(arguments: [

@@ -1,4 +1,5 @@
 import Keyspace
+import Pools
 import Testing
 
 @testable import Storage
@@ -16,7 +17,7 @@ import Testing
         _ registry: TableRegistry, _ name: String, _ network: UInt64, _ copy: inout Tables
     ) -> TableNumber? {
         Array(name.utf8).withUnsafeBytes {
-            registry.number(awaiting: $0, for: network, updating: &copy)
+            registry.number(awaiting: $0, for: .address(network), updating: &copy)
         }
     }
 

@@ -22,10 +22,6 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
     @inlinable public var isHidden: Bool { rawValue >= Principal.pusher.rawValue }
     /// Whether it is `postgres` or `pusher`.
     @inlinable public var isPartOfNode: Bool { self == .postgres || self == .pusher }
-
-    /// Identifies the user in `FairShares`, beside addresses. No client has an address that begins
-    /// with 0xFF: those are for multicast.
-    public var shareNumber: UInt64 { 0xFF << 56 | UInt64(rawValue) }
 }
 
 /// Names a record: its table, its key and their hash.

@@ -9,6 +9,9 @@ public enum PoolName: String, CaseIterable, Sendable {
     case sessions
     case clientMemory = "client_memory"
     case requestBodies = "request_bodies"
+    /// A shard's blocks for short replies, and its slots for replies that wait for their turn.
+    case replyBlocks = "reply_blocks"
+    case pendingReplies = "pending_replies"
     case subscriptions
     /// Tables that have listeners, but don't exist yet.
     case awaitedTables = "awaited_tables"
@@ -35,15 +38,35 @@ public enum PoolName: String, CaseIterable, Sendable {
 
 /// How often clients have lost in a pool: they were refused, delayed or disconnected.
 public final class PoolCounters: Sendable {
+    private static let claimsOfAll = Atomic<UInt64>(0)
+    private static let warningPauseMs: UInt64 = 60_000
+
     private let all = Atomic<UInt64>(0)
     private let unfair = Atomic<UInt64>(0)
+    private let claimed = Atomic<UInt64>(0)
+    private let nextWarningMs = Atomic<UInt64>(0)
 
     public var refusals: UInt64 { all.load(ordering: .relaxed) }
     /// The refusals of backends, and of clients within their share. Each is a problem of the node.
     public var unfairRefusals: UInt64 { unfair.load(ordering: .relaxed) }
+    /// How often such a client has found little free: see `Pool.claimRoom`.
+    public var claims: UInt64 { claimed.load(ordering: .relaxed) }
+    public static var allClaims: UInt64 { claimsOfAll.load(ordering: .acquiring) }
 
-    func countRefusal(isUnfair: Bool) {
+    public func countRefusal(isUnfair: Bool) {
         all.add(1, ordering: .relaxed)
         if isUnfair { unfair.add(1, ordering: .relaxed) }
+    }
+
+    /// True about once a minute, so that a full pool does not fill the log.
+    public func isWarningDue(atMs nowMs: UInt64) -> Bool {
+        guard nowMs >= nextWarningMs.load(ordering: .relaxed) else { return false }
+        nextWarningMs.store(nowMs + Self.warningPauseMs, ordering: .relaxed)
+        return true
+    }
+
+    func countClaim() {
+        claimed.add(1, ordering: .relaxed)
+        Self.claimsOfAll.add(1, ordering: .releasing)
     }
 }

@@ -1,3 +1,4 @@
+public import Pools
 public import Wire
 import Machine
 import Synchronization
@@ -10,7 +11,13 @@ import Synchronization
 /// their replies could make the kernel kill a node whose records are within their limit.
 ///
 /// Ask before allocating memory whose size a client decides, and give back the same number after
-/// freeing it. The few kilobytes that every connection has are not counted.
+/// freeing it. The few kilobytes that every connection has are not counted. There are two kinds:
+///
+/// - A payer's own memory is charged to it from `take` to `give`. `HeldBytes` does both.
+/// - A **buffer** carries bytes to or from connections, and many may share it. While memory is short,
+///   each shard charges its buffers to the lines that refer to them (`setBuffers`).
+///
+/// The last eighth is a reserve for backends, and for payers who hold little.
 ///
 /// This is a handle: its copies share the counts, which live as long as the process.
 @safe public struct ClientMemory: @unchecked Sendable {
@@ -21,8 +28,7 @@ import Synchronization
         let wantedMs = Atomic<UInt64>(0)
         /// When the shards were last woken to make room.
         let calledMs = Atomic<UInt64>(0)
-        /// Each payer's part of what clients keep: transactions, subscriptions and present keys.
-        let shares: Guarded<MemoryShares>
+        let pools: Guarded<MemoryPools>
     }
 
     let shared: UnsafeMutablePointer<Shared>
@@ -30,8 +36,7 @@ import Synchronization
     public init(bytesMax: Int) {
         unsafe shared = .allocate(capacity: 1)
         unsafe shared.initialize(
-            to: Shared(
-                bytesMax: bytesMax, shares: Guarded(MemoryShares(bytesMax: bytesMax / 2))))
+            to: Shared(bytesMax: bytesMax, pools: Guarded(MemoryPools(bytesMax: bytesMax))))
     }
 
     public var bytesMax: Int { unsafe shared.pointee.bytesMax }
@@ -41,27 +46,99 @@ import Synchronization
     /// Negative if more was released than counted, which is a bug.
     public var balanceBytes: Int { unsafe shared.pointee.held.load(ordering: .relaxed) }
 
-    /// Counts further bytes if there is room for them. Two calls at the same moment may both fail
-    /// where there was room for one.
-    public func reserve(_ bytes: Int) -> Bool {
+    public var reserveBytes: Int { bytesMax / 8 }
+
+    /// Whether there is room for further bytes now, with the reserve. Counts nothing.
+    public func hasRoom(_ bytes: Int) -> Bool { balanceBytes + bytes <= bytesMax }
+
+    /// Whether a payer may have further bytes now. If not, the caller refuses or delays it.
+    public func admits(_ bytes: Int, for payer: Payer) -> Bool {
+        hasRoom(bytes + reserveBytes)
+            || withPools { $0.admitToReserve(bytes, for: payer, fits: hasRoom(bytes)) }
+    }
+
+    // MARK: A payer's own memory
+
+    /// False: the payer is refused.
+    public func take(_ bytes: Int, for payer: Payer) -> Bool {
+        guard admits(bytes, for: payer), addWithinLimit(bytes) else { return false }
+        charge(bytes, to: payer)
+        return true
+    }
+
+    /// Counts further bytes even if there is no room, as for the reply to a write that has happened.
+    public func hold(_ bytes: Int, for payer: Payer) {
+        holdBuffer(bytes)
+        charge(bytes, to: payer)
+    }
+
+    public func give(_ bytes: Int, from payer: Payer) {
+        releaseBuffer(bytes)
+        refund(bytes, to: payer)
+    }
+
+    /// Backends have no share, so their requests take no lock.
+    func charge(_ bytes: Int, to payer: Payer) {
+        if payer != .backend { withPools { $0.all.hold(bytes, for: payer) } }
+    }
+
+    func refund(_ bytes: Int, to payer: Payer) {
+        if payer != .backend { withPools { $0.all.give(bytes, from: payer) } }
+    }
+
+    // MARK: Buffers
+
+    /// False: the payer is refused.
+    public func takeBuffer(_ bytes: Int, for payer: Payer) -> Bool {
+        guard admits(bytes, for: payer), addWithinLimit(bytes) else { return false }
+        if !hasRoom(reserveBytes) { withPools { $0.noteNewBuffer(bytes, for: payer) } }
+        return true
+    }
+
+    /// Counts a buffer of work that was admitted before. `PayerTests` lists the files that may call this.
+    public func holdBuffer(_ bytes: Int) {
+        unsafe shared.pointee.held.add(bytes, ordering: .relaxed)
+    }
+
+    public func releaseBuffer(_ bytes: Int) {
+        unsafe shared.pointee.held.subtract(bytes, ordering: .relaxed)
+    }
+
+    /// Replaces what a shard has last said of its buffers.
+    public func setBuffers(_ bytes: [Payer: Int], ofShard shard: Int) {
+        withPools { $0.setBuffers(bytes, ofShard: shard) }
+    }
+
+    // MARK: When memory is short
+
+    public var excess: Pool.Excess? {
+        withPools { pools in
+            pools.balance(heldBytes: heldBytes)
+            return pools.excess
+        }
+    }
+
+    /// The user or address that holds most, if that is more than its share and than the backends hold.
+    public var largestAboveShare: Payer? {
+        withPools { pools in
+            pools.balance(heldBytes: heldBytes)
+            guard let payer = pools.all.largestHolder, !pools.all.isWithinShare(0, for: payer)
+            else { return nil }
+            return pools.all.held(by: payer) > pools.all.held(by: .backend) ? payer : nil
+        }
+    }
+
+    func withPools<Value>(_ body: (inout MemoryPools) -> Value) -> Value {
+        unsafe shared.pointee.pools.withLock(body)
+    }
+
+    /// Two calls at the same moment may both fail where there was room for one.
+    fileprivate func addWithinLimit(_ bytes: Int) -> Bool {
         if unsafe shared.pointee.held.add(bytes, ordering: .relaxed).newValue <= bytesMax {
             return true
         }
-        unsafe shared.pointee.held.subtract(bytes, ordering: .relaxed)
+        releaseBuffer(bytes)
         return false
-    }
-
-    /// Whether there is room for further bytes now. Counts nothing.
-    public func hasRoom(_ bytes: Int) -> Bool {
-        unsafe shared.pointee.held.load(ordering: .relaxed) + bytes <= bytesMax
-    }
-
-    /// Counts further bytes even if there is no room, as for the reply to a write that has
-    /// happened.
-    public func hold(_ bytes: Int) { unsafe shared.pointee.held.add(bytes, ordering: .relaxed) }
-
-    public func release(_ bytes: Int) {
-        unsafe shared.pointee.held.subtract(bytes, ordering: .relaxed)
     }
 
     /// The limit of a queue that can be dropped and rebuilt. It gives way when memory gets short.
@@ -81,40 +158,12 @@ import Synchronization
     private static let valuesMin = 4
 }
 
-/// The shares of users and of strangers' addresses. Addresses are cheap, so all of them together
-/// get at most half.
-struct MemoryShares {
-    private var all: FairShares
-    private var strangers: FairShares
-
-    init(bytesMax: Int) {
-        (all, strangers) = (FairShares(countMax: bytesMax), FairShares(countMax: bytesMax / 2))
-    }
-
-    /// `mayTakeRest`: a payer that has nothing yet may take all that is free.
-    mutating func take(_ bytes: Int, for payer: UInt64, mayTakeRest: Bool) -> Bool {
-        let isFirst = mayTakeRest && !all.isHeld(by: payer)
-        guard all.take(bytes, for: payer, ignoresShare: isFirst) else { return false }
-        // The number of a user begins with 0xFF.
-        if payer >> 56 == 0xFF || strangers.take(bytes, for: payer, ignoresShare: isFirst) {
-            return true
-        }
-        all.give(bytes, from: payer)
-        return false
-    }
-
-    mutating func give(_ bytes: Int, from payer: UInt64) {
-        all.give(bytes, from: payer)
-        strangers.give(bytes, from: payer)
-    }
-}
-
 extension RESPWriter {
-    /// A writer whose long output is counted as client memory.
+    /// A writer whose long output is counted as a buffer. Its client is admitted when the reply is complete.
     public init(capacity: Int, countedIn clientMemory: ClientMemory) {
         self.init(capacity: capacity) { bytes, isNeeded in
-            if !isNeeded { return clientMemory.reserve(bytes) }
-            clientMemory.hold(bytes)
+            if !isNeeded { return clientMemory.addWithinLimit(bytes) }
+            clientMemory.holdBuffer(bytes)
             return true
         }
     }

@@ -1,52 +1,69 @@
-import Machine
+public import Pools
 
-/// A reservation in `ClientMemory` that is released with the last reference to this object. Use it
-/// for memory that grows in steps and is freed all at once.
-@safe public final class HeldBytes {
+/// A payer's reservation in `ClientMemory`, which is released with the last reference to this object.
+/// Use it for memory that grows in steps and is freed all at once.
+public final class HeldBytes {
     public private(set) var count = 0
-    private let clientMemory: ClientMemory
-    /// The user or address whose share pays, if any.
-    private let payer: UInt64?
-    /// Whether the last `grow` was refused for that share.
+    public let payer: Payer
+    /// Whether the last `grow` was refused for the payer's share.
     public private(set) var isOverShare = false
+    private let clientMemory: ClientMemory
+    private let isKept: Bool
+    private var referredBytes = 0
 
-    public init(countedIn clientMemory: ClientMemory, for payer: UInt64? = nil) {
+    /// For work that ends by itself, such as a command.
+    public init(countedIn clientMemory: ClientMemory, for payer: Payer) {
         self.clientMemory = clientMemory
         self.payer = payer
+        isKept = false
     }
 
-    /// Reserves more bytes. False: client memory, or the payer's share, is used up.
-    /// `mayTakeRest`: a payer that has nothing yet may exceed its share.
-    public func grow(by bytes: Int, isNeeded: Bool = false, mayTakeRest: Bool = false) -> Bool {
-        if let payer {
-            let shares = unsafe clientMemory.shared.pointee.shares
-            isOverShare = !shares.withLock { $0.take(bytes, for: payer, mayTakeRest: mayTakeRest) }
+    /// For what a client keeps as long as it likes, such as a subscription. Its share is smaller.
+    public init(countedIn clientMemory: ClientMemory, keptBy payer: Payer) {
+        self.clientMemory = clientMemory
+        self.payer = payer
+        isKept = payer != .backend
+    }
+
+    /// Reserves more bytes. False: client memory, or the payer's share, is used up. With `isNeeded`,
+    /// only the share counts. For `isIndivisible`, see `Pool.take`.
+    public func grow(by bytes: Int, isNeeded: Bool = false, isIndivisible: Bool = false) -> Bool {
+        if isKept {
+            isOverShare = !clientMemory.withPools {
+                $0.keep(bytes, for: payer, isIndivisible: isIndivisible)
+            }
             if isOverShare { return false }
         }
-        if !clientMemory.reserve(bytes) {
-            guard isNeeded else {
-                giveShare(bytes)
-                return false
-            }
-            clientMemory.hold(bytes)
+        if isNeeded {
+            clientMemory.hold(bytes, for: payer)
+        } else if !clientMemory.take(bytes, for: payer) {
+            giveShare(bytes)
+            return false
         }
         count += bytes
         return true
+    }
+
+    /// Charges the payer for a buffer that it keeps alive outside a connection's output.
+    public func refer(to buffer: SharedBytes) {
+        referredBytes += buffer.count
+        clientMemory.charge(buffer.count, to: payer)
     }
 
     /// A part of the memory is freed before the rest.
     public func shrink(by bytes: Int) {
         let freed = min(bytes, count)
         count -= freed
-        clientMemory.release(freed)
+        clientMemory.give(freed, from: payer)
         giveShare(freed)
     }
 
     private func giveShare(_ bytes: Int) {
-        guard let payer else { return }
-        let shares = unsafe clientMemory.shared.pointee.shares
-        shares.withLock { $0.give(bytes, from: payer) }
+        if isKept { clientMemory.withPools { $0.giveKept(bytes, from: payer) } }
     }
 
-    deinit { if count > 0 { shrink(by: count) } }
+    deinit {
+        if count > 0 { shrink(by: count) }
+        if referredBytes > 0 { clientMemory.refund(referredBytes, to: payer) }
+    }
 }

@@ -1,4 +1,5 @@
 public import Machine
+public import Pools
 import Synchronization
 public import Wire
 
@@ -17,6 +18,9 @@ public struct ReplyMemory: ~Copyable {
     @inlinable public static var retryAfterMs: UInt64 { 10 }
 
     public let client: ClientMemory
+    /// The client whose request the shard is working on. It is set where a connection or a message is
+    /// served, because replies are made far below.
+    public var payer = Payer.backend
     public var texts = SharedTexts()
     /// When the requests that wait for memory are tried again.
     public var retryMs: UInt64 = 0
@@ -38,16 +42,24 @@ public struct ReplyMemory: ~Copyable {
         bytesMade = 0
     }
 
-    /// Counts memory for a client, if there is room for it. Long texts that are kept only for the next
+    /// Counts a buffer for `payer`, if it is admitted. Long texts that are kept only for the next
     /// reader are dropped first.
     public mutating func reserve(_ bytes: Int) -> Bool {
         dropUnusedTexts(for: bytes)
-        return client.reserve(bytes)
+        return client.takeBuffer(bytes, for: payer)
+    }
+
+    /// Whether `payer` may have further bytes. If not, the caller refuses or delays it.
+    public mutating func admits(_ bytes: Int) -> Bool {
+        dropUnusedTexts(for: bytes)
+        if client.admits(bytes, for: payer) { return true }
+        callForRoom()
+        return false
     }
 
     /// Called before client memory is reserved, so that no request is refused for texts that nobody reads.
     public mutating func dropUnusedTexts(for bytes: Int) {
-        if !texts.isEmpty, !client.hasRoom(bytes) {
+        if !texts.isEmpty, !client.hasRoom(bytes + client.reserveBytes) {
             texts.dropUnused(nowMs: nowMs)
         }
     }
@@ -61,7 +73,7 @@ public struct ReplyMemory: ~Copyable {
         if let known = texts.find(name) { return known }
         if mayWait, hasMadeEnoughText() { return nil }
         dropUnusedTexts(for: count)
-        var made = SharedBytes.make(count, countedIn: client, write)
+        var made = SharedBytes.make(count, countedIn: client, for: payer, write)
         if made == nil {
             callForRoom()
             guard isNeeded else { return nil }

@@ -1,4 +1,5 @@
 import Machine
+public import Pools
 public import Wire
 
 /// Bytes that are made once and sent to any number of clients, on any shard.
@@ -26,7 +27,7 @@ public import Wire
         _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory,
         isCounted: Bool = false, _ write: (inout ByteWriter) -> Void
     ) {
-        if !isCounted { clientMemory.hold(count) }
+        if !isCounted { clientMemory.holdBuffer(count) }
         let memory = UnsafeMutablePointer<UInt8>.allocate(capacity: max(count, 1))
         var writer = unsafe ByteWriter(memory, capacity: count)
         write(&writer)
@@ -38,7 +39,7 @@ public import Wire
 
     /// Takes over allocated bytes, and counts them even if there is no room.
     public init(taking bytes: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory) {
-        clientMemory.hold(bytes.count)
+        clientMemory.holdBuffer(bytes.count)
         unsafe self.bytes = unsafe bytes
         form = .bytes
         self.clientMemory = clientMemory
@@ -46,16 +47,16 @@ public import Wire
 
     /// Makes the bytes and counts them in `ClientMemory`. Nil: client memory is used up.
     public static func make(
-        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory,
+        _ count: Int, _ form: Form = .bytes, countedIn clientMemory: ClientMemory, for payer: Payer,
         _ write: (inout ByteWriter) -> Void
     ) -> SharedBytes? {
-        guard clientMemory.reserve(count) else { return nil }
+        guard clientMemory.takeBuffer(count, for: payer) else { return nil }
         return SharedBytes(count, form, countedIn: clientMemory, isCounted: true, write)
     }
 
     deinit {
         unsafe bytes.deallocate()
-        unsafe clientMemory.release(bytes.count)
+        unsafe clientMemory.releaseBuffer(bytes.count)
     }
 
     // MARK: In messages and slabs, which hold plain data

@@ -538,7 +538,7 @@ public final class HookService {
     private func countMemory(_ store: inout Store) {
         let backlogBytes = exchange.backlogs.withLock { $0.webhooks.bytes + $0.pushes.bytes }
         let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + flyingBytes
-        store.replyMemory.client.hold(bytes - heldBytes)
+        store.replyMemory.client.holdBuffer(bytes - heldBytes)
         heldBytes = bytes
     }
 

@@ -28,7 +28,7 @@ public struct MetricsText {
         addFacts(snapshot)
         addRows(snapshot)
         begin(
-            "needletail_pool_refusals_total", "counter",
+            "needletail_pool_refusals" + (isOpenMetrics ? "" : "_total"), "counter",
             "Clients that were refused, delayed or disconnected because a shared pool was full.")
         for pool in PoolName.allCases {
             let count = pool.counters.refusals

@@ -12,7 +12,8 @@ extension Call {
     func longRange(_ list: ListForm, _ places: Range<Int>, from start: Int) -> Bool {
         store.replyMemory.dropUnusedTexts(for: places.count)
         let elements = SharedBytes.make(
-            places.count, .elements, countedIn: store.replyMemory.client
+            places.count, .elements, countedIn: store.replyMemory.client,
+            for: store.replyMemory.payer
         ) {
             unsafe list.copy(
                 places,
@@ -32,9 +33,7 @@ extension Call {
     /// outside its reply. One value of `--max-value` is always allowed. False: the reply is now an error.
     func ensureRoomToCopy(_ bytes: Int) -> Bool {
         guard bytes > store.limits.valueBytesMax + ReplyMemory.copiedBytesMax else { return true }
-        store.replyMemory.dropUnusedTexts(for: bytes)
-        if store.replyMemory.client.hasRoom(bytes) { return true }
-        store.replyMemory.callForRoom()
+        if store.replyMemory.admits(bytes) { return true }
         out.replace(from: replyStart, withError: RedisError.outOfRoom)
         return false
     }
@@ -59,7 +58,7 @@ extension CommandScratch {
         -> Bool
     {
         guard out.inserts.count < Self.insertsMax else {
-            guard store.replyMemory.client.hasRoom(record.valueCount) else {
+            guard store.replyMemory.admits(record.valueCount) else {
                 out.error(RedisError.outOfRoom)
                 return false
             }

@@ -84,11 +84,7 @@ extension Store {
     }
 
     public mutating func hasRoom(forText count: Int) -> Bool {
-        guard count > ReplyMemory.inlineBytesMax else { return true }
-        replyMemory.dropUnusedTexts(for: count)
-        if replyMemory.client.hasRoom(count) { return true }
-        replyMemory.callForRoom()
-        return false
+        count <= ReplyMemory.inlineBytesMax || replyMemory.admits(count)
     }
 
     public mutating func textName(

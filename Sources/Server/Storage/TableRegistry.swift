@@ -1,6 +1,7 @@
 import Cluster
 public import Keyspace
 import Machine
+public import Pools
 public import Synchronization
 
 /// The node's tables, numbered once for all shards.
@@ -15,7 +16,7 @@ public import Synchronization
 @safe public final class TableRegistry: @unchecked Sendable {
     private struct AwaitedTable {
         var listeners = 0
-        let network: UInt64
+        let payer: Payer
     }
 
     private struct Known: ~Copyable {
@@ -25,7 +26,7 @@ public import Synchronization
         var changes: [TableNumber] = []
         var forgotten = 0
         var awaited: [TableNumber: AwaitedTable] = [:]
-        var shares = FairShares(countMax: TableRegistry.awaitedMax)
+        var shares = Pool(.awaitedTables, capacity: TableRegistry.awaitedMax)
         /// Awaited tables whose last subscriber has left.
         var vacant: Set<TableNumber> = []
         /// How many numbers belong to awaited tables, with or without subscribers.
@@ -178,11 +179,13 @@ public import Synchronization
 
     // MARK: Awaited tables
 
+    public var excessOfAwaited: Pool.Excess? { known.withLock { $0.shares.excess } }
+
     /// The number of a table to which a client is about to subscribe. The table is made if it is
-    /// missing, and its subscriber is counted. nil: the client's address has used its share of
+    /// missing, and its subscriber is counted. nil: the client has used its share of
     /// awaited tables.
     public func number(
-        awaiting name: UnsafeRawBufferPointer, for network: UInt64, updating copy: inout Tables
+        awaiting name: UnsafeRawBufferPointer, for payer: Payer, updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
             defer { Self.copyChanges(known, to: &copy) }
@@ -192,17 +195,17 @@ public import Synchronization
                     known.awaited[number]?.listeners += 1
                     return number
                 }
-                guard known.shares.take(1, for: network) else { return nil }
+                guard known.shares.take(1, for: payer) else { return nil }
                 known.vacant.remove(number)
-                known.awaited[number] = AwaitedTable(listeners: 1, network: network)
+                known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
                 return number
             }
-            guard known.shares.take(1, for: network) else { return nil }
+            guard known.shares.take(1, for: payer) else { return nil }
             guard let number = unsafe lend(to: name, &known) else {
-                known.shares.give(1, from: network)
+                known.shares.give(1, from: payer)
                 return nil
             }
-            known.awaited[number] = AwaitedTable(listeners: 1, network: network)
+            known.awaited[number] = AwaitedTable(listeners: 1, payer: payer)
             return number
         }
     }
@@ -230,7 +233,7 @@ public import Synchronization
             known.awaited[number] = awaited
             guard awaited.listeners == 0 else { return }
             known.awaited[number] = nil
-            known.shares.give(1, from: awaited.network)
+            known.shares.give(1, from: awaited.payer)
             known.vacant.insert(number)
         }
     }
@@ -241,7 +244,7 @@ public import Synchronization
         known.numbersLent -= 1
         known.vacant.remove(number)
         if let awaited = known.awaited.removeValue(forKey: number) {
-            known.shares.give(1, from: awaited.network)
+            known.shares.give(1, from: awaited.payer)
         }
         _ = known.note(number)
     }

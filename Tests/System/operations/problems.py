@@ -8,13 +8,14 @@ import itertools
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 sys.path[0] += "/.."
-from harness import TOP, until
+from harness import TOP, Failure, until
 from harness.faults import HANG, Faults
 from harness.http1 import Connection
 from harness.node import Node
@@ -252,12 +253,23 @@ def a_certificate_is_a_problem_in_the_last_fifth_of_its_life(home):
 
 
 @case
-def few_connections_are_a_problem_until_clients_leave(home):
+def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused(home):
+    def fill(address_of):
+        for number in range(201):
+            client = clients.enter_context(socket.create_connection(("127.0.0.1", node.port), source_address=(address_of(number), 0)))
+            client.sendall(b"GET /health HTTP/1.1\r\nHost: node\r\n\r\n")
+            if b" 503 " in client.recv(4096):
+                return
+        raise Failure("none is refused")
     with start(home, "--max-connections", "200").wait_ready() as node:
-        connections = [Connection(node) for _ in range(182)]
+        with ExitStack() as clients:
+            fill(lambda number: "127.0.1.1")
+            is_well(node)
+        with ExitStack() as clients:
+            fill(lambda number: f"127.0.2.{number + 1}")
+        until(lambda: node.ask("GET", "/health").status == 200, "no connection is free", node)
         begins(node, "few_connections")
-        for connection in connections:
-            connection.close()
+        node.advance_clock(60)
         ends(node, "few_connections")
 
 

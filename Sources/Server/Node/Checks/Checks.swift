@@ -8,7 +8,7 @@ struct NodeChecks: ~Copyable {
     /// The first shard that has a turn after this time takes the next sample.
     let nextSampleMs = Atomic<UInt64>(0)
     let refusesForMemory = Atomic(false)
-    /// Until when each `MemoryPayer` waits after a slow turn.
+    /// Until when each payer waits after a slow turn.
     let waits = Guarded([UInt64: UInt64]())
     /// Until then some requests wait or are refused.
     let restrictedUntilMs = Atomic<UInt64>(0)

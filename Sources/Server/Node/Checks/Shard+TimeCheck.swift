@@ -4,6 +4,7 @@ import Identity
 import Keyspace
 import Machine
 import Monitoring
+import Pools
 import Storage
 import Synchronization
 import Wire
@@ -79,7 +80,8 @@ extension Shard {
         let address = asker.isSignedIn ? IPAddress(high: 0, low: 0) : client
         let name = asker.isSignedIn ? principalName(asker) : address?.text ?? "-"
         let cost = metrics.checks.time.charge(
-            ns.lowerBound, to: address.flatMap { MemoryPayer(asker, at: $0)?.number },
+            ns.lowerBound,
+            to: asker.isBackend ? nil : address.map { Payer(asker, network: $0.network).number },
             principal: name,
             request: request(), turn: turn.number)
         guard cost.ns > turnNsMax else { return 0 }
@@ -116,11 +118,8 @@ extension Shard {
         guard waitMs > 0, !work.asker.isSignedIn else { return }
         run(on: shard) { shard in
             guard let line = shard.line(of: ticket) else { return }
-            let peer =
-                unsafe line.webSocket?.pointee.address
-                ?? PeerAddress.of(shard.transport.fd(of: line))
-            // A proxy named its client in the request, which is gone.
-            if !shard.isTrustedProxy(peer) { shard.delay(peer.network, forMs: waitMs) }
+            let payer = shard.payer(of: line)
+            if payer.isAddress { shard.delay(payer.number, forMs: waitMs) }
         }
     }
 
@@ -159,19 +158,16 @@ extension Shard {
     /// Whether the client of a session must wait. Its input then stays unread until the wait ends.
     @inline(never)
     mutating func mustWaitAfterSlowTurn(_ line: Line) -> Bool {
-        if let socket = unsafe line.webSocket {
-            let asker = unsafe socket.pointee.credential.asker(atMs: turn.wallMs)
-            return unsafe wait(line, as: MemoryPayer(asker, at: socket.pointee.address))
+        switch line.session {
+        case .webSocket, .ftp, .resp: wait(line, as: payer(of: line))
+        // Each request is judged by its own sender.
+        case .unknown, .http, .http2: false
         }
-        if let ftp = line.ftp {
-            return wait(line, as: MemoryPayer(ftp.credential.asker, at: ftp.peer))
-        }
-        return wait(line, as: payer(ofRedis: line))
     }
 
-    mutating func wait(_ line: Line, as client: MemoryPayer?) -> Bool {
-        guard let payer = client?.number, !acceptsNoMoreRequests,
-            let untilMs = unsafe state.pointee.checks.waits.withLock({ $0[payer] }),
+    mutating func wait(_ line: Line, as payer: Payer) -> Bool {
+        guard !acceptsNoMoreRequests,
+            let untilMs = unsafe state.pointee.checks.waits.withLock({ $0[payer.number] }),
             untilMs > turn.nowMs
         else { return false }
         guard !line.flags.contains(.runnable) else { return true }

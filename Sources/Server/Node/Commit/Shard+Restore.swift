@@ -5,6 +5,7 @@ import Journal
 import Keyspace
 import Machine
 import Options
+import Pools
 import Replication
 import Storage
 import Wire
@@ -141,7 +142,7 @@ extension Shard {
             },
             fail: { _, failure in verdict.withLock { $0 = PrefixTally(Self.outcome(of: failure)) } }
         )
-        propose(request, bytes: bytes, on: number)
+        propose(request, bytes: bytes, for: .backend, on: number)
         return verdict
     }
 }

@@ -1,6 +1,8 @@
 import Accounts
 import Files
 import Identity
+import Pools
+import Storage
 import Wire
 
 /// One client of FTP. Its sockets are lines of one shard: the control connection, and at most one
@@ -49,7 +51,7 @@ final class FTPSession {
         self.loginDueMs = loginDueMs
     }
 
-    var payer: MemoryPayer? { MemoryPayer(credential.asker, at: peer) }
+    var payer: Payer { Payer(credential.asker, network: peer.network) }
     var hasWayForData: Bool { passive != nil || activePort != nil || data != nil }
     var isBusy: Bool { isAsking || transfer != nil }
 }

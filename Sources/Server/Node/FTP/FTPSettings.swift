@@ -2,6 +2,7 @@ import Glibc
 import Identity
 import Machine
 import Options
+import Pools
 
 /// What `--ftp-passive` and `--ftp-address` say.
 struct FTPSettings {
@@ -12,13 +13,13 @@ struct FTPSettings {
     /// The address that PASV names; nil: the one that the client connected to.
     private(set) var address: IPAddress?
     /// The open passive ports of each user, on all shards. Without a range, a part of the kernel's.
-    private(set) var portShares = Guarded(FairShares(countMax: 16384))
+    private(set) var ports = Guarded(Pool(.ftpPorts, capacity: 16384))
 
     init() {}
 
     init(_ configuration: Configuration) throws(SystemError) {
         passivePorts = configuration.ftpPassivePorts
-        if let count = passivePorts?.count { portShares = Guarded(FairShares(countMax: count)) }
+        if let count = passivePorts?.count { ports = Guarded(Pool(.ftpPorts, capacity: count)) }
         guard let host = configuration.ftpHost else { return }
         address = IPAddress(try SocketAddress.resolve(host: host, port: 0))
         guard address?.isV4 == true else {

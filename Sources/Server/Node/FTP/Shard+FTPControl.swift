@@ -260,6 +260,7 @@ extension Shard {
     private mutating func admit(_ session: FTPSession, as credential: Credential) {
         guard let home = homeFolder(of: credential) else { return refuseLogin(session) }
         session.credential = credential
+        setPayer(session.payer, of: transport.line(session.control))
         session.folder = home
         reply(session, 230, "Logged in")
     }

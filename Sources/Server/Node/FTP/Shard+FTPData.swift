@@ -3,6 +3,7 @@ import Glibc
 import Identity
 import Machine
 import Monitoring
+import Pools
 import TLS
 import Wire
 
@@ -52,13 +53,7 @@ extension Shard {
         guard let listener = adopt(fd, for: session) else {
             return reply(session, 425, "Too many connections: try again later")
         }
-        // A user's first port needs no share, so a range of one port works.
-        let hasShare = settings.ftp.portShares.withLock { shares in
-            session.payer.map {
-                shares.take(1, for: $0.number, ignoresShare: !shares.isHeld(by: $0.number))
-            }
-        }
-        guard hasShare ?? true else {
+        guard settings.ftp.ports.withLock({ $0.take(1, for: session.payer) }) else {
             close(listener)
             return reply(session, 425, "You have reached your limit of passive ports: try again")
         }
@@ -72,14 +67,15 @@ extension Shard {
     /// Gives the passive port's share back. Returns the listener's line, if there was one.
     @discardableResult
     func forgetPassive(_ session: FTPSession) -> UInt32? {
-        if session.passive != nil, let user = session.payer?.number {
-            settings.ftp.portShares.withLock { $0.give(1, from: user) }
+        if session.passive != nil {
+            settings.ftp.ports.withLock { $0.give(1, from: session.payer) }
         }
         return session.passive.take()
     }
 
     private mutating func adopt(_ fd: Int32, for session: FTPSession) -> Line? {
         guard let line = adopt(fd) else { return nil }
+        setPayer(session.payer, of: line)
         line.session = unsafe .ftp(.passRetained(session))
         setDeadline(line, .body, after: settings.bodyTimeoutMs)
         return line

@@ -3,6 +3,7 @@ import Cluster
 import Files
 import HTTPAPI
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -20,11 +21,11 @@ struct FileCall<Value: Sendable> {
 /// The client of a transfer, whose login may end while the bytes move.
 struct TransferClient {
     var who: Credential
-    let payer: MemoryPayer?
+    let payer: Payer
     /// How many revocations are known not to concern `who`.
     private var endsSeen: Int
 
-    init(_ who: Credential, _ payer: MemoryPayer?, on shard: inout Shard) {
+    init(_ who: Credential, _ payer: Payer, on shard: inout Shard) {
         (self.who, self.payer) = (who, payer)
         endsSeen = shard.accounts.authenticator.endsSoFar
     }

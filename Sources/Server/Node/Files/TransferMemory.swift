@@ -1,5 +1,6 @@
 import Buffers
 import Files
+import Pools
 import Storage
 
 /// The client memory of one upload, download or listing. It is reserved when the transfer is
@@ -7,6 +8,8 @@ import Storage
 /// Pieces grow with the bytes that have moved: a fast transfer needs few system calls, and a stalled
 /// one holds little.
 final class TransferMemory {
+    private static let allTransfers = Payer.user(.max)
+
     private let memory: ClientMemory
     fileprivate let own: HeldBytes
     /// No transfer needs larger pieces, so all of them together have one share for that.
@@ -15,17 +18,17 @@ final class TransferMemory {
     /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
     private var madeBytes = 0
 
-    fileprivate init(size: Int?, for payer: MemoryPayer?, in memory: ClientMemory) {
+    fileprivate init(size: Int?, for payer: Payer, in memory: ClientMemory) {
         (self.memory, pieceBytes) = (memory, max(1, min(size ?? .max, 64 << 10)))
-        own = HeldBytes(countedIn: memory, for: payer?.number)
-        growth = HeldBytes(countedIn: memory, for: UInt64.max)
+        own = HeldBytes(countedIn: memory, keptBy: payer)
+        growth = HeldBytes(countedIn: memory, keptBy: Self.allTransfers)
     }
 
-    deinit { memory.hold(madeBytes) }
+    deinit { memory.holdBuffer(madeBytes) }
 
     /// Reserves further bytes, or returns the refusal.
     func reserve(_ bytes: Int) -> FileFailure? {
-        if bytes == 0 || own.grow(by: bytes, mayTakeRest: true) { return nil }
+        if bytes == 0 || own.grow(by: bytes, isIndivisible: true) { return nil }
         let overShare = "Your transfers use your whole share of --client-memory: try again later"
         return .unavailable(own.isOverShare ? overShare : "\(Outcome.tooMuchHeld)")
     }
@@ -41,7 +44,7 @@ final class TransferMemory {
         let bytes = UnsafeMutableRawBufferPointer.allocate(byteCount: size, alignment: 64)
         let piece = unsafe SharedBytes(taking: UnsafeRawBufferPointer(bytes), countedIn: memory)
         let covered = min(size, 2 * pieceBytes - madeBytes)
-        memory.release(covered)
+        memory.releaseBuffer(covered)
         madeBytes += covered
         piece.source = self
         return piece
@@ -51,7 +54,7 @@ final class TransferMemory {
 extension Shard {
     /// Reserves two pieces, and `extra` bytes for the path and other state. nil: `then` will be told why not.
     mutating func reserveTransfer<Value>(
-        of size: Int?, extra: Int = 4096, for payer: MemoryPayer?,
+        of size: Int?, extra: Int = 4096, for payer: Payer,
         _ then: @escaping FileReply<Value>
     ) -> TransferMemory? {
         let memory = TransferMemory(size: size, for: payer, in: clientMemory)

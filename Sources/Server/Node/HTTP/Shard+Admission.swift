@@ -1,9 +1,11 @@
 import Accounts
+import Buffers
 import Cluster
 import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Pools
 import Replication
 import Storage
 import Wire
@@ -44,6 +46,23 @@ extension Shard {
         return nil
     }
 
+    /// Charges a connection to the sender of its request. Only behind a proxy can that change once
+    /// the sender has signed in.
+    @inline(never) @discardableResult
+    mutating func findPayer(of request: borrowing Request, on line: Line) -> Payer {
+        guard !isLoading else { return payer(of: line) }
+        let sender = asker(of: request)
+        if sender.isSignedIn || isFromPusherBackend(request) {
+            setPayer(sender.isSignedIn ? Payer(sender) : .backend, of: line)
+            if !isProxied(line) { line.flags.remove(.needsPayer) }
+        } else if isProxied(line) || !payer(of: line).isAddress {
+            setPayer(.address(client(of: request, on: line).network), of: line)
+            line.flags.insert(.needsPayer)
+        }
+        replyMemory.payer = payer(of: line)
+        return replyMemory.payer
+    }
+
     static var unexplainedMemory: StaticString {
         "The node uses more memory than it can account for: try again soon"
     }
@@ -76,7 +95,7 @@ extension Shard {
         let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
         guard !isLoading, isCounted(request) else { return false }
         let (sender, client) = (asker(of: request), self.client(of: request, on: line))
-        return wait(line, as: MemoryPayer(sender, at: client))
+        return wait(line, as: Payer(sender, network: client.network))
     }
 
     /// Whether the request whose head is parsed has to wait for a write of another node, or was

@@ -1,4 +1,5 @@
 import Accounts
+import Buffers
 import HTTPAPI
 import Monitoring
 import Storage
@@ -51,7 +52,8 @@ extension Shard {
         let ticket = unsafe awaitAnswer(
             line, accepted.map { unsafe ReplyShape(accepting: $0) } ?? [])
         unsafe place.storeBytes(
-            of: Message.Read(table: table, hash: hash, ticket: ticket, asker: asker),
+            of: Message.Read(
+                table: table, hash: hash, ticket: ticket, payer: replyMemory.payer, asker: asker),
             as: Message.Read.self)
         unsafe (place + headBytes).copyMemory(
             from: name.baseAddress.unsafelyUnwrapped, byteCount: name.count)
@@ -114,6 +116,7 @@ extension Shard {
         var work = unsafe TableWork(
             kind: .get, table: read.head.table, hash: read.head.hash, key: key.bytes)
         work.asker = read.head.asker
+        replyMemory.payer = read.head.payer
         let outcome = runWork(work)
         if !outcome.mustWait {
             postAnswer(outcome, to: shard, ticket: read.head.ticket)

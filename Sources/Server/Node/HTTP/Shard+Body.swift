@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Pools
 import Storage
 import Glibc
 import Identity
@@ -34,7 +35,7 @@ extension Shard {
                 return unsafe answer(line, Request(head: http.head, bytes: bytes, body: body))
             }
         }
-        var payer: MemoryPayer? = nil
+        var payer = Payer.backend
         if Self.countedBytes(ofHead: headCount) > 0 {
             payer = unsafe self.payer(line, http.head, bytes)
             guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
@@ -160,16 +161,10 @@ extension Shard {
 
     private mutating func payer(
         _ line: Line, _ head: UnsafePointer<HTTPRequestHead>, _ bytes: UnsafeRawBufferPointer
-    ) -> MemoryPayer? {
+    ) -> Payer {
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let request = unsafe Request(head: head, bytes: bytes, body: none)
-        let caller = caller(of: request)
-        if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
-        var address = IPAddress(high: 0, low: 0)
-        if !caller.asker.isSignedIn {
-            address = client(of: request, on: line)
-        }
-        return MemoryPayer(caller.asker, at: address)
+        return findPayer(of: request, on: line)
     }
 
     private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer?) {

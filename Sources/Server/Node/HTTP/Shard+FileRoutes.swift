@@ -4,6 +4,7 @@ import Files
 import HTTPAPI
 import Identity
 import Keyspace
+import Pools
 import Replication
 import Storage
 import Wire
@@ -34,7 +35,7 @@ extension Shard {
         if !who.asker.isSignedIn {
             address = self.client(of: request, on: line)
         }
-        let client = TransferClient(who, MemoryPayer(who.asker, at: address), on: &self)
+        let client = TransferClient(who, Payer(who.asker, network: address.network), on: &self)
         switch (request.method, target.isFolder) {
         case (.put, false): putFile(path, target, request, for: client, exchange)
         case (.put, true):
@@ -209,7 +210,7 @@ extension Shard {
         guard files.hasStarted, !files.hasFailed else {
             return replyError(line, shape, .notFound, "This node has no files")
         }
-        guard memory.reserve(FileStore.pieceBytes) else {
+        guard memory.take(FileStore.pieceBytes, for: .backend) else {
             return replyError(line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
         let exchange = FileExchange(line, shape)
@@ -221,7 +222,7 @@ extension Shard {
         files.onWorker {
             let piece = files.piece(of: id, at: offset)
             reply(piece.map { .success(port.seal($0, answering: question)) } ?? .failure(.notFound))
-            memory.release(FileStore.pieceBytes)
+            memory.give(FileStore.pieceBytes, from: .backend)
         }
     }
 }

@@ -161,7 +161,6 @@ extension Shard {
     /// written, only closing the connection is left. True: the request is answered.
     mutating func refuseBody(_ line: Line, _ shape: ReplyShape, bytes: Int) -> Bool {
         if shape.contains(.headOnly) || hasRoom(forCopyOf: bytes) { return false }
-        replyMemory.callForRoom()
         var reply = beginReply(line, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
         finishError(line, shape, .serviceUnavailable, "Clients have filled --client-memory", reply)
@@ -320,6 +319,7 @@ extension Shard {
 
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     mutating func produce(_ line: Line) {
+        replyMemory.payer = payer(of: line)
         if let listing = unsafe line.listing { return unsafe continueListing(line, listing) }
         if case .filler = line.stream { produceFiller(line) }
         if case .backup = line.stream { continueBackup(line) }

@@ -22,6 +22,7 @@ extension Shard {
             return unsafe replyJSON(line, shape, http.healthBody)
         }
         let start = Clock.ticks()
+        if line.flags.contains(.needsPayer) { findPayer(of: request, on: line) }
         routeByPath(line, request, shape)
         if tookLong(since: start) { charge(line, request, since: start) }
     }

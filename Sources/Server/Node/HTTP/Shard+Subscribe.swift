@@ -85,7 +85,9 @@ extension Shard {
         for topic in query.topics {
             let number =
                 unsafe own
-                ?? topic.table.withUnsafeBytes { name in unsafe awaitedTable(name, from: network) }
+                ?? topic.table.withUnsafeBytes { name in
+                    unsafe awaitedTable(name, for: payer(of: line))
+                }
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.asker)

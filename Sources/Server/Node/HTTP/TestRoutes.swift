@@ -5,6 +5,7 @@ import HookDelivery
 import Keyspace
 import Machine
 import Options
+import Pools
 import Storage
 import Wire
 
@@ -49,7 +50,7 @@ extension Shard {
             return replyFiller(line, shape, count: 0)
         }
         if request.path.equals("/_test/unbalance") {
-            clientMemory.hold(max(1, Int(number(request, "n"))))
+            clientMemory.hold(max(1, Int(number(request, "n"))), for: .backend)
             return replyFiller(line, shape, count: 0)
         }
         if request.path.equals("/_test/clock") {

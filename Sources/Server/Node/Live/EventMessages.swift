@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Pools
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
@@ -34,6 +35,7 @@ extension Message {
         var hash: UInt64
         /// For a replay: the last change that the client has received.
         var seq: UInt64
+        var payer: Payer
         var log: OfLog?
         /// For a prefix of a spread table. The page lists the current groups.
         var place: ListPlace? = nil

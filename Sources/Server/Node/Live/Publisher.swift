@@ -211,7 +211,7 @@ import Wire
             head.lastKeyCount = UInt32(lastKey.count)
         }
         head.heldBytes = capacity
-        clientMemory.hold(capacity)
+        clientMemory.holdBuffer(capacity)
         unsafe memory.storeBytes(of: head, as: Head.self)
         return unsafe memory
     }
@@ -227,7 +227,7 @@ import Wire
             if let long = unsafe entry.long { _ = unsafe SharedBytes.taken(long) }
         }
         unsafe memory.load(as: Head.self).sourceChange?.release()
-        unsafe clientMemory.release(memory.load(as: Head.self).heldBytes)
+        unsafe clientMemory.releaseBuffer(memory.load(as: Head.self).heldBytes)
         unsafe memory.deallocate()
     }
 

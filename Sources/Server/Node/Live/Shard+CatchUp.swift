@@ -121,6 +121,7 @@ extension Shard {
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.bytes.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
+            payer: payer(of: transport.line(stream.pointee.connection)),
             log: wish(topic, missing, isOfKey: isOfKey, number), place: place)
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)

@@ -46,8 +46,7 @@ extension Shard {
             return .done
         }
         guard isLog else { return .noLog }
-        guard clientMemory.hasRoom(EventPage.bytesMax) else {
-            replyMemory.callForRoom()
+        guard replyMemory.admits(EventPage.bytesMax) else {
             return .lacksMemory
         }
 

@@ -75,7 +75,7 @@ extension Shard {
         let frame = unsafe live.subscribers.frames.make(key: key, text: text)
         if let memory = unsafe head.textMemory {
             unsafe memory.deallocate()
-            clientMemory.release(text.count)
+            clientMemory.releaseBuffer(text.count)
         }
         unsafe frame.pointee.kind = head.change
         unsafe frame.pointee.isMessage = head.isMessage

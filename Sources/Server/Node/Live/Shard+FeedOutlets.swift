@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import Keyspace
+import Pools
 import Storage
 
 /// The replica's side of feeds: sends this shard's changes, and pages of its records, to other
@@ -67,7 +68,8 @@ extension Shard {
     {
         let (space, name) = (Space(rawValue: from.take(UInt64.self)), from.takeBytes())
         return unsafe name.withUnsafeBytes {
-            unsafe space == .shared ? awaitedTable($0, from: UInt64(peer)) : store.table(space, $0)
+            unsafe space == .shared
+                ? awaitedTable($0, for: .address(UInt64(peer))) : store.table(space, $0)
         }
     }
 
@@ -173,7 +175,8 @@ extension Shard {
                 connection: 0, stream: 0, subscription: 0, serial: ticket, missing: missing,
                 asker: asker, isKey: isKey, isOfKey: isOfKey, table: table,
                 byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-                seq: 0, log: wish, place: place, reach: reach, routedMs: turn.nowMs)
+                seq: 0, payer: Payer(asker), log: wish, place: place, reach: reach,
+                routedMs: turn.nowMs)
             unsafe after.withUnsafeBytes { unsafe answer(ask, bytes, after: $0, from: target) }
         }
     }

@@ -57,7 +57,7 @@ extension Shard {
             clientMemory.hasRoom(work.count)
         else { return unsafe refuseMessage(work, from: shard) }
         live.waitingMessageBytes = waitingBytes
-        clientMemory.hold(work.count)
+        clientMemory.holdBuffer(work.count)
         let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: work.count, alignment: 8)
         unsafe copy.copyMemory(from: work)
         let hash = unsafe work.load(as: Message.Work.self).hash
@@ -65,7 +65,8 @@ extension Shard {
             runLater(on: number) { $0.resumeMessages(of: hash) }
         }
         live.waitingMessages[hash, default: []].append(
-            unsafe RoomWaiter(message: copy, from: shard, sinceMs: turn.nowMs))
+            unsafe RoomWaiter(
+                message: copy, from: shard, payer: replyMemory.payer, sinceMs: turn.nowMs))
     }
 
     /// A long value lies outside its work.
@@ -96,7 +97,7 @@ extension Shard {
             }
             live.waitingMessages[hash]?.removeFirst()
             live.waitingMessageBytes -= unsafe Self.heldBytes(of: work)
-            clientMemory.release(work.count)
+            clientMemory.releaseBuffer(work.count)
             unsafe work.deallocate()
         }
         live.waitingMessages[hash] = nil

@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Pools
 import Storage
 import Wire
 
@@ -188,7 +189,7 @@ extension Shard {
         } fail: { shard, _ in
             finish(&shard, .unwritable)
         }
-        propose(request, bytes: name.key.count, on: number)
+        propose(request, bytes: name.key.count, for: .backend, on: number)
     }
 
     /// The presence takes no step until the returned closure has been called.

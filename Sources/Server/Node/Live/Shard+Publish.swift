@@ -112,7 +112,7 @@ extension Shard {
         else { return false }
         var memory: UnsafeMutableRawPointer? = nil
         if !isInline {
-            unsafe clientMemory.hold(change.text.count)
+            unsafe clientMemory.holdBuffer(change.text.count)
             let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
                 byteCount: change.text.count, alignment: 8)
             unsafe copy.copyMemory(from: change.text)
@@ -226,6 +226,8 @@ extension Shard {
     ) {
         let topic = unsafe Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
         store.learn(ask.table)
+        let earlierPayer = Swift.exchange(&replyMemory.payer, with: ask.payer)
+        defer { replyMemory.payer = earlierPayer }
         var ask = ask
         if let feeds = live.feeds, unsafe !route(&ask, topic, after: after, from: shard, feeds) {
             return
@@ -244,8 +246,7 @@ extension Shard {
         case _ where entries != .noLog: hasRoom = entries == .done
         case .fromNow where !ask.isKey: hasRoom = true
         case .fromNow: hasRoom = addRecord(topic, ask, &page)
-        case _ where !clientMemory.hasRoom(EventPage.bytesMax):
-            replyMemory.callForRoom()
+        case _ where !replyMemory.admits(EventPage.bytesMax):
             hasRoom = false
         case .records, .stale:
             if ask.isKey {

@@ -24,10 +24,8 @@ extension Shard {
     /// An empty reservation in the share of a stream's client.
     mutating func memory(for number: UInt32) -> HeldBytes {
         let stream = unsafe live.subscribers.slots.place(number).pointee
-        // A translator reads with the node's rights for a stranger.
-        let asker = stream.isTranslated ? Asker.nobody : stream.credential.asker
-        let payer = MemoryPayer(asker, network: stream.network)
-        return HeldBytes(countedIn: clientMemory, for: payer?.number)
+        return HeldBytes(
+            countedIn: clientMemory, keptBy: payer(of: transport.line(stream.connection)))
     }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
@@ -62,7 +60,8 @@ extension Shard {
     mutating func logs(of number: UInt32) -> FollowedLogs {
         let stream = unsafe live.subscribers.slots.place(number)
         if let logs = unsafe stream.pointee.logs { return logs }
-        let logs = FollowedLogs(heldBy: HeldBytes(countedIn: clientMemory))
+        let logs = FollowedLogs(
+            heldBy: HeldBytes(countedIn: clientMemory, for: unsafe stream.pointee.payer))
         unsafe stream.pointee.followed = unsafe .passRetained(logs)
         unsafe stream.pointee.flags.insert(.followsLogs)
         return logs

@@ -2,6 +2,7 @@ import Accounts
 import HTTP2
 import HTTPAPI
 import Monitoring
+import Pools
 import Storage
 import Glibc
 import Keyspace
@@ -54,7 +55,8 @@ extension Shard {
         _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
-        guard mayListen(line, from: listener.network) else { return false }
+        guard mayListen(line, as: Payer(listener.credential.asker, network: listener.network))
+        else { return false }
         var flags: Subscriber.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }
@@ -67,7 +69,7 @@ extension Shard {
                 Subscriber(
                     connection: line.number, serial: live.subscribers.nextStreamSerial(),
                     format: format, flags: flags, shard: shard, credential: listener.credential,
-                    network: listener.network))
+                    payer: payer(of: line)))
         else { return false }
         let stream = unsafe live.subscribers.slots.place(number)
         unsafe stream.pointee.served = live.subscribers.order
@@ -167,16 +169,16 @@ extension Shard {
             let topic = unsafe Topic(
                 wanted.table, isKey: wanted.isKey, bytes, store.keyspace.hashing)
             let stream = unsafe live.subscribers.slots.place(number)
-            let network = unsafe stream.pointee.network
+            let payer = unsafe stream.pointee.payer
             // Behind a proxy, all clients have one address. So a short first topic needs no share.
             let isFirst = unsafe stream.pointee.subscriptionCount == 0
-            guard isFirst || live.subscribers.shares.take(1, for: network) else {
+            guard isFirst || live.subscribers.furtherTopics.take(1, for: payer) else {
                 return false
             }
             let hasMemory = reserve(topic, for: number, isFirst: isFirst)
             guard hasMemory, let listener = live.subscribers.topics.subscribe(topic, number) else {
                 if hasMemory { release(topic, of: number, isLast: isFirst) }
-                if !isFirst { live.subscribers.shares.give(1, from: network) }
+                if !isFirst { live.subscribers.furtherTopics.give(1, from: payer) }
                 return false
             }
             if store.tables[wanted.table].isAwaited {
@@ -278,7 +280,7 @@ extension Shard {
 
     /// The number of a table that need not exist yet: a subscription can wait for it.
     mutating func awaitedTable(
-        _ name: UnsafeRawBufferPointer, from network: UInt64
+        _ name: UnsafeRawBufferPointer, for payer: Payer
     ) -> TableNumber? {
         if let known = unsafe store.tables.number(of: name, in: .shared),
             !store.tables[known].isAwaited
@@ -286,7 +288,7 @@ extension Shard {
             return known
         }
         let number = unsafe store.registry.number(
-            awaiting: name, for: network, updating: &store.tables)
+            awaiting: name, for: payer, updating: &store.tables)
         if let number, store.tables[number].isAwaited { store.heldTables.append(number) }
         return number
     }
@@ -496,7 +498,7 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(number)
         unsafe stream.pointee.subscriptionCount -= 1
         let isLast = unsafe stream.pointee.subscriptionCount == 0
-        if !isLast { unsafe live.subscribers.shares.give(1, from: stream.pointee.network) }
+        if !isLast { unsafe live.subscribers.furtherTopics.give(1, from: stream.pointee.payer) }
         release(live.subscribers.topics.topic(of: listener), of: number, isLast: isLast)
         let table = live.subscribers.topics.topic(of: listener).table
         if store.tables[table].isAwaited { store.registry.listen(to: table, begins: false) }

@@ -3,6 +3,7 @@ import Accounts
 import Buffers
 import Cluster
 import Keyspace
+import Pools
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. It is plain data, and an idle stream holds nothing else.
@@ -82,7 +83,7 @@ import Keyspace
     private var endsAtMs: Int64
     private var login: UInt64
     /// The client's network, whose share of the subscriptions is charged.
-    let network: UInt64
+    let payer: Payer
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
     /// this holds `positions`.
     var seq: UInt64 = 0
@@ -90,7 +91,7 @@ import Keyspace
 
     init(
         connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,
-        credential: Credential, network: UInt64
+        credential: Credential, payer: Payer
     ) {
         self.connection = connection
         self.serial = serial
@@ -98,7 +99,7 @@ import Keyspace
         self.flags = flags
         self.shard = shard
         (asker, endsAtMs, login) = (credential.asker, credential.endsAtMs, credential.login)
-        self.network = network
+        self.payer = payer
     }
 
     var mayGrow: Bool { flags.contains(.mayGrow) }

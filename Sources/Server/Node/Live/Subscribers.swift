@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Pools
 import Wire
 
 /// This shard's subscribers, and the events on their way to them.
@@ -16,7 +17,7 @@ import Wire
 
     var topics: TopicIndex
     var slots: Slab<Subscriber>
-    var shares = FairShares(countMax: subscriptionsMax)
+    var furtherTopics = Pool(.subscriptions, capacity: subscriptionsMax)
     var pieces = Slab<Piece>(countMax: piecesMax)
     var frames = FramePool()
     /// How much memory of the frames is counted in `ClientMemory`.

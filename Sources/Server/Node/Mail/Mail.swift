@@ -1,4 +1,5 @@
 import Machine
+import Pools
 
 /// What a shard needs to work with the others: messages that found a mailbox full, and replies that
 /// are pending because another thread makes them.
@@ -20,7 +21,7 @@ import Machine
     var timersDueMs = UInt64.max
     /// The requests of this shard's clients that count or delete by prefix, and have no reply yet.
     /// The work may go on after its client has left, so the connection limit does not bound it.
-    var prefixRequests = FairShares(countMax: 256)
+    var prefixRequests = Pool(.prefixRequests, capacity: 256)
     /// The requests about many groups that this shard has asked for, or serves.
     var gatherings = 0
     /// Answers to each shard that found its mailbox full.

@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Pools
 
 /// The messages between shards. Each begins with its kind; the rest is plain data, written in
 /// place in the mailbox.
@@ -53,6 +54,7 @@ enum Message {
         var table: TableNumber
         var hash: UInt64
         var ticket: UInt64
+        var payer: Payer
         var ttlMs: Int64
         var keyCount: UInt32
         /// -1: the request has no such field.
@@ -71,6 +73,7 @@ enum Message {
         var table: TableNumber
         var hash: UInt64
         var ticket: UInt64
+        var payer: Payer
         var asker: Asker
     }
 
@@ -107,6 +110,7 @@ enum Message {
         var table: TableNumber
         var withRecords: Bool
         var asker: Asker
+        var payer: Payer
         var prefixCount: UInt32
         var afterCount: UInt32
     }

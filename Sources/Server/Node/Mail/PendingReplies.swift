@@ -125,6 +125,8 @@ import Wire
     /// The slots in use.
     var count: Int { untouched - freeCount }
 
+    var isShort: Bool { count > Self.capacity - Self.capacity / 8 }
+
     var hasFree: Bool { freeCount > 0 || untouched < Self.capacity }
 
     /// Whether a request that may need slots can begin.
@@ -159,7 +161,7 @@ import Wire
         let entry = unsafe places + Int(place)
         if unsafe entry.pointee.isCounted {
             unsafe entry.pointee.isCounted = false
-            clientMemory.release(ReplyMemory.inlineBytesMax)
+            clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
         }
         if let parts = unsafe entry.pointee.parts {
             unsafe parts.deinitialize(count: 1)

@@ -1,4 +1,5 @@
 import Monitoring
+import Pools
 import Storage
 import Buffers
 import Cluster
@@ -65,11 +66,12 @@ extension Shard {
         let message = UnsafeMutableRawBufferPointer.allocate(
             byteCount: messageBytes(work), alignment: 8)
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
-        clientMemory.hold(message.count)
+        let payer = Payer(work.asker)
+        clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key, in: work.table)
         awaitCluster(line, .lease(group: group))
         asLeader(group) { shard, refusal in
-            shard.clientMemory.release(message.count)
+            shard.clientMemory.give(message.count, from: payer)
             guard let refusal else { return unsafe shard.release(message, to: target) }
             unsafe shard.refuseWork(
                 UnsafeRawBufferPointer(message), from: shard.number, with: .refused(refusal))
@@ -89,9 +91,10 @@ extension Shard {
     ) {
         let valueInline = unsafe work.value.count <= ReplyMemory.inlineBytesMax
         let ifMatchCount = unsafe work.ifMatch.map { $0.count } ?? -1
+        let payer = work.asker.isSignedIn ? Payer(work.asker) : replyMemory.payer
         var memory: UnsafeMutableRawPointer? = nil
         if !valueInline {
-            unsafe clientMemory.hold(work.value.count)
+            unsafe clientMemory.hold(work.value.count, for: payer)
             let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
                 byteCount: work.value.count, alignment: 8)
             unsafe copy.copyMemory(from: work.value)
@@ -102,7 +105,7 @@ extension Shard {
                 work: work.kind, form: work.form, contentType: work.contentType,
                 needsSync: work.needsSync, isHead: work.isHead, argument: work.argument.kind,
                 asker: work.asker, table: work.table, hash: work.hash, ticket: ticket,
-                ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
+                payer: payer, ttlMs: work.ttlMs, keyCount: UInt32(work.key.count),
                 ifMatchCount: Int32(ifMatchCount), argumentCount: UInt32(work.argument.bytes.count),
                 valueCount: UInt32(work.value.count), valueMemory: memory),
             as: Message.Work.self)
@@ -238,7 +241,9 @@ extension Shard {
         let head = Self.head(of: Outcome(status: status, body: .none), ticket: ticket)
         let isLong = body.count > ReplyMemory.inlineBytesMax
         let long =
-            isLong ? SharedBytes.make(body.count, countedIn: clientMemory, body.write) : nil
+            isLong
+            ? SharedBytes.make(
+                body.count, countedIn: clientMemory, for: payer(of: ticket), body.write) : nil
         guard isLong == (long != nil) else {
             replyMemory.callForRoom()
             let outcome = Outcome.error(.serviceUnavailable, Outcome.tooMuchHeld)
@@ -409,6 +414,7 @@ extension Shard {
 
     private mutating func runMailedWork(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let head = unsafe message.load(as: Message.Work.self)
+        replyMemory.payer = head.payer
         var at = MemoryLayout<Message.Work>.size
         func take(_ count: Int) -> UnsafeRawBufferPointer {
             defer { at += count }
@@ -442,7 +448,7 @@ extension Shard {
     private func freeValue(of head: Message.Work) {
         if let memory = unsafe head.valueMemory {
             unsafe memory.deallocate()
-            clientMemory.release(Int(head.valueCount))
+            clientMemory.give(Int(head.valueCount), from: head.payer)
         }
     }
 

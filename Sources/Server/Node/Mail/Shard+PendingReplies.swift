@@ -1,5 +1,6 @@
 import Buffers
 import HTTPAPI
+import Pools
 import Wire
 
 /// Keeps pipelined replies in order when some of them come from other threads.
@@ -48,13 +49,20 @@ extension Shard {
         return index == Connection.noBlock ? nil : transport.line(index)
     }
 
+    /// Who pays for a pending reply.
+    mutating func payer(of ticket: UInt64) -> Payer {
+        guard let line = line(of: ticket) else { return replyMemory.payer }
+        return payer(of: line)
+    }
+
     /// Whether a connection may have one more request in flight on other shards. The client might
     /// never read the replies, so a long pipeline is charged to client memory in advance.
     @inline(__always)
     mutating func mayAwaitMore(_ line: Line) -> Bool {
         let count = line.pendingCount
         return count < ShardSettings.uncountedAnswers
-            || (count < settings.pipelineDepthMax && clientMemory.hasRoom(0))
+            || (count < settings.pipelineDepthMax
+                && clientMemory.hasRoom(2 * clientMemory.reserveBytes))
     }
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
@@ -208,7 +216,7 @@ extension Shard {
     private mutating func appendPlace(_ line: Line, _ shape: ReplyShape) -> UInt32 {
         let place = mail.pending.take(for: line.number, shape)
         if line.pendingCount >= ShardSettings.uncountedAnswers {
-            clientMemory.hold(ReplyMemory.inlineBytesMax)
+            clientMemory.holdBuffer(ReplyMemory.inlineBytesMax)
             unsafe mail.pending.places[Int(place)].isCounted = true
         }
         if line.lastPending == PendingReplies.none {

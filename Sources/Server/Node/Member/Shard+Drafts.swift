@@ -1,3 +1,4 @@
+import Pools
 import Replication
 import Storage
 import Buffers
@@ -20,8 +21,8 @@ extension Shard {
     // MARK: Waiting
 
     /// Hands a request to the shard of its keys, behind the connection's earlier requests.
-    mutating func propose(_ request: StrongRequest, bytes: Int, on target: Int) {
-        request.held = HeldBytes(countedIn: clientMemory)
+    mutating func propose(_ request: StrongRequest, bytes: Int, for payer: Payer, on target: Int) {
+        request.held = HeldBytes(countedIn: clientMemory, for: payer)
         _ = request.held?.grow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }
         let message = unsafe Message.Strong(request: .passRetained(request))

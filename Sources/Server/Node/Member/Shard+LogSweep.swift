@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Pools
 import Replication
 import Storage
 
@@ -98,7 +99,7 @@ extension Shard {
                         _ = shard.store.trim(for: chore)
                         return { _ in }
                     }, fail: { _, _ in })
-                propose(request, bytes: chore.head.key.count, on: number)
+                propose(request, bytes: chore.head.key.count, for: .backend, on: number)
             } else if chore.trims {
                 isDone = store.trim(for: chore)
             }

@@ -1,4 +1,5 @@
 import HTTPAPI
+import Pools
 import Replication
 import Storage
 import Buffers
@@ -71,7 +72,7 @@ extension Shard {
             work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key)
             shard.propose(work, ticket: ticket)
         })
-        propose(request, bytes: kept.byteCount, on: number)
+        propose(request, bytes: kept.byteCount, for: Payer(work.asker), on: number)
         return true
     }
 
@@ -84,7 +85,8 @@ extension Shard {
             run: { $0.draft(kept, for: asker, ticket: ticket) },
             fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
         propose(
-            request, bytes: kept.byteCount, on: unsafe store.shard(of: work.key, in: work.table))
+            request, bytes: kept.byteCount, for: Payer(work.asker),
+            on: unsafe store.shard(of: work.key, in: work.table))
     }
 
     private mutating func draft(

@@ -16,9 +16,6 @@ import Synchronization
         var pendingSync: UInt64 = 0
     }
 
-    /// deploy/alerts.yaml has the same bound.
-    private static let connectionsPercentMax = 90
-
     private let state: UnsafeMutablePointer<NodeState>
     private let durability: Durability
     private let exchange: ClusterExchange
@@ -53,11 +50,6 @@ import Synchronization
             if reason != nil { problems.checkSoon() }
             for shard in seen.indices { check(shard, &seen[shard]) }
             checkPools()
-
-            let sockets = unsafe state.pointee.sockets
-            let areFew = sockets.count * 100 > sockets.countMax * Self.connectionsPercentMax
-            problems.set(
-                .fewConnections, areFew ? "The node is close to its connection limit." : nil)
         }
     }
 

@@ -3,6 +3,7 @@ import HTTPAPI
 import HookDelivery
 import Monitoring
 import Outbox
+import Pools
 import Replication
 import Storage
 import Keyspace
@@ -17,7 +18,7 @@ extension Shard {
             state.pointee.facts, state.pointee.metrics, state.pointee.checks.memory.withLock { $0 },
             &store)
         snapshot.isDraining = acceptsNoMoreRequests
-        snapshot.bodyBytes = unsafe state.pointee.bodyBytes.load(ordering: .relaxed)
+        snapshot.bodyBytes = unsafe state.pointee.bodies.withLock { $0.count }
         snapshot.bodyBytesMax = settings.bodyBudgetBytes
         snapshot.blockPoolBytes = settings.blockPoolBytes
         snapshot.connectionsMax = settings.connectionsMax

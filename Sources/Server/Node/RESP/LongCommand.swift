@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Machine
 import Monitoring
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -228,6 +229,7 @@ extension Shard {
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
+        replyMemory.payer = Payer(unsafe long.pointee.head.context.asker)
         let head = unsafe long.pointee.head
         let start = Clock.ticks()
         defer { charge(head.context.asker, since: start, for: head.facts.command) }
@@ -386,7 +388,7 @@ extension Shard {
     private mutating func countGathered(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
         let more = unsafe long.pointee.gathered.usedBytes - (long.pointee.held?.count ?? 0)
         guard more > Self.uncountedBytesMax else { return true }
-        let held = unsafe long.pointee.held ?? HeldBytes(countedIn: clientMemory)
+        let held = unsafe long.pointee.held ?? memory(for: long.pointee.head.context.asker)
         unsafe long.pointee.held = held
         replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
@@ -402,7 +404,9 @@ extension Shard {
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
         let head = unsafe long.pointee.head
-        if unsafe head.memory != nil { clientMemory.release(Int(head.packedBytes)) }
+        if unsafe head.memory != nil {
+            clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
+        }
         unsafe long.deinitialize(count: 1)
         unsafe long.deallocate()
         if lock != 0 { releaseLocks(lock) }

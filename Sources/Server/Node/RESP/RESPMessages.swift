@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -71,8 +72,7 @@ extension Shard {
             unsafe resp.pointee.out.error(Self.busy)
             return true
         }
-        if !isInline, !self.clientMemory.hasRoom(packed) {
-            replyMemory.callForRoom()
+        if !isInline, !replyMemory.admits(packed) {
             unsafe resp.pointee.out.error(RedisError.outOfRoom)
             return true
         }
@@ -107,7 +107,7 @@ extension Shard {
         if isInline {
             unsafe words.pack(to: place + headBytes)
         } else {
-            clientMemory.hold(packed)
+            clientMemory.hold(packed, for: Payer(context.asker))
             unsafe memory = .allocate(byteCount: packed, alignment: 8)
             unsafe words.pack(to: memory.unsafelyUnwrapped)
         }
@@ -133,6 +133,7 @@ extension Shard {
         _ message: UnsafeRawBufferPointer, from shard: Int, isFollower: Bool = false
     ) {
         var head = unsafe message.load(as: Message.Command.self)
+        replyMemory.payer = Payer(head.context.asker)
         let packed =
             unsafe head.memory.map { UnsafeRawPointer($0) }
             ?? message.baseAddress.unsafelyUnwrapped + MemoryLayout<Message.Command>.stride
@@ -149,8 +150,7 @@ extension Shard {
                 return refuseToWait(head, from: shard, RedisError.noPermission)
             }
             if hasOverdueScript { return refuseToWait(head, from: shard, Self.busyScript) }
-            guard clientMemory.hasRoom(message.count) else {
-                replyMemory.callForRoom()
+            guard replyMemory.admits(message.count) else {
                 return refuseToWait(head, from: shard, RedisError.outOfRoom)
             }
             let lockSet = lockSet(head.facts, words, head.context)
@@ -215,7 +215,7 @@ extension Shard {
         guard let memory = unsafe head.memory else { return }
         turn.isClockDue = true
         unsafe memory.deallocate()
-        clientMemory.release(Int(head.packedBytes))
+        clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
     }
 
     /// Refuses a command that would have to wait for a lock, or to take one.

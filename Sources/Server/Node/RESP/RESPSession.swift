@@ -4,6 +4,7 @@ import Glibc
 import Cluster
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Wire
 
@@ -117,7 +118,7 @@ import Wire
     var arguments = RESPArguments()
     /// Set if there was no memory for the command. Its bytes are then only counted.
     var skipper: RESPSkipper? = nil
-    var payer: MemoryPayer? = nil
+    var payer = Payer.backend
 
     init(capacity: Int) {
         self.capacity = capacity

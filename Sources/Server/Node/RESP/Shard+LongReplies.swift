@@ -70,6 +70,7 @@ extension Shard {
         var from = 0
         if count > max(first, RESPWriter.keptBytesMax) {
             // The writer has counted the text already. A copy would need as much memory again.
+            guard isNeeded || replyMemory.admits(0) else { return false }
             let taken = unsafe out.takeBuffer(keeping: first)
             text = unsafe SharedBytes(taking: taken.0, countedIn: clientMemory)
             inserts = unsafe taken.1

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -56,6 +57,9 @@ extension Shard {
     /// Sets a client's request limits, and which clients may redirect notifications to it. Both
     /// depend on the user that has logged in.
     mutating func applyLogin(_ line: Line, _ session: inout RESPSession) {
+        let fd = transport.fd(of: line)
+        setPayer(Payer(session.context.asker, network: PeerAddress.of(fd).network), of: line)
+        replyMemory.payer = payer(of: line)
         let (id, user) = (session.id, session.context.asker.principal)
         let place =
             session.isServed ? ClientPlace(shard: number, line: line.number, user: user) : nil
@@ -185,7 +189,7 @@ extension Shard {
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
-            if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(ofRedis: line) }
+            if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: line) }
             guard reserveBody(more, for: arriving.payer) else {
                 unsafe refuseArriving(line, session, arriving)
                 return unsafe skipArriving(line, session, bytes, count)
@@ -229,8 +233,7 @@ extension Shard {
 
     /// An empty reservation in the share of the connection's user or address.
     mutating func memory(forRedis line: Line) -> HeldBytes {
-        let payer = payer(ofRedis: line)
-        return HeldBytes(countedIn: clientMemory, for: payer?.number)
+        HeldBytes(countedIn: clientMemory, keptBy: payer(of: line))
     }
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.

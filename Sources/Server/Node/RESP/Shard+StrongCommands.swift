@@ -179,7 +179,7 @@ extension Shard {
             fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
         let target = unsafe Slot.shard(
             ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
-        propose(request, bytes: queue.bytes, on: target)
+        propose(request, bytes: queue.bytes, for: payer(of: line), on: target)
         return .isAnswered
     }
 

@@ -4,6 +4,7 @@ import HookDelivery
 import Machine
 import Monitoring
 import Outbox
+import Pools
 import Pusher
 import RedisCommands
 import Storage
@@ -30,14 +31,16 @@ import Synchronization
     let listens = Atomic<Bool>(true)
     /// Sockets within `--max-connections`, and HTTP/2 streams within `--client-memory`. Refused
     /// ones are counted by their shards.
-    let sockets: ConnectionLimit
-    let http2Streams: ConnectionLimit
+    let sockets: Guarded<ConnectionLimit>
+    let http2Streams: Guarded<ConnectionLimit>
+    let http2StreamsMax: Int
+    let sessions: Guarded<ConnectionLimit>
     let sessionMemory: SessionMemory
-    /// The client memory that is used by request bodies which are still arriving.
-    let bodyBytes = Atomic<Int>(0)
     let clientMemory: ClientMemory
-    /// Each `MemoryPayer`'s part of those bodies.
-    let bodyShares: Guarded<FairShares>
+    /// The client memory that is used by request bodies which are still arriving.
+    let bodies: Guarded<Pool>
+    /// The shards were woken for so many of `PoolCounters.allClaims`.
+    let announcedClaims = Atomic<UInt64>(0)
     /// Whether the operator was warned of an untrusted proxy.
     let hasWarnedOfProxy = Atomic<Bool>(false)
     /// Whether the operator was warned that the kernel does not name the user of a client.
@@ -120,12 +123,16 @@ import Synchronization
         checks = NodeChecks(limitBytes: limitBytes)
         unsafe loaded = .allocate(capacity: shardCount)
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
-        bodyShares = Guarded(FairShares(countMax: min(bodyBytesMax, clientBytesMax)))
+        bodies = Guarded(Pool(.requestBodies, capacity: min(bodyBytesMax, clientBytesMax)))
         let sessionMemory = SessionMemory(machineBytes: Memory.available())
         self.sessionMemory = sessionMemory
-        sockets = ConnectionLimit(countMax: socketsMax, reserveBasis: sessionMemory.reserveBasis)
-        http2Streams = ConnectionLimit(
-            countMax: min(clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax))
+        sessions = Guarded(
+            ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
+        sockets = Guarded(ConnectionLimit(.connections, capacity: socketsMax))
+        let streamsMax = min(
+            clientBytesMax / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax)
+        http2StreamsMax = streamsMax
+        http2Streams = Guarded(ConnectionLimit(.http2Streams, capacity: streamsMax))
     }
 
     /// Moves every shard to the next stage of the shutdown.
@@ -164,9 +171,11 @@ import Synchronization
 }
 
 extension NodeState {
-    func releaseBody(_ bytes: Int, of payer: MemoryPayer?) {
-        if bytes > 0, let payer { bodyShares.withLock { $0.give(bytes, from: payer.number) } }
-        bodyBytes.subtract(bytes, ordering: .relaxed)
-        clientMemory.release(bytes)
+    var socketCount: Int { sockets.withLock { $0.all.count } }
+
+    func releaseBody(_ bytes: Int, of payer: Payer) {
+        guard bytes > 0 else { return }
+        bodies.withLock { $0.give(bytes, from: payer) }
+        clientMemory.give(bytes, from: payer)
     }
 }

@@ -25,6 +25,7 @@ extension Shard {
             if let used = unsafe beginSession(line, raw) { return used }
         }
         if turn.isRestricted, mustWaitAfterSlowTurn(line) { return 0 }
+        replyMemory.payer = payer(of: line)
         var used = 0
         while used < count, mayServe(line) {
             if line.turnRequests <= 0 || line.turnBytes <= 0 {

@@ -5,6 +5,7 @@ import HookDelivery
 import Keyspace
 import Machine
 import Monitoring
+import Pools
 import RedisCommands
 import Replication
 import Storage
@@ -154,6 +155,7 @@ import Wire
             readMailboxes()
             takeCheckedSignatures()
             resumeRunnable()
+            replyMemory.payer = .backend
             resumePostponed()
             if mail.timersDueMs <= turn.nowMs { runTimers() }
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
@@ -258,7 +260,10 @@ import Wire
                 if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
             }
         }
-        if transport.pool.isExhausted || replyMemory.isWanted { closeMostStalled() }
+        if transport.claims.arePending { settleClaims() }
+        if transport.pool.isExhausted || replyMemory.isWanted || mail.pending.isShort {
+            closeMostStalled()
+        }
     }
 
     /// Applies table settings that an admin has changed. Also called before messages of another
@@ -314,12 +319,12 @@ import Wire
     private mutating func giveMemoryBack() {
         let frameBytes = live.subscribers.frames.bytesInUse
         if frameBytes != live.subscribers.countedFrameBytes {
-            clientMemory.hold(frameBytes - live.subscribers.countedFrameBytes)
+            clientMemory.holdBuffer(frameBytes - live.subscribers.countedFrameBytes)
             live.subscribers.countedFrameBytes = frameBytes
         }
         let storeBytes = store.events.interest.lingeringBytes &+ store.hooked.bytes
         if storeBytes != live.countedStoreBytes {
-            clientMemory.hold(storeBytes - live.countedStoreBytes)
+            clientMemory.holdBuffer(storeBytes - live.countedStoreBytes)
             live.countedStoreBytes = storeBytes
         }
         if !replyMemory.texts.isEmpty, turn.nowMs >= replyMemory.texts.dueMs {

@@ -87,7 +87,7 @@ final class Flow {
     func post(message bytes: [UInt8], tag: UInt8) {
         guard isOpen else { return }
         unconsumed += bytes.count
-        table.memory.hold(bytes.count)
+        table.memory.holdBuffer(bytes.count)
         var rest = bytes[...]
         while rest.count > Self.pieceBytesMax {
             post(.piece, Array(rest.prefix(Self.pieceBytesMax)))
@@ -105,7 +105,7 @@ final class Flow {
         case .credit:
             let (hadRoom, count) = (hasRoom, min(unconsumed, Int(packet.value)))
             unconsumed -= count
-            table.memory.release(count)
+            table.memory.releaseBuffer(count)
             return hasRoom && !hadRoom ? .room : nil
         case .piece:
             guard arriving.count < Self.messageBytesMax else {
@@ -113,10 +113,10 @@ final class Flow {
                 return .ended(.broken)
             }
             arriving += packet.bytes
-            table.memory.hold(packet.bytes.count)
+            table.memory.holdBuffer(packet.bytes.count)
             return nil
         case .message:
-            table.memory.release(arriving.count)
+            table.memory.releaseBuffer(arriving.count)
             var bytes = packet.bytes
             if !arriving.isEmpty {
                 arriving += bytes
@@ -137,7 +137,7 @@ final class Flow {
         guard isOpen else { return }
         isOpen = false
         handler = { _, _, _ in }
-        table.memory.release(heldBytes)
+        table.memory.releaseBuffer(heldBytes)
         (unconsumed, arriving) = (0, [])
         table.open[name] = nil
     }

@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -11,6 +12,7 @@ final class Passing {
         let bytes: [UInt8]
         let ticket: UInt64
         /// The owner whose quota the reply may show.
+        let payer: Payer
         let quotaOwner: UInt32
         let isWrite: Bool
     }
@@ -87,8 +89,8 @@ extension Shard {
         let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
         let request = Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
-            quotaOwner: work.asker.principal.rawValue, isWrite: isWrite)
-        clientMemory.hold(request.bytes.count)
+            payer: Payer(work.asker), quotaOwner: work.asker.principal.rawValue, isWrite: isWrite)
+        clientMemory.hold(request.bytes.count, for: request.payer)
         let known = peers.passing.keys[name]
         let key = known ?? Passing.Key()
         key.queue.add(request, isWrite: isWrite, at: turn.nowMs)
@@ -172,7 +174,7 @@ extension Shard {
             close(flow)
             peers.passing.keys[name] = nil
         }
-        clientMemory.release(request.bytes.count)
+        clientMemory.give(request.bytes.count, from: request.payer)
         let (token, answer) = (from.takeStamp(), takeAnswer(&from))
         // A client that does not read must not pile up long answers.
         guard request.isWrite && !answer.isRefusal || mayPropose(bytes: answer.body.count) else {
@@ -195,7 +197,7 @@ extension Shard {
     }
 
     private mutating func fail(_ request: Passing.Request, _ failure: Retry.Verdict) {
-        clientMemory.release(request.bytes.count)
+        clientMemory.give(request.bytes.count, from: request.payer)
         refuse(request.ticket, failure == .noReplica ? Self.noReplica : Self.replicaIsSilent)
     }
 

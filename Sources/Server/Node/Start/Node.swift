@@ -94,7 +94,7 @@ import Synchronization
         report = ShardReport(expecting: shardCount)
         parts = unsafe ShardStart(
             settings: settings, limits: limits, state: state, choice: setup.choice,
-            slotCount: setup.connectionsMax + state.pointee.http2Streams.countMax
+            slotCount: setup.connectionsMax + state.pointee.http2StreamsMax
                 + settings.refusalsMax, healthBody: setup.healthBody(), log: log,
             keyspace: keyspace, registry: registry, owners: owners,
             contentTypes: ContentTypes(seed: keyspace.seed), usage: usage, accounts: accounts,
@@ -231,7 +231,7 @@ import Synchronization
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
             if now < end, signal == nil { continue }
-            let left = unsafe state.pointee.sockets.count
+            let left = unsafe state.pointee.socketCount
             log.warn("drain cut short", ("connections", left))
             break
         }

@@ -305,7 +305,7 @@ extension Shard {
                 grant(next.lockSet, next.asker, next.ticket)
                 continue
             }
-            clientMemory.release(message.count)
+            clientMemory.releaseBuffer(message.count)
             transactions.passesLocks = true
             unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
             transactions.passesLocks = false
@@ -364,7 +364,7 @@ extension Shard {
         let copy = UnsafeMutableRawBufferPointer.allocate(
             byteCount: message.count, alignment: 8)
         unsafe copy.copyMemory(from: message)
-        clientMemory.hold(message.count)
+        clientMemory.holdBuffer(message.count)
         unsafe transactions.locks.wait(
             KeyLocks.Waiting(
                 lockSet: lockSet, transaction: 0, asker: shard, ticket: 0, message: copy))

@@ -17,7 +17,7 @@ import Wire
     private let endsReply: Bool
     /// The chunk that is being sent.
     private(set) var chunk: UnsafeMutablePointer<UInt8>? = nil
-    private var chunkBytes = 0
+    private(set) var chunkBytes = 0
 
     init(_ range: Range<Int>, of reply: CodedReply, endsReply: Bool) {
         unsafe self.reply = Unmanaged.passRetained(reply).toOpaque()
@@ -43,7 +43,7 @@ import Wire
 
         let framingBytesMax = 32
         chunkBytes = piece.count + framingBytesMax
-        clientMemory.hold(chunkBytes)
+        clientMemory.holdBuffer(chunkBytes)
         let room = UnsafeMutablePointer<UInt8>.allocate(capacity: chunkBytes)
         unsafe chunk = unsafe room
         var writer = unsafe ByteWriter(room, capacity: chunkBytes)
@@ -63,7 +63,7 @@ import Wire
         guard let memory = unsafe chunk else { return }
         unsafe memory.deallocate()
         unsafe chunk = nil
-        clientMemory.release(chunkBytes)
+        clientMemory.releaseBuffer(chunkBytes)
     }
 }
 

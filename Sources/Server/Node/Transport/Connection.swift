@@ -1,4 +1,5 @@
 internal import HTTP2
+import Pools
 internal import Wire
 
 /// One client of a shard: a slot of plain data in a slab, named by its index.
@@ -93,6 +94,8 @@ internal import Wire
         static let hasWrite = Flags(rawValue: 1 << 26)
         /// Input waits, and the connection stays open, until work on a file goes on.
         static let awaitsFile = Flags(rawValue: 1 << 27)
+        /// The next request may say who pays for the connection.
+        static let needsPayer = Flags(rawValue: 1 << 28)
         /// Accepted by the listener of `--operations`.
         static let operations = Flags(rawValue: 1 << 29)
         /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
@@ -205,5 +208,5 @@ internal import Wire
     /// `receivedCount` at the last check for slow clients.
     var receivedBefore: Int
     /// Whose share of the body budget pays. It is looked up when the first bytes are counted.
-    var payer: MemoryPayer?
+    var payer: Payer
 }

@@ -12,7 +12,7 @@ import Wire
 extension Shard {
     /// False: there is no memory for the session.
     mutating func beginHTTP2(_ line: Line) -> Bool {
-        guard mayBeginSession(line) else { return false }
+        guard mayBeginSession(line, bytes: MemoryCheck.Allowance.http2Session) else { return false }
         var limits = settings.http2
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
@@ -33,12 +33,10 @@ extension Shard {
             if more < 0 { known?.shrink(by: -more) }
             return true
         }
-        let peer = PeerAddress.of(transport.fd(of: line))
-        let payer = isTrustedProxy(peer) ? nil : peer.network
-        let held = known ?? HeldBytes(countedIn: clientMemory, for: payer)
+        let held = known ?? HeldBytes(countedIn: clientMemory, keptBy: payer(of: line))
         transport.carrierMemory[line.number] = held
         // An ordinary head that arrives in two pieces ends no connection.
-        return held.grow(by: more, isNeeded: true, mayTakeRest: true)
+        return held.grow(by: more, isNeeded: true, isIndivisible: true)
             || bytes <= settings.http2.headBytesMax + 4096
     }
 

@@ -81,9 +81,7 @@ extension Shard {
         // A refused connection does not count. Otherwise clients that reconnect again and again
         // would keep everybody out, even once there is room.
         let hasSocket = carrier == nil && fd >= 0
-        let isOver =
-            carrier?.flags.contains(.refused) == true
-            || !countConnection(line, on: fd, isStream: !hasSocket)
+        let isOver = !countConnection(line, on: fd, carrier: carrier)
         if isOver, transport.refusedCount >= settings.refusalsMax {
             transport.giveSlot(line)
             return turnAway()
@@ -91,7 +89,7 @@ extension Shard {
         if hasSocket { transport.openCount += 1 }
         // The slot may still be in a queue from its previous connection, so those flags are kept.
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
-        line.open(listed)
+        line.open(fd < 0 ? listed : listed.union(.needsPayer))
         line.state = .open
         line.deadlineMs = turn.nowMs + settings.idleTimeoutMs
         if isOver {

@@ -153,10 +153,8 @@ extension Shard {
             unsafe base.update(from: base + Int(input.start), count: input.count)
         } else {
             let capacity = max(needed, 2 * Int(input.capacity))
-            guard reserveInput(capacity) else {
-                replyMemory.callForRoom()
-                return false
-            }
+            guard admitsInput(capacity, for: payer(of: line)) else { return false }
+            clientMemory.holdBuffer(capacity)
             let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
             if let base = unsafe input.base {
                 unsafe larger.update(from: base + Int(input.start), count: input.count)
@@ -194,7 +192,7 @@ extension Shard {
         if input.block != Connection.noBlock {
             releaseInputBlock(input.block)
         } else {
-            clientMemory.release(Int(input.capacity))
+            clientMemory.releaseBuffer(Int(input.capacity))
             unsafe base.deallocate()
         }
         line.input = Input()

@@ -16,6 +16,11 @@ import Wire
     var elements = ElementsText()
     /// Set if the part is compressed.
     var coded: CodedPart? = nil
+
+    /// The memory for the text that is being sent.
+    var ownBytes: Int {
+        (coded?.chunkBytes ?? 0) + (unsafe elements.window == nil ? 0 : ElementsText.windowBytes)
+    }
 }
 
 /// Replies that are too long for blocks.
@@ -106,8 +111,7 @@ extension Shard {
     mutating func hasRoom(forCopyOf bytes: Int) -> Bool {
         let freeBytes = (transport.pool.capacity - transport.pool.used) * BlockPool.blockBytes
         if bytes <= min(freeBytes, ReplyMemory.copiedBytesMax) { return true }
-        replyMemory.dropUnusedTexts(for: bytes)
-        return clientMemory.hasRoom(bytes)
+        return replyMemory.admits(bytes)
     }
 
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
@@ -115,6 +119,7 @@ extension Shard {
     mutating func appendCopy(
         _ line: Line, _ bytes: UnsafeRawBufferPointer, _ isNeeded: Bool
     ) -> Bool {
+        replyMemory.payer = payer(of: line)
         let isHeld = replyMemory.reserve(bytes.count)
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
@@ -212,7 +217,7 @@ extension Outcome {
 /// Elements of a list that are converted to RESP while the client reads them. So a long list costs
 /// one copy and no more: the whole text never exists at once, and no turn has to write it.
 @safe struct ElementsText: BitwiseCopyable {
-    private static let windowBytes = 64 * 1024
+    static let windowBytes = 64 * 1024
 
     /// The text that is being sent.
     private(set) var window: UnsafeMutablePointer<UInt8>? = nil
@@ -235,7 +240,7 @@ extension Outcome {
         from elements: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory
     ) -> Int {
         if unsafe window == nil {
-            clientMemory.hold(Self.windowBytes)
+            clientMemory.holdBuffer(Self.windowBytes)
             unsafe window = .allocate(capacity: Self.windowBytes)
         }
         let list = unsafe ListForm(elements: elements)
@@ -264,6 +269,6 @@ extension Outcome {
         guard let memory = unsafe window else { return }
         unsafe memory.deallocate()
         unsafe window = nil
-        clientMemory.release(Self.windowBytes)
+        clientMemory.releaseBuffer(Self.windowBytes)
     }
 }

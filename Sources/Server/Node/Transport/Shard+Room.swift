@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import Keyspace
 import Machine
+import Pools
 import RedisCommands
 import Storage
 import Synchronization
@@ -9,8 +10,8 @@ import Synchronization
 /// Handles the exhaustion of client memory.
 ///
 /// A request for a long value waits a few seconds and is then refused with 503. A stream waits for
-/// its first record until its client leaves. Meanwhile connections with long replies that have stopped reading
-/// are closed, the one that has been stuck the longest first.
+/// its first record until its client leaves. Nobody waits behind another payer who has no room.
+/// Meanwhile connections with long replies that have stopped reading are closed.
 extension Shard {
     var clientMemory: ClientMemory { unsafe state.pointee.clientMemory }
 
@@ -19,10 +20,16 @@ extension Shard {
         nonmutating unsafeMutableAddress { unsafe store.replyMemoryPlace }
     }
 
+    /// An empty reservation for a caller's work.
+    func memory(for asker: Asker) -> HeldBytes {
+        HeldBytes(countedIn: clientMemory, for: Payer(asker))
+    }
+
     /// A message about a key of this shard that can't be answered yet.
     @safe struct RoomWaiter {
         let message: UnsafeMutableRawBufferPointer
         let from: Int
+        let payer: Payer
         let sinceMs: UInt64
 
         /// The hash of the key, if the message is a write.
@@ -47,7 +54,8 @@ extension Shard {
         }
         transport.room.waiters.append(
             unsafe RoomWaiter(
-                message: copy, from: shard, sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
+                message: copy, from: shard, payer: replyMemory.payer,
+                sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
         if let key = transport.room.waiters.last?.writtenKey {
             transport.room.waitingWrites.insert(key)
         }
@@ -83,7 +91,8 @@ extension Shard {
         }
     }
 
-    /// Tries the waiting messages again, in order, until one finds no memory.
+    /// Tries each payer's waiting messages again, in order, until one finds no memory. Payers take
+    /// turns: those that were served move behind the others.
     mutating func resumeRoomWaiters() {
         guard turn.nowMs >= replyMemory.retryMs else { return }
         replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
@@ -94,16 +103,31 @@ extension Shard {
         refuseLateWork()
         let waiters = transport.room.waiters
         transport.room.waiters = []
-        var tried = 0
-        while tried < waiters.count, transport.room.waiters.isEmpty {
-            let waiter = waiters[tried]
-            tried += 1
+        var (served, stopped) = (Set<Payer>(), Set<Payer>())
+        var isTurnUsed = false
+        for waiter in waiters {
+            guard !isTurnUsed, !stopped.contains(waiter.payer) else {
+                transport.room.waiters.append(waiter)
+                continue
+            }
+            let before = transport.room.waiters.count
             transport.room.resumedSinceMs = waiter.sinceMs
             unsafe receive(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
             transport.room.resumedSinceMs = nil
             unsafe waiter.message.deallocate()
+            if transport.room.waiters.count == before {
+                served.insert(waiter.payer)
+            } else {
+                stopped.insert(waiter.payer)
+                isTurnUsed = replyMemory.hasMadeEnoughText()
+            }
         }
-        transport.room.waiters += waiters[tried...]
+        if !served.isEmpty, transport.room.ended.isEmpty {
+            let left = transport.room.waiters
+            transport.room.waiters =
+                left.filter { !served.contains($0.payer) }
+                + left.filter { served.contains($0.payer) }
+        }
         if !transport.room.waitingWrites.isEmpty {
             transport.room.waitingWrites = Set(transport.room.waiters.compactMap(\.writtenKey))
         }
@@ -121,91 +145,71 @@ extension Shard {
         guard !late.isEmpty else { return }
         transport.room.waiters.removeAll(where: isLate)
         for waiter in late {
-            if unsafe waiter.message.load(as: Message.Work.self).asker.mayAdminister {
-                Self.reportRefusedAdmin()
-            }
             unsafe refuseWork(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
             unsafe waiter.message.deallocate()
         }
     }
 
-    /// Reserves client memory for received bytes. They can't wait, so short input may exceed the
-    /// limit by a sixteenth. Otherwise clients that never read would make other clients lose their
-    /// connections.
-    mutating func reserveInput(_ bytes: Int) -> Bool {
-        if replyMemory.reserve(bytes) { return true }
-        let excess = clientMemory.bytesMax / 16
-        guard bytes <= 256 * 1024, clientMemory.hasRoom(bytes - excess) else {
-            return false
-        }
-        clientMemory.hold(bytes)
-        replyMemory.callForRoom()
-        return true
+    /// How far what can't wait may exceed client memory.
+    var excessBytesMax: Int { clientMemory.bytesMax / 16 }
+
+    /// Whether received bytes may be kept. They can't wait, so short input may exceed the limit.
+    /// Otherwise clients that never read would make other clients lose their connections.
+    mutating func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
+        replyMemory.payer = payer
+        return replyMemory.admits(bytes)
+            || bytes <= 256 * 1024 && clientMemory.hasRoom(bytes - excessBytesMax)
     }
 
-    /// Counts memory for a request that is still arriving. Such requests also have a bound of their
-    /// own, so that they leave memory for replies, and each payer has a share of that.
-    mutating func reserveBody(_ bytes: Int, for payer: MemoryPayer?) -> Bool {
-        guard let payer else {
-            if reserveBody(bytes) { return true }
-            Self.reportRefusedAdmin()
-            return false
-        }
+    /// Counts memory for a request that is still arriving. Such requests also have a pool of their
+    /// own, so that they leave memory for replies.
+    mutating func reserveBody(_ bytes: Int, for payer: Payer) -> Bool {
+        guard admitsInput(bytes, for: payer) else { return false }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
-        let oneBodyMax = 2 * (store.limits.valueBytesMax + 64 * 1024)
-        let shares = unsafe state.pointee.bodyShares
-        let isWithinShare = shares.withLock {
-            $0.take(bytes, for: payer.number, ignoresShare: $0.count + bytes <= oneBodyMax)
+        let oneBodyMax = min(2 * (store.limits.valueBytesMax + 64 * 1024), settings.bodyBudgetBytes)
+        let isTaken = unsafe state.pointee.bodies.withLock { bodies in
+            guard bodies.count + bytes <= oneBodyMax else { return bodies.take(bytes, for: payer) }
+            bodies.hold(bytes, for: payer)
+            return true
         }
-        guard isWithinShare else { return false }
-        if reserveBody(bytes) { return true }
-        shares.withLock { $0.give(bytes, from: payer.number) }
-        return false
+        if isTaken { clientMemory.hold(bytes, for: payer) }
+        return isTaken
     }
 
-    private mutating func reserveBody(_ bytes: Int) -> Bool {
-        let bodies = unsafe state.pointee.bodyBytes.add(bytes, ordering: .relaxed).newValue
-        let isWithinBound = bodies <= settings.bodyBudgetBytes
-        if isWithinBound, reserveInput(bytes) { return true }
-        unsafe state.pointee.bodyBytes.subtract(bytes, ordering: .relaxed)
-        // If only the limit for requests is reached, it does not help to close clients that don't
-        // read their replies.
-        if isWithinBound { replyMemory.callForRoom() }
-        return false
-    }
-
-    /// Only the admin's refusal is a problem: any other client can use up its own share.
-    private static func reportRefusedAdmin() {
-        problems.begin(
-            .clientMemoryFull,
-            "The admin was refused for lack of client memory in the last minute.",
-            forMs: Problem.recentMs)
-    }
-
-    /// Closes the connection that has been stuck the longest with a long reply, so that others can be
-    /// answered: at most one every few milliseconds.
+    /// Closes a connection that is stuck with a long reply, so that others can be answered: at most one
+    /// every few milliseconds. It is that of the payer with the most such connections.
     mutating func closeMostStalled() {
         guard turn.nowMs >= transport.stalledCheckMs else { return }
         transport.stalledCheckMs = turn.nowMs + Self.exhaustedRetryMs
+        let wantsMemory = replyMemory.isWanted
+        if wantsMemory { countBuffers() }
         replyMemory.answerCall()
+        makeRoomForReplies()
         let wantsBlocks = transport.pool.isExhausted
-        var worst: UInt32? = nil
+        guard wantsBlocks || wantsMemory else { return }
         // A connection that has accepted no bytes for a second is stuck; others are merely slow.
-        var earliest = turn.nowMs + ShardSettings.sendStallMs - 1_000
+        let latest = turn.nowMs + ShardSettings.sendStallMs - 1_000
+        let name: PoolName = wantsBlocks ? .replyBlocks : .clientMemory
+        var stuck: [Payer: [Line]] = [:]
         for number in transport.lineNumbers {
             let line = transport.line(number)
             guard line.state == .open,
                 line.deadlineMeaning == .send,
-                line.deadlineMs < earliest,
+                line.deadlineMs < latest,
                 // Skip a connection that waits for the node, not for its client.
                 !awaitsAnswer(line),
                 wantsBlocks ? line.blockCount > 0 : hasLongOutput(line)
             else { continue }
-            earliest = line.deadlineMs
-            worst = number
+            stuck[payer(of: line), default: []].append(line)
         }
-        guard let worst else { return }
-        let line = transport.line(worst)
+        // While one payer holds too much memory, no other loses for it.
+        if !wantsBlocks, let largest = clientMemory.largestAboveShare {
+            stuck = stuck.filter { $0.key == largest }
+        }
+        if stuck.count > 1 { stuck[.backend] = nil }
+        let lines = stuck.values.max { $0.count < $1.count }
+        guard let line = lines?.min(by: { $0.deadlineMs < $1.deadlineMs }) else { return }
+        name.counters.countRefusal(isUnfair: false)
         // An HTTP/2 client opens streams faster than they could be closed one by one.
         if wantsBlocks, let carrier = transport.carrier(of: line) {
             return close(greediestCarrier() ?? carrier)
@@ -249,14 +253,9 @@ extension Shard {
             }
             if !transport.room.waiters.isEmpty { due = min(due, replyMemory.retryMs) }
             if replyMemory.isWanted { due = min(due, transport.stalledCheckMs) }
+            if transport.claims.arePending { due = min(due, transport.claims.nextMs) }
             if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
             return due == .max ? nil : due
         }
-    }
-
-    mutating func payer(ofRedis line: Line) -> MemoryPayer? {
-        guard let session = unsafe line.resp else { return nil }
-        let (asker, fd) = (unsafe session.pointee.context.asker, transport.fd(of: line))
-        return MemoryPayer(asker, at: PeerAddress.of(fd))
     }
 }

@@ -23,7 +23,8 @@ extension Shard {
 
     /// The connection's next bytes are a handshake. False: there is no certificate, or no memory.
     mutating func addTLS(to line: Line, for purpose: TLSSession.Purpose) -> Bool {
-        guard let context = transport.certificates?.context, mayBeginSession(line),
+        guard let context = transport.certificates?.context,
+            mayBeginSession(line, bytes: MemoryCheck.Allowance.tlsSession),
             let session = TLSSession(context, for: purpose)
         else { return false }
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)

@@ -27,11 +27,9 @@ import Synchronization
     var openCount = 0
     /// Connections over `--max-connections`, which stay open until they get their error reply.
     var refusedCount = 0
-    /// The lines that are in a reserve of their `ConnectionLimit`.
-    var reserved: [UInt32: ConnectionLimit.Reserved] = [:]
-
-    /// The last check closed listeners for their memory, which the next one returns to the kernel.
-    var hasClosedSessions = false
+    /// One for each slot that was ever taken.
+    var bills: [Bill] = []
+    var claims = PoolClaims()
 
     var pool: BlockPool
     /// Memory for long replies.

@@ -37,7 +37,7 @@ extension Shard {
         _ request: SocketRequest
     ) {
         let network = unsafe session.pointee.address.network
-        guard let table = unsafe awaitedTable(request.table, from: network) else {
+        guard let table = unsafe awaitedTable(request.table, for: payer(of: line)) else {
             return unsafe sendError(
                 line, id: request.id, .insufficientStorage, .tooManyTables)
         }

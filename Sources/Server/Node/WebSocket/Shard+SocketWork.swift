@@ -4,6 +4,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Pools
 import Storage
 import Wire
 
@@ -224,6 +225,7 @@ extension Shard {
             credential.asker = credential.asker.adding(.ownerless)
         }
         unsafe session.pointee.credential = credential
+        setPayer(Payer(credential.asker), of: line)
         if case .events(let number) = line.stream {
             let stream = unsafe live.subscribers.slots.place(number)
             unsafe stream.pointee.credential = credential

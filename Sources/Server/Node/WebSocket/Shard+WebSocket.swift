@@ -5,7 +5,9 @@ import Identity
 import Keyspace
 import Machine
 import Monitoring
+import Pools
 import Pusher
+import Storage
 import Wire
 
 /// A connection's life as a WebSocket: opened by a request, kept alive by pings, ended by a Close
@@ -68,7 +70,7 @@ extension Shard {
             return false
         }
         let address = client(of: request, on: line)
-        guard mayListen(line, from: address.network) else {
+        guard mayListen(line, as: Payer(credential.asker, network: address.network)) else {
             replyFull(line, shape)
             return false
         }
@@ -234,11 +236,7 @@ extension Shard {
         let needed = unsafe session.pointee.messageCount + payload.count
         if needed > before {
             let capacity = max(needed, 2 * before, WebSocketSession.messageBytesFirst)
-            if before == 0 {
-                let address = unsafe session.pointee.address
-                unsafe session.pointee.payer = MemoryPayer(
-                    session.pointee.credential.asker, at: address)
-            }
+            if before == 0 { unsafe session.pointee.payer = payer(of: line) }
             if unsafe !reserveBody(capacity - before, for: session.pointee.payer) {
                 unsafe fail(
                     line, session, .tryAgainLater, "Too much data is arriving at the same time")

@@ -3,6 +3,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Pools
 import Wire
 
 /// The state of a connection that has changed from HTTP to WebSocket: a few hundred bytes, and the
@@ -43,7 +44,7 @@ import Wire
     var message: UnsafeMutablePointer<UInt8>? = nil
     var messageCount = 0
     var messageCapacity = 0
-    var payer: MemoryPayer? = nil
+    var payer = Payer.backend
     /// A page of keys that is being collected; the next operation waits for it.
     var listing: UnsafeMutablePointer<Listing>? = nil
 

@@ -1,6 +1,7 @@
 import Buffers
 import HTTPAPI
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -50,7 +51,7 @@ extension Shard {
 
         // The reply contains the record, so there must be memory for it before anything is written.
         if unsafe work.value.count > ReplyMemory.inlineBytesMax,
-            unsafe !clientMemory.hasRoom(work.value.count)
+            unsafe !clientMemory.admits(work.value.count, for: Payer(work.asker))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)

@@ -2,6 +2,7 @@ public import Buffers
 import CScripts
 public import Keyspace
 public import Machine
+import Pools
 public import Wire
 
 /// An interpreter with its memory and its stack. It serves only one principal, so scripts of other
@@ -36,7 +37,8 @@ public import Wire
         unsafe self.script = unsafe script
         self.owner = owner
         self.forgotten = forgotten
-        held = HeldBytes(countedIn: clientMemory)
+        let isUser = owner != .system && owner != .anonymous
+        held = HeldBytes(countedIn: clientMemory, for: isUser ? .user(owner.rawValue) : .backend)
         guard counts() else { return nil }
     }
 

@@ -2,6 +2,7 @@ import Glibc
 import Invariant
 public import Keyspace
 import Machine
+public import Pools
 
 /// The channels and patterns that a shard's connections are subscribed to.
 ///
@@ -90,7 +91,8 @@ import Machine
     @usableFromInline var leaving: [UInt32] = []
     /// The work of comparing a channel with all patterns of users: a unit takes up to about ten
     /// microseconds.
-    private var comparing = FairShares(countMax: 4096)
+    private var comparing = Pool(.patterns, capacity: 4096)
+    public var excessOfPatterns: Pool.Excess? { comparing.excess }
 
     public init(hashing: KeyHash) { self.hashing = hashing }
 
@@ -164,7 +166,7 @@ import Machine
     /// subscription to it must follow. False: the share is used up.
     public mutating func add(pattern: UnsafeRawBufferPointer, for user: Principal) -> Bool {
         guard unsafe find(pattern, kind: .pattern) == Self.none else { return true }
-        guard comparing.take(Self.units(pattern.count), for: UInt64(user.rawValue)) else {
+        guard comparing.take(Self.units(pattern.count), for: .user(user.rawValue)) else {
             return false
         }
         let number = unsafe add(pattern, kind: .pattern)
@@ -442,7 +444,7 @@ import Machine
         }
         if name.isPattern {
             if let payer = name.payer {
-                unsafe comparing.give(Self.units(name.bytes.count), from: UInt64(payer.rawValue))
+                unsafe comparing.give(Self.units(name.bytes.count), from: .user(payer.rawValue))
             }
             patternCount -= 1
             fixedCounts[Int(name.fixedCount)] -= 1

@@ -2,6 +2,7 @@ import Buffers
 public import Cluster
 import Identity
 public import Keyspace
+import Pools
 
 extension Change {
     /// The expiry with which a presence ends its record.
@@ -44,12 +45,13 @@ extension Store {
         let bytes = Presence.ownBytes + name.key.count + terms.value.count
         guard events.presences[hash]?.held == nil else { return true }
         let user = terms.principal
-        let payer = isTrusted || user == .system || user.isPartOfNode ? nil : user.shareNumber
-        var held = HeldBytes(countedIn: replyMemory.client, for: payer)
+        let payer: Payer =
+            isTrusted || user == .system || user.isPartOfNode ? .backend : .user(user.rawValue)
+        var held = HeldBytes(countedIn: replyMemory.client, keptBy: payer)
         if !held.grow(by: bytes, isNeeded: isNeeded) {
             guard isNeeded else { return false }
             // Beyond its share, it would take the shares of all others.
-            held = HeldBytes(countedIn: replyMemory.client)
+            held = HeldBytes(countedIn: replyMemory.client, for: payer)
             _ = held.grow(by: bytes, isNeeded: true)
         }
         events.presences.count(held, for: name, hash)

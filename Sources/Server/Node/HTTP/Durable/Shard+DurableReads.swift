@@ -77,7 +77,8 @@ extension Shard {
         var body = batch.isLong ? replyMemory.texts.find(name) : nil
         if body == nil, let count = try fill(&batch, name, cursor: events, mayWait: !work.isDraft) {
             let total = count + (isChunked ? String(count, radix: 16).utf8.count + 4 : 0)
-            body = SharedBytes.make(total, countedIn: clientMemory) { [batch] in
+            body = SharedBytes.make(total, countedIn: clientMemory, for: replyMemory.payer) {
+                [batch] in
                 guard isEvents else { return unsafe $0.write(batch.bytes.span.bytes) }
                 if isChunked { HTTPChunkWriter.head(count, into: &$0) }
                 batch.writeEvents(cursor: cursor, into: &$0)
@@ -250,8 +251,7 @@ extension Shard {
                 return .done
             }
             guard let count = length else { return .lacksMemory }
-            guard clientMemory.hasRoom(max(count, EventPage.bytesMax)) else {
-                replyMemory.callForRoom()
+            guard replyMemory.admits(max(count, EventPage.bytesMax)) else {
                 return .lacksMemory
             }
             unsafe page.add(record.key, seq: 0, textCount: count) {

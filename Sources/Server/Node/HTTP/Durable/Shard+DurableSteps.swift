@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -25,6 +26,7 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
+    var payer: Payer { Payer(credential.asker, network: network) }
     /// Under a map: the request's head, from which a replica makes the same call.
     var head: [UInt8] = []
 

@@ -84,7 +84,9 @@ extension Shard {
         if store.mapView != nil { call.head = unsafe Array(request.headBytes) }
         if request.method == .put {
             call.location = request.url(isSecure: transport.isSecure(line))
-            call.body = unsafe SharedBytes.make(request.body.count, countedIn: clientMemory) {
+            call.body = unsafe SharedBytes.make(
+                request.body.count, countedIn: clientMemory, for: replyMemory.payer
+            ) {
                 unsafe $0.write(request.body)
             }
             guard call.body != nil else { throw .later(ErrorText(Outcome.tooMuchHeld)) }

@@ -129,7 +129,9 @@ extension Shard {
     }
 
     private mutating func storeSlice(_ call: DurableCall, _ point: ForkPoint, _ copy: Copy) {
-        let held = SharedBytes.make(copy.slice.count, countedIn: clientMemory) {
+        let held = SharedBytes.make(
+            copy.slice.count, countedIn: clientMemory, for: replyMemory.payer
+        ) {
             unsafe $0.write(copy.slice.span.bytes)
         }
         guard let slice = held else {

@@ -70,7 +70,7 @@ extension Shard {
     /// Takes over the connection, which must have no pending reply, until the reply has ended.
     mutating func passLog(_ call: DurableCall, _ line: Line, body: UnsafeRawBufferPointer) {
         let (shape, live) = (call.shape, call.request.live)
-        guard live == .no || (!takesNoStreams && mayListen(line, from: call.network)),
+        guard live == .no || (!takesNoStreams && mayListen(line, as: call.payer)),
             let passed = unsafe passLog(
                 call, at: call.name, step: nil, Array(body), token: clientToken(of: line))
         else { return finish(call, .later(.tooBusy)) }
@@ -136,7 +136,7 @@ extension Shard {
         packer.put(call.head)
         packer.put(step?.rawValue ?? 0)
         packer.put(bytes)
-        let memory = HeldBytes(countedIn: clientMemory)
+        let memory = HeldBytes(countedIn: clientMemory, for: call.payer)
         guard memory.grow(by: packer.bytes.count) else { return nil }
         let isWrite = step.map { $0 != .read && $0 != .look } ?? call.shape.contains(.withToken)
         let passed = PassedLogRequest(

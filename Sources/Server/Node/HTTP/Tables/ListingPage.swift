@@ -21,9 +21,9 @@ import Wire
 
     private var memory: UnsafeMutableRawPointer? = nil
     private var count = 0
-    private var capacity = 0
+    private(set) var capacity = 0
     private var at = 0
-    private var longCount = 0
+    private(set) var longCount = 0
     private var clientMemory: ClientMemory? = nil
     /// The shard has no records after these.
     var isLast = false
@@ -62,7 +62,7 @@ import Wire
 
     /// Counts the page in the memory that the node holds for clients, until it is released.
     mutating func hold(countedIn clientMemory: ClientMemory) {
-        clientMemory.hold(capacity)
+        clientMemory.holdBuffer(capacity)
         self.clientMemory = clientMemory
     }
 
@@ -103,7 +103,7 @@ import Wire
 
     mutating func release() {
         while !isEmpty { dropFirst() }
-        if let clientMemory { clientMemory.release(capacity) }
+        if let clientMemory { clientMemory.releaseBuffer(capacity) }
         unsafe memory?.deallocate()
         self = ListingPage()
     }
@@ -163,4 +163,9 @@ import Wire
     var coded: CodedReply? = nil
     /// Set for a request on a WebSocket: the reply is one message.
     var question: SocketQuestion? = nil
+}
+
+extension Listing {
+    /// The client memory of its pages and its text.
+    var bufferBytes: Int { pages.reduce(2 * heldBytes) { $0 + $1.capacity + $1.longCount } }
 }

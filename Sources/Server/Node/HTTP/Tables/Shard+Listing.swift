@@ -134,8 +134,7 @@ extension Shard {
         after: UnsafeRawBufferPointer
     ) {
         unsafe listing.pointee.isAsked[part] = true
-        guard clientMemory.hasRoom(ListingPage.bytesMax) else {
-            replyMemory.callForRoom()
+        guard replyMemory.admits(ListingPage.bytesMax) else {
             let again = unsafe Self.resuming(line, listing) { (shard, line, listing, _: Void) in
                 unsafe listing.pointee.isAsked[part] = false
                 unsafe shard.continueListing(line, listing)
@@ -526,7 +525,7 @@ extension Shard {
         for shard in unsafe 0..<listing.pointee.pages.count {
             unsafe listing.pointee.pages[shard].release()
         }
-        unsafe clientMemory.release(2 * listing.pointee.heldBytes)
+        unsafe clientMemory.releaseBuffer(2 * listing.pointee.heldBytes)
         unsafe listing.pointee.path.deallocate()
         unsafe listing.pointee.prefix.deallocate()
         unsafe listing.pointee.after.deallocate()
@@ -541,10 +540,7 @@ extension Shard {
         _ table: TableNumber, prefix: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
         withRecords: Bool, asker: Asker, of groups: GroupSet? = nil
     ) -> ListingPage? {
-        guard clientMemory.hasRoom(ListingPage.bytesMax) else {
-            replyMemory.callForRoom()
-            return nil
-        }
+        guard replyMemory.admits(ListingPage.bytesMax) else { return nil }
         let isAsked = groups.map { store.filter($0, in: table) }
         let access = store.reading(table, asker)
         var page = ListingPage()
@@ -608,7 +604,7 @@ extension Shard {
         unsafe listing.pointee.isAsked[number] = true
         let size = unsafe Self.messageBytes(listing, after)
         unsafe withUnsafeTemporaryAllocation(byteCount: size, alignment: 8) {
-            unsafe Self.write(line, listing, after, to: $0.baseAddress.unsafelyUnwrapped)
+            unsafe write(line, listing, after, to: $0.baseAddress.unsafelyUnwrapped)
             unsafe waitForRoom(UnsafeRawBufferPointer($0), from: number)
         }
     }
@@ -620,7 +616,7 @@ extension Shard {
         guard
             let place = unsafe mailbox(to: target).reserve(Self.messageBytes(listing, after))
         else { return false }
-        unsafe Self.write(line, listing, after, to: place)
+        unsafe write(line, listing, after, to: place)
         return true
     }
 
@@ -630,7 +626,7 @@ extension Shard {
         unsafe MemoryLayout<Message.List>.size + listing.pointee.prefix.count + after.count
     }
 
-    private static func write(
+    private mutating func write(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>,
         _ after: UnsafeRawBufferPointer, to place: UnsafeMutableRawPointer
     ) {
@@ -639,7 +635,8 @@ extension Shard {
                 connection: line.number, serial: listing.pointee.serial,
                 table: listing.pointee.table,
                 withRecords: listing.pointee.withRecords, asker: listing.pointee.credential.asker,
-                prefixCount: UInt32(listing.pointee.prefix.count), afterCount: UInt32(after.count)),
+                payer: payer(of: line), prefixCount: UInt32(listing.pointee.prefix.count),
+                afterCount: UInt32(after.count)),
             as: Message.List.self)
         let names = unsafe place + MemoryLayout<Message.List>.size
         let prefix = unsafe UnsafeRawBufferPointer(listing.pointee.prefix)
@@ -651,6 +648,7 @@ extension Shard {
 
     mutating func receiveList(_ message: UnsafeRawBufferPointer, from shard: Int) {
         let head = unsafe message.load(as: Message.List.self)
+        replyMemory.payer = head.payer
         let start = MemoryLayout<Message.List>.size
         let middle = start + Int(head.prefixCount)
         let ticks = Clock.ticks()

@@ -44,7 +44,7 @@ import Wire
     var window: [LongText] = []
     var answer = LongText()
     /// The bytes counted in `ClientMemory`: the body, and the reply's own text.
-    var heldBytes: Int
+    let held: HeldBytes
     /// The name of a spread table that this node does not know. `work.table` is then not set.
     var unknownTable: [UInt8]? = nil
     /// The client's `X-Needletail-Token`, for the replicas.
@@ -88,7 +88,9 @@ extension Shard {
         work.table = table ?? 0
         let shape = needsAgreement(work) ? shape.union(.agreed) : shape
         addLocalRights(&work, line, request)
-        guard unsafe replyMemory.reserve(request.body.count) else {
+        let held = HeldBytes(countedIn: clientMemory, for: payer(of: line))
+        unsafe replyMemory.dropUnusedTexts(for: request.body.count)
+        guard unsafe held.grow(by: request.body.count) else {
             replyMemory.callForRoom()
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
@@ -102,7 +104,6 @@ extension Shard {
         switch walk.check() {
         case .success(let count): keyCount = count
         case .failure(let refusal):
-            clientMemory.release(body.count)
             let sentence = unsafe refusal.sentence(in: UnsafeRawBufferPointer(body))
             unsafe body.deallocate()
             unsafe room.deallocate()
@@ -120,7 +121,7 @@ extension Shard {
                 scratch: room, walk: walk,
                 overridden: walk.overridden(count: keyCount, hashing: store.keyspace.hashing),
                 isChecking: kind == .store,
-                answer: LongText(kind == .read ? [UInt8(ascii: "{")] : []), heldBytes: body.count,
+                answer: LongText(kind == .read ? [UInt8(ascii: "{")] : []), held: held,
                 unknownTable: unknownTable,
                 token: store.mapView == nil ? nil : clientToken(of: line))
         )
@@ -142,6 +143,7 @@ extension Shard {
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
     private mutating func continueManyKeys(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>) {
+        replyMemory.payer = unsafe keysRequest.pointee.held.payer
         while true {
             while unsafe !keysRequest.pointee.walkEnded, unsafe keysRequest.pointee.refusal == nil,
                 unsafe keysRequest.pointee.window.count < ManyKeysRequest.windowMax
@@ -323,6 +325,7 @@ extension Shard {
         switch unsafe (keysRequest.pointee.kind, status) {
         case (.read, .ok):
             if let long {
+                unsafe keysRequest.pointee.held.refer(to: long)
                 unsafe keysRequest.pointee.window[slot].append(LongPart(long))
             } else if unsafe count(keysRequest, 2 * body.count) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
@@ -348,14 +351,14 @@ extension Shard {
     private mutating func count(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ bytes: Int)
         -> Bool
     {
-        guard replyMemory.reserve(bytes) else {
+        replyMemory.dropUnusedTexts(for: bytes)
+        guard unsafe keysRequest.pointee.held.grow(by: bytes) else {
             replyMemory.callForRoom()
             unsafe keysRequest.pointee.refusal = (
                 .serviceUnavailable, ErrorText(Outcome.tooMuchHeld)
             )
             return false
         }
-        unsafe keysRequest.pointee.heldBytes += bytes
         return true
     }
 
@@ -394,7 +397,6 @@ extension Shard {
                 shard.replyBody(line, shape, status, .none, .error(error))
             }
         }
-        unsafe clientMemory.release(keysRequest.pointee.heldBytes)
         unsafe keysRequest.pointee.body.deallocate()
         unsafe keysRequest.pointee.scratch.deallocate()
         unsafe keysRequest.deinitialize(count: 1)

@@ -3,6 +3,7 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Machine
+import Pools
 import Storage
 import Wire
 
@@ -56,16 +57,15 @@ extension Shard {
             return replyOutcome(line, shape, refusal)
         }
         let address = client(of: request, on: line)
-        let payer = MemoryPayer(asker, at: address)
-        let share = payer?.number ?? .max
+        let payer = Payer(asker, network: address.network)
         guard asker.isSignedIn || mail.prefixRequests.count < Self.placesForStrangers,
-            mail.prefixRequests.take(1, for: share, ignoresShare: payer == nil)
+            mail.prefixRequests.take(1, for: payer)
         else { return replyError(line, shape, .serviceUnavailable, .tooBusy) }
         // Later requests of the connection must see the result.
         let ticket = awaitAnswer(
             line, store.isInCluster && deletes ? shape.union(.withToken) : shape, pauses: true)
         let finish = { (shard: inout Shard, result: Result<PrefixTally, GatherFailure>) in
-            shard.mail.prefixRequests.give(1, from: share)
+            shard.mail.prefixRequests.give(1, from: payer)
             shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
         let prefix = unsafe Array(query.prefix)

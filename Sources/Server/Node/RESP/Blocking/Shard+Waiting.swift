@@ -23,7 +23,7 @@ extension Shard {
         let keys = waitedKeys(head.facts, words).map {
             unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
-        guard let held = holdForWaiting(words) else {
+        guard let held = holdForWaiting(words, of: head.context.asker) else {
             return unsafe RESPTransaction.outOfRoom.withUnsafeBytes {
                 unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
             }
@@ -46,9 +46,9 @@ extension Shard {
 
     /// Counts what a blocked command takes on all shards: its words, the names of its keys twice,
     /// and a queue for each key. nil: client memory is full. A short command always fits.
-    private mutating func holdForWaiting(_ words: RESPWords) -> HeldBytes? {
+    private mutating func holdForWaiting(_ words: RESPWords, of asker: Asker) -> HeldBytes? {
         let bytes = 3 * words.packedBytes + words.count * WaitingClients.keyBytes
-        let held = HeldBytes(countedIn: clientMemory)
+        let held = memory(for: asker)
         replyMemory.dropUnusedTexts(for: bytes)
         if held.grow(by: bytes, isNeeded: bytes <= WaitingClients.shortBytesMax) { return held }
         replyMemory.callForRoom()
@@ -314,7 +314,7 @@ extension Shard {
             let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
             return unsafe answered(transaction, number, Array(nothing.utf8))
         }
-        guard let held = holdForWaiting(words) else {
+        guard let held = holdForWaiting(words, of: context.asker) else {
             return unsafe answered(transaction, number, RESPTransaction.outOfRoom)
         }
         unsafe transaction.pointee.heldForWaiting = held

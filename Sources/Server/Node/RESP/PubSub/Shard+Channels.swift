@@ -34,7 +34,7 @@ extension Shard {
             default: .channel
             }
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
-            if !mayListen(line) {
+            if !mayListen(line, as: payer(of: line)) {
                 line.flags.insert(.closeAfterReply)
                 return unsafe resp.pointee.out.error("ERR max number of clients reached")
             }

@@ -272,7 +272,7 @@ extension Shard {
                 out.integer(Int64(id))
             }
         }
-        let held = HeldBytes(countedIn: clientMemory)
+        let held = memory(for: context.asker)
         let bytes = keys.entries.count * MemoryLayout<InvalidatedKeys.Entry>.stride
         var keys = held.grow(by: bytes) ? keys : .everything
         keys.receiver = (id, place)

@@ -127,7 +127,7 @@ extension Shard {
         let parts = unsafe Self.parts(resp.pointee.out, from: start)
         if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
         let whole = unsafe LongText(Array(reply), parts).flattened(
-            heldBy: HeldBytes(countedIn: clientMemory), isNeeded: facts.flags.contains(.write))
+            heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
         if whole == nil { replyMemory.callForRoom() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)
     }
@@ -149,7 +149,7 @@ extension Shard {
             line.state == .open ? awaitAnswer(line, [], pauses: true) : PendingReplies.noTicket
         var transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
-            heldReplies: HeldBytes(countedIn: clientMemory))
+            heldReplies: memory(for: run.context.asker))
         transaction.reservedBytes = reservedBytes
         transaction.isMuted = unsafe resp.pointee.mutes
         transaction.asker = run.context.asker

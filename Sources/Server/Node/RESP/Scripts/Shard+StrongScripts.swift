@@ -100,7 +100,7 @@ extension Shard {
         out.version = context.version
         executeInDraft(facts, words, context, into: &out)
         return LongText(unsafe Array(out.written), Self.parts(out))
-            .flattened(heldBy: HeldBytes(countedIn: clientMemory), isNeeded: false)
+            .flattened(heldBy: memory(for: context.asker), isNeeded: false)
             ?? dropDraft(.outOfMemory)
     }
 

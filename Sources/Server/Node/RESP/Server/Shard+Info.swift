@@ -9,7 +9,7 @@ extension Shard {
         _ words: RESPWords, _ databases: [DatabaseMetrics], into out: inout RESPWriter
     ) {
         let clients = unsafe (
-            open: state.pointee.sockets.count, max: settings.connectionsMax,
+            open: state.pointee.socketCount, max: settings.connectionsMax,
             blocked: state.pointee.blockedClients.load(ordering: .relaxed)
         )
         let info = unsafe RedisInfo(

@@ -62,6 +62,7 @@ extension Shard {
         var (text, parts) = (reply, [LongText.Part]())
         if reply.count > ReplyMemory.inlineBytesMax {
             // The client may be slow to read it.
+            replyMemory.payer = payer(of: ticket)
             let isHeld = replyMemory.reserve(reply.count - 1)
             guard isHeld || isNeeded else {
                 replyMemory.callForRoom()
@@ -165,7 +166,7 @@ extension Shard {
     private mutating func holdPartialReply(of guest: GuestLink) {
         let count = guest.replies.partialCount
         guard count > ReplyMemory.copiedBytesMax else { return }
-        let held = guest.held ?? HeldBytes(countedIn: clientMemory)
+        let held = guest.held ?? memory(for: guest.settings.asker)
         guest.held = held
         let writes = guest.sent.first?.request.writes == true
         replyMemory.dropUnusedTexts(for: count - held.count)

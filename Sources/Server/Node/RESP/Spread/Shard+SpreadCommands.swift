@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import Keyspace
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -131,7 +132,7 @@ extension Shard {
     private mutating func reserve(_ bytes: Int, for request: PassedRequest) -> Bool {
         guard bytes > ReplyMemory.inlineBytesMax else { return true }
         guard bytes <= Self.passedBytesMax else { return false }
-        let held = HeldBytes(countedIn: clientMemory)
+        let held = HeldBytes(countedIn: clientMemory, for: replyMemory.payer)
         request.held = held
         replyMemory.dropUnusedTexts(for: bytes)
         if held.grow(by: bytes) { return true }
@@ -217,7 +218,7 @@ extension Shard {
         }
         guard let answer = awaitPassedReply(line, pauses: false) else { return .isAnswered }
         let (command, places) = (facts.command, parts.map(\.places))
-        let collect = collector(of: parts.count) { shard, replies in
+        let collect = collector(of: parts.count, for: payer(of: line)) { shard, replies in
             answer(&shard, Self.joined(replies, of: command, at: places))
         }
         for (number, part) in parts.enumerated() {
@@ -261,11 +262,13 @@ extension Shard {
     }
 
     /// Returns a function that takes the reply to each part, and calls `then` after the last.
-    func collector(of count: Int, _ then: @escaping (inout Shard, [[UInt8]]) -> Void)
+    func collector(
+        of count: Int, for payer: Payer, _ then: @escaping (inout Shard, [[UInt8]]) -> Void
+    )
         -> (inout Shard, Int, [UInt8]) -> Void
     {
         var (replies, left) = ([[UInt8]](repeating: [], count: count), count)
-        let held = HeldBytes(countedIn: clientMemory)
+        let held = HeldBytes(countedIn: clientMemory, for: payer)
         return { shard, number, reply in
             let isShort = reply.count <= RESPTransaction.replyHeadBytes
             let fits = isShort || held.grow(by: reply.count)

@@ -2,6 +2,7 @@ import Accounts
 import Cluster
 import HTTPAPI
 import Keyspace
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -68,7 +69,8 @@ extension Shard {
             return scan(survey, from: cursor, primaries, found: [])
         }
         let nodes = Set(primaries)
-        let collect = collector(of: nodes.count) { shard, replies in
+        let collect = collector(of: nodes.count, for: Payer(survey.settings.asker)) {
+            shard, replies in
             if !shard.endsEarly(survey, replies) {
                 survey.answer(&shard, Self.joined(replies, survey))
             }

@@ -48,12 +48,12 @@ extension Shard {
         let context = unsafe session.pointee.context
         if isDivided(facts, words), let arrived = unsafe session.pointee.arriving {
             replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
-            var queue = CommandQueue(heldBy: HeldBytes(countedIn: clientMemory))
+            var queue = CommandQueue(heldBy: memory(for: context.asker))
             return queue.adopt(facts, context, arrived) ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
         let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
-        var queue = CommandQueue(heldBy: isLong ? HeldBytes(countedIn: clientMemory) : nil)
+        var queue = CommandQueue(heldBy: isLong ? memory(for: context.asker) : nil)
         if isLong { replyMemory.dropUnusedTexts(for: 2 * words.packedBytes) }
         return queue.append(facts, context, words) ? queue : nil
     }
@@ -88,7 +88,7 @@ extension Shard {
         unsafe place.initialize(
             to: RESPTransaction(
                 id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
-                heldReplies: HeldBytes(countedIn: self.clientMemory)))
+                heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: line))))
         unsafe place.pointee.reservedBytes = reservedBytes
         unsafe place.pointee.isMuted = unsafe resp.pointee.mutes
         if let session = unsafe line.resp {
@@ -119,7 +119,7 @@ extension Shard {
         unsafe place.initialize(
             to: RESPTransaction(
                 id: store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
-                watched: [], heldReplies: HeldBytes(countedIn: clientMemory)))
+                watched: [], heldReplies: memory(for: parked.queue.entries[0].context.asker)))
         unsafe place.pointee.reservedBytes = reservedBytes
         unsafe place.pointee.asker = parked.queue.entries[0].context.asker
         unsafe place.pointee.waitsUntilMs = parked.untilMs

@@ -1,0 +1,64 @@
+import Pools
+
+/// Who holds how much of `ClientMemory`.
+struct MemoryPools {
+    /// All of it. What no user or address is charged for counts as the backends'.
+    var all: Pool
+    /// What clients keep may take half, so that the rest stays for requests and replies.
+    private var kept: Pool
+    /// Addresses are cheap, so all of them together may keep half of that.
+    private var keptByAddresses: Pool
+    /// The buffers that each shard's connections referred to at its last count.
+    private var buffers: [Int: [Payer: Int]] = [:]
+    /// The buffers that were taken from the reserve since a shard last counted.
+    private var newBuffers: [Payer: Int] = [:]
+
+    init(bytesMax: Int) {
+        all = Pool(.clientMemory, capacity: bytesMax)
+        kept = Pool(.clientMemory, capacity: bytesMax / 2)
+        keptByAddresses = Pool(.clientMemory, capacity: bytesMax / 4)
+    }
+
+    var excess: Pool.Excess? { all.excess ?? kept.excess ?? keptByAddresses.excess }
+
+    mutating func keep(_ bytes: Int, for payer: Payer, isIndivisible: Bool) -> Bool {
+        if payer.isAddress, !keptByAddresses.take(bytes, for: payer, isIndivisible: isIndivisible) {
+            return false
+        }
+        if kept.take(bytes, for: payer, isIndivisible: isIndivisible) { return true }
+        keptByAddresses.give(bytes, from: payer)
+        return false
+    }
+
+    mutating func giveKept(_ bytes: Int, from payer: Payer) {
+        kept.give(bytes, from: payer)
+        keptByAddresses.give(bytes, from: payer)
+    }
+
+    /// Makes `all` agree with the bytes that are in use.
+    mutating func balance(heldBytes: Int) {
+        all.give(all.held(by: .backend), from: .backend)
+        all.hold(heldBytes - all.count, for: .backend)
+    }
+
+    /// Whether a payer gets bytes of the reserve. If it may, the largest holder has to give way.
+    mutating func admitToReserve(_ bytes: Int, for payer: Payer, fits: Bool) -> Bool {
+        let isAdmitted = fits && all.holdsLittle(payer)
+        if !isAdmitted { all.countRefusal(of: fits ? all.capacity : bytes, for: payer) }
+        all.claimRoom(isAdmitted ? 0 : bytes, for: payer)
+        return isAdmitted
+    }
+
+    mutating func noteNewBuffer(_ bytes: Int, for payer: Payer) {
+        newBuffers[payer, default: 0] += bytes
+        all.hold(bytes, for: payer)
+    }
+
+    mutating func setBuffers(_ counted: [Payer: Int], ofShard shard: Int) {
+        for (payer, bytes) in newBuffers { all.give(bytes, from: payer) }
+        newBuffers = [:]
+        for (payer, bytes) in buffers[shard] ?? [:] { all.give(bytes, from: payer) }
+        for (payer, bytes) in counted { all.hold(bytes, for: payer) }
+        buffers[shard] = counted
+    }
+}

@@ -1,0 +1,274 @@
+import Accounts
+import Buffers
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+import Pools
+import RedisCommands
+import Storage
+import Synchronization
+
+/// What a shard knows of the claims on full pools.
+struct PoolClaims {
+    /// `PoolCounters.allClaims`, and each pool's own count, when the shard last looked.
+    var seenInAll: UInt64 = 0
+    var seen: [PoolName: UInt64] = [:]
+    /// A look visits every line, so the next one waits until this time.
+    var nextMs: UInt64 = 0
+    /// Whether client memory still charges this shard's buffers to their payers.
+    var hasCountedBuffers = false
+    /// Sessions were closed, and the next check returns their memory to the kernel.
+    var hasClosedSessions = false
+
+    var arePending: Bool { PoolCounters.allClaims != seenInAll }
+}
+
+/// When a pool is full, its largest holder loses connections.
+extension Shard {
+    /// A shard spends at most this fraction of its time on claims.
+    private static var claimsTimePart: UInt64 { 10 }
+    /// Closing more would make a turn slow.
+    private static var closedAtOnceMax: Int { 2000 }
+    /// A client that has taken no bytes for this long does not keep up with its replies.
+    private static var backedUpMs: UInt64 { 100 }
+
+    @inline(never)
+    mutating func settleClaims() {
+        guard turn.nowMs >= transport.claims.nextMs else { return }
+        let startNs = Clock.processorNs()
+        let claims = PoolCounters.allClaims
+        transport.claims.seenInAll = claims
+        // The largest holder's connections may be on shards that sleep.
+        if unsafe state.pointee.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
+            unsafe state.pointee.wakeAll()
+        }
+        for name in PoolName.allCases {
+            let count = name.counters.claims
+            if transport.claims.seen.updateValue(count, forKey: name) ?? 0 < count {
+                makeRoom(in: name)
+            }
+        }
+        let pauseNs = Self.claimsTimePart * (Clock.processorNs() - startNs)
+        transport.claims.nextMs = turn.nowMs + 1 + pauseNs / 1_000_000
+    }
+
+    /// Says for each pool who holds too much, and how much of that each line holds.
+    private mutating func makeRoom(in name: PoolName) {
+        switch name {
+        case .connections, .http2Streams, .sessions:
+            disconnect(withLimit(name) { $0.listeners.excess }, in: name) { shard, line in
+                shard.transport.bills[Int(line.number)].isListener ? shard.places(line, name) : 0
+            }
+            disconnect(withLimit(name) { $0.all.excess }, in: name) { $0.places($1, name) }
+        case .clientMemory:
+            let bytes = countBuffers()
+            // Any line may keep memory that is no buffer.
+            disconnect(clientMemory.excess, in: name) { _, line in 1 + (bytes[line.number] ?? 0) }
+        case .requestBodies:
+            disconnect(unsafe state.pointee.bodies.withLock { $0.excess }, in: name) { _, line in
+                unsafe line.arriving.map { unsafe 1 + $0.pointee.bodyCapacity }
+                    ?? line.webSocket?.pointee.messageCapacity
+                    ?? line.resp?.pointee.arriving?.capacity ?? 0
+            }
+        case .subscriptions:
+            disconnect(live.subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
+        case .awaitedTables:
+            disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
+        case .patterns:
+            disconnect(unsafe resp.pointee.channels.excessOfPatterns, in: name) { _, line in
+                unsafe line.resp?.pointee.subscriptionCount ?? 0
+            }
+        case .ftpPorts:
+            disconnect(settings.ftp.ports.withLock { $0.excess }, in: name) { _, line in
+                line.ftp?.passive == line.number ? 1 : 0
+            }
+        // The shard counts these when they run short: see `makeRoomForReplies`.
+        case .replyBlocks, .pendingReplies: break
+        // These empty by themselves.
+        case .prefixRequests, .waitingMessages: break
+        // Stored data is never taken away.
+        case .hookQueue, .pusherWebhooks, .files: break
+        }
+    }
+
+    private mutating func places(_ line: Line, _ name: PoolName) -> Int {
+        if line.flags.contains(.refused) { return 0 }
+        if name == .sessions { return Int(transport.bills[Int(line.number)].sessionBytes) }
+        return transport.hasSocket(line) == (name == .connections) ? 1 : 0
+    }
+
+    private mutating func topicCount(_ line: Line) -> Int {
+        guard case .events(let number) = line.stream else { return 0 }
+        return unsafe Int(live.subscribers.slots.place(number).pointee.subscriptionCount)
+    }
+
+    /// Closes as large a part of the payer's lines as it must give back. Each shard does that for its own.
+    private mutating func disconnect(
+        _ excess: Pool.Excess?, in name: PoolName, weight: (inout Shard, Line) -> Int
+    ) {
+        guard let excess else { return }
+        var lines: [(line: Line, weight: Int)] = []
+        var (total, freed) = (0, 0)
+        // Neighbours in the slots are neighbours in the heap, so whole pages become free.
+        for number in transport.lineNumbers.reversed() {
+            let line = transport.line(number)
+            guard line.state != .free, payer(of: line) == excess.payer,
+                case let own = weight(&self, line), own > 0
+            else { continue }
+            total += own
+            if line.state == .closing { freed += own } else { lines.append((line, own)) }
+        }
+        let wanted = Double(total) * Double(excess.amount) / Double(excess.held)
+        // The heaviest go first, and among equals those that don't listen.
+        let ranked = lines.map { ($0, transport.bills[Int($0.line.number)].isListener ? 0 : 1) }
+            .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
+        for ((line, weight), _) in ranked.prefix(Self.closedAtOnceMax) where Double(freed) < wanted
+        {
+            disconnect(line, in: name, isUnfair: false)
+            freed += weight
+        }
+    }
+
+    private mutating func disconnect(_ line: Line, in name: PoolName, isUnfair: Bool) {
+        name.counters.countRefusal(isUnfair: isUnfair)
+        if name == .sessions { transport.claims.hasClosedSessions = true }
+        close(line)
+        guard name.counters.isWarningDue(atMs: turn.nowMs) else { return }
+        log.warn(
+            "clients disconnected", ("pool", name.rawValue),
+            ("peer", PeerAddress.of(transport.fd(of: line)).text),
+            ("hint", "the pool is full, and the client that holds most of it loses first"))
+    }
+
+    // MARK: Sessions
+
+    /// Records come first: when they need the memory of sessions, connections with one are closed.
+    mutating func closeSessionsOverLimit() {
+        if transport.claims.hasClosedSessions { Memory.giveBackFreed() }
+        transport.claims.hasClosedSessions = false
+        guard metrics.counters.sessionBytes > 0 else { return }
+        let limit = withLimit(.sessions) { $0.overdraft > 0 ? $0 : nil }
+        guard let limit else { return }
+        // Only if nobody is above the fair share do all users lose.
+        let largest = limit.all.largestHolder.flatMap {
+            limit.all.isWithinShare(0, for: $0) ? nil : $0
+        }
+        let sparesBackends = limit.all.count - limit.all.held(by: .backend) >= limit.overdraft
+        var (wanted, closed) = (limit.overdraft / store.shardCount, 0)
+        for number in transport.lineNumbers.reversed() {
+            guard wanted > 0, closed < Self.closedAtOnceMax else { break }
+            let line = transport.line(number)
+            guard line.state == .open, case let bill = transport.bills[Int(number)],
+                bill.sessionBytes > 0, bill.payer == largest ?? bill.payer,
+                bill.payer != .backend || !sparesBackends
+            else { continue }
+            disconnect(line, in: .sessions, isUnfair: largest == nil)
+            wanted -= Int(bill.sessionBytes)
+            closed += 1
+        }
+        guard closed > 0 else { return }
+        log.warn(
+            "listeners closed", ("count", closed),
+            ("hint", "the records need their memory: lower --max-memory, or add memory"))
+    }
+
+    // MARK: Buffers
+
+    /// Charges each payer for the buffers that its lines refer to, and returns the bytes of each line.
+    ///
+    /// Buffers come and go with every request, and many lines may share one. So they are counted
+    /// only while memory is short.
+    @discardableResult
+    mutating func countBuffers() -> [UInt32: Int] {
+        var count = BufferCount()
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            if line.state != .free { addBuffers(of: line, to: &count) }
+        }
+        let ofLines = count.bytes(frameBytes: live.subscribers.frames.bytesInUse)
+        var ofPayers: [Payer: Int] = [:]
+        for (number, bytes) in ofLines {
+            ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
+        }
+        clientMemory.setBuffers(ofPayers, ofShard: number)
+        if !transport.claims.hasCountedBuffers {
+            transport.claims.hasCountedBuffers = true
+            after(ms: Self.backedUpMs) { $0.recountBuffers() }
+        }
+        return ofLines
+    }
+
+    /// Nobody may lose for buffers that are long gone.
+    private mutating func recountBuffers() {
+        transport.claims.hasCountedBuffers = false
+        if clientMemory.hasRoom(clientMemory.bytesMax / 4) {
+            clientMemory.setBuffers([:], ofShard: number)
+        } else {
+            countBuffers()
+        }
+    }
+
+    private mutating func addBuffers(of line: Line, to count: inout BufferCount) {
+        var own = transport.hasSocket(line) ? 0 : ConnectionLimit.streamBytes
+        if line.input.block == Connection.noBlock { own += Int(line.input.capacity) }
+        if let listing = unsafe line.listing { own += unsafe listing.pointee.bufferBytes }
+        var block = line.firstBlock
+        while block != Connection.noBlock {
+            if Int(block) >= transport.pool.capacity {
+                let long = unsafe transport.longLinks.place(block - UInt32(transport.pool.capacity))
+                count.add(unsafe SharedBytes.at(long.pointee.bytes), to: line.number)
+                own += unsafe long.pointee.ownBytes
+            }
+            block = unsafe transport.pool.links[Int(block)].next
+        }
+        var place = line.firstPending
+        while place != PendingReplies.none {
+            let reply = unsafe mail.pending.places[Int(place)]
+            if reply.isCounted { own += ReplyMemory.inlineBytesMax }
+            for part in unsafe reply.parts?.pointee ?? [] { count.add(part.bytes, to: line.number) }
+            place = reply.next
+        }
+        count.add(ownBytes: own, to: line.number)
+        if case .events(let number) = line.stream {
+            let unsent = unsafe live.subscribers.slots.place(number).pointee.heldBytes
+            count.add(eventBytes: Int(unsent), to: line.number)
+        }
+    }
+
+    /// Blocks and slots for replies are taken too often to be charged one by one. When they run short,
+    /// the lines that keep them for long are counted.
+    mutating func makeRoomForReplies() {
+        if transport.pool.isExhausted {
+            makeRoom(in: .replyBlocks, transport.pool.used, of: transport.pool.capacity) {
+                $0.isBackedUp($1) ? Int($1.blockCount) : 0
+            }
+        }
+        if mail.pending.isShort {
+            makeRoom(in: .pendingReplies, mail.pending.count, of: PendingReplies.capacity) {
+                $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
+            }
+        }
+    }
+
+    private mutating func makeRoom(
+        in name: PoolName, _ used: Int, of capacity: Int, weight: (inout Shard, Line) -> Int
+    ) {
+        var pool = Pool(name, capacity: capacity)
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            guard line.state != .free else { continue }
+            pool.hold(weight(&self, line), for: payer(of: line))
+        }
+        let isStuck = min(pool.count, used) >= capacity - capacity / 8
+        // The rest is in brief use.
+        pool.capacity += pool.count - used
+        disconnect(pool.excess, in: name, weight: weight)
+        if isStuck, pool.excess == nil { name.counters.countRefusal(isUnfair: true) }
+    }
+
+    private mutating func isBackedUp(_ line: Line) -> Bool {
+        line.flags.contains(.sendInFlight) && line.deadlineMeaning == .send
+            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.backedUpMs
+    }
+}

@@ -1,0 +1,126 @@
+import Accounts
+import Buffers
+import Identity
+import Machine
+import Monitoring
+import Pools
+import Storage
+
+/// Charges each line to its payer, in the node's `ConnectionLimit`s.
+extension Shard {
+    @inline(__always)
+    mutating func payer(of line: Line) -> Payer { transport.bills[Int(line.number)].payer }
+
+    mutating func isProxied(_ line: Line) -> Bool { transport.bills[Int(line.number)].isProxied }
+
+    /// Counts a new line: a socket, a stream of a `carrier`, or a guest, whose `fd` is -1. False: it is
+    /// over the limit.
+    mutating func countConnection(_ line: Line, on fd: Int32, carrier: Line?) -> Bool {
+        var bill = Bill()
+        if let carrier {
+            bill = Bill(payer: payer(of: carrier), isProxied: isProxied(carrier))
+        } else if fd >= 0 {
+            let peer = PeerAddress.of(fd)
+            bill.isProxied = isTrustedProxy(peer)
+            if !bill.isProxied { bill.payer = .address(peer.network) }
+        }
+        while transport.bills.count <= line.number { transport.bills.append(Bill()) }
+        transport.bills[Int(line.number)] = bill
+        if carrier?.flags.contains(.refused) == true { return false }
+        let isStream = carrier != nil || fd < 0
+        guard withLimit(isStream ? .http2Streams : .connections, { $0.open(1, for: bill.payer) })
+        else { return false }
+        if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
+        return true
+    }
+
+    /// Undoes all that was counted for a line. It must still have its layer.
+    mutating func uncountConnection(_ line: Line) {
+        let bill = transport.bills[Int(line.number)]
+        forEachLimit(of: line) { limit, amount in limit.close(amount, of: bill) }
+        if !transport.hasSocket(line) { clientMemory.releaseBuffer(ConnectionLimit.streamBytes) }
+    }
+
+    /// Call before a socket gets a session of TLS or HTTP/2. False: the caller closes it.
+    mutating func mayBeginSession(_ line: Line, bytes: Int) -> Bool {
+        guard transport.hasSocket(line), !line.flags.contains(.refused) else { return true }
+        let payer = payer(of: line)
+        guard withLimit(.sessions, { $0.open(bytes, for: payer) }) else {
+            metrics.counters.connectionsRefused &+= 1
+            return false
+        }
+        transport.bills[Int(line.number)].sessionBytes += Int32(bytes)
+        return true
+    }
+
+    /// The client of a line has said who it is.
+    mutating func setPayer(_ payer: Payer, of line: Line) {
+        let bill = transport.bills[Int(line.number)]
+        guard payer != bill.payer, !line.flags.contains(.refused) else { return }
+        forEachLimit(of: line) { limit, amount in limit.move(amount, of: bill, to: payer) }
+        transport.bills[Int(line.number)].payer = payer
+        // A browser's socket is its user's, so that users behind one address don't share.
+        if let carrier = transport.carrier(of: line), self.payer(of: carrier).isAddress {
+            setPayer(payer, of: carrier)
+        }
+    }
+
+    /// Whether a line may stay open to listen. If not, the caller refuses and ends it.
+    mutating func mayListen(_ line: Line, as payer: Payer) -> Bool {
+        if transport.bills[Int(line.number)].isListener { return true }
+        if line.flags.contains(.refused) { return false }
+        setPayer(payer, of: line)
+        if let carrier = transport.carrier(of: line),
+            !mayListen(carrier, as: self.payer(of: carrier))
+        {
+            // A browser would keep the socket for its next attempt.
+            HTTP2Conversation.drain(carrier, in: &self)
+            return false
+        }
+        let place: PoolName = transport.hasSocket(line) ? .connections : .http2Streams
+        let bytes = Int(transport.bills[Int(line.number)].sessionBytes)
+        var isAdmitted = withLimit(place) { $0.listen(1, for: payer) }
+        if isAdmitted, bytes > 0, !withLimit(.sessions, { $0.listen(bytes, for: payer) }) {
+            withLimit(place) { $0.stopListening(1, for: payer) }
+            isAdmitted = false
+        }
+        if !isAdmitted { metrics.counters.connectionsRefused &+= 1 }
+        transport.bills[Int(line.number)].isListener = isAdmitted
+        return isAdmitted
+    }
+
+    private mutating func forEachLimit(of line: Line, _ body: (inout ConnectionLimit, Int) -> Void)
+    {
+        withLimit(transport.hasSocket(line) ? .connections : .http2Streams) { body(&$0, 1) }
+        let bytes = Int(transport.bills[Int(line.number)].sessionBytes)
+        if bytes > 0 { withLimit(.sessions) { body(&$0, bytes) } }
+    }
+
+    /// The limits of streams and sessions follow the memory that is free.
+    mutating func withLimit<Value>(_ name: PoolName, _ body: (inout ConnectionLimit) -> Value)
+        -> Value
+    {
+        switch name {
+        case .http2Streams:
+            // Like received bytes, streams may exceed client memory a little.
+            let freeBytes = clientMemory.bytesMax + excessBytesMax - clientMemory.heldBytes
+            let streamsMax = unsafe state.pointee.http2StreamsMax
+            return unsafe state.pointee.http2Streams.withLock { limit in
+                let fitting = limit.all.count + freeBytes / ConnectionLimit.streamBytes
+                limit.resize(to: min(fitting, streamsMax))
+                return body(&limit)
+            }
+        case .sessions:
+            var others = clientMemory.heldBytes
+            for shard in unsafe state.pointee.metrics {
+                others += Int(shard.counters.keyspaceBytes + shard.counters.indexBytes)
+            }
+            let bytesMax = unsafe state.pointee.sessionMemory.bytesMax(beside: others)
+            return unsafe state.pointee.sessions.withLock { limit in
+                limit.resize(to: bytesMax)
+                return body(&limit)
+            }
+        default: return unsafe state.pointee.sockets.withLock(body)
+        }
+    }
+}
