@@ -29,17 +29,16 @@ import Testing
         #expect(feeds.count == 186)
         let (writer, subscriber) = (try RESPCaller(server), try RESPCaller(server))
         #expect(try writer.ask("SET", "k", "v") == "OK")
-        #expect(try subscriber.ask("SUBSCRIBE", "news") == "-ERR max number of clients reached")
-        #expect(subscriber.client.ending().isOver)
+        #expect(try !subscriber.ask("SUBSCRIBE", "news").hasPrefix("-"))
         let page = try server.connect()
         try page.send(Socket.opening("/ws"))
         #expect(try page.reply().status == 503)
-        let other = try Feed(try Client(port: server.port, from: 2), "/t/subscribe/k")
-        #expect(!other.head.saysClose)
         // A browser's socket does not stay behind its refused stream.
         let browser = HTTP2Link(try server.connect())
         #expect(try browser.ask("GET", "/t/subscribe/k").text.hasPrefix("retry:"))
         while try browser.client.drop() > 0 {}
+        let other = try Feed(try Client(port: server.port, from: 2), "/t/subscribe/k")
+        #expect(!other.head.saysClose)
         withExtendedLifetime(feeds) {}
     }
 
@@ -62,6 +61,16 @@ import Testing
             feed.close()
             #expect(becomes { server.figures.descriptors <= descriptors - 194 })
         }
+    }
+
+    @Test func `refuses a backend's subscription only in the last twentieth`() throws {
+        let server = try Server.start(Self.small)
+        let subscribers = try (0..<190).map { _ in try RESPCaller(server) }
+        #expect(try subscribers.allSatisfy { try !$0.ask("SUBSCRIBE", "news").hasPrefix("-") })
+        let last = try RESPCaller(server)
+        #expect(try last.ask("SUBSCRIBE", "news") == "-ERR max number of clients reached")
+        #expect(last.client.ending().isOver)
+        withExtendedLifetime(subscribers) {}
     }
 
     @Test func `counts the listeners behind a trusted proxy by their own networks`() throws {

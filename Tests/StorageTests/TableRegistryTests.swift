@@ -72,7 +72,7 @@ import Testing
         var copy = Tables(seed: 1)
         var count = 0
         while listen(registry, "a\(count)", 1, &copy) != nil { count += 1 }
-        #expect(count == TableRegistry.awaitedMax / 2)
+        #expect(count == TableRegistry.awaitedMax / 32 * 31 / 2)
         #expect(listen(registry, "b", 2, &copy) != nil)
     }
 }

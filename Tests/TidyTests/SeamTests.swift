@@ -58,6 +58,7 @@ private let allowedFolders: [String: [String]] = [
     "http.socketSerial": ["WebSocket"],
 
     "resp.continues": ["Transactions"], "resp.stalled": ["Mail"], "resp.called": ["Member"],
+    "resp.channels": ["Transport"],
 ]
 
 /// `self.peers.isNew` and `shard.peers.isNew` count, `start.accounts.jwtKey` does not. Swift

@@ -96,10 +96,8 @@ public struct Pool: Sendable {
         payer == .backend || held(by: payer) + amount <= fairShare
     }
 
-    /// Whether a payer holds so little that it is within its share beside any others.
-    public func holdsLittle(_ payer: Payer) -> Bool {
-        payer == .backend || held(by: payer) <= capacity / Self.smallestSharePart
-    }
+    /// So much is within a payer's share beside any others.
+    public var smallestShare: Int { capacity / Self.smallestSharePart }
 
     /// The user or address that holds most. It looks at every payer.
     public var largestHolder: Payer? {

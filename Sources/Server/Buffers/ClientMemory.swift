@@ -17,7 +17,7 @@ import Synchronization
 /// - A **buffer** carries bytes to or from connections, and many may share it. While memory is short,
 ///   each shard charges its buffers to the lines that refer to them (`setBuffers`).
 ///
-/// The last eighth is a reserve for backends, and for payers who hold little.
+/// The last eighth is a reserve for backends, and for payers within their share.
 ///
 /// This is a handle: its copies share the counts, which live as long as the process.
 @safe public struct ClientMemory: @unchecked Sendable {
@@ -54,7 +54,19 @@ import Synchronization
     /// Whether a payer may have further bytes now. If not, the caller refuses or delays it.
     public func admits(_ bytes: Int, for payer: Payer) -> Bool {
         hasRoom(bytes + reserveBytes)
-            || withPools { $0.admitToReserve(bytes, for: payer, fits: hasRoom(bytes)) }
+            || withPools {
+                $0.admitToReserve(bytes, for: payer, freeBytes: bytesMax - balanceBytes)
+            }
+    }
+
+    /// The same for bytes that have arrived, and can't wait. A few may go beyond what `admits` allows.
+    /// Otherwise clients that never read would make others lose their connections.
+    public func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
+        if admits(bytes, for: payer) { return true }
+        guard bytes <= Self.shortInputBytesMax else { return false }
+        let holdsLittle =
+            payer == .backend || withPools { $0.all.held(by: payer) <= $0.all.smallestShare }
+        return hasRoom(holdsLittle ? bytes - reserveBytes / 2 : bytes + reserveBytes / 2)
     }
 
     // MARK: A payer's own memory
@@ -156,6 +168,7 @@ import Synchronization
     }
 
     private static let valuesMin = 4
+    private static let shortInputBytesMax = 256 * 1024
 }
 
 extension RESPWriter {

@@ -41,10 +41,21 @@ struct MemoryPools {
         all.hold(heldBytes - all.count, for: .backend)
     }
 
-    /// Whether a payer gets bytes of the reserve. If it may, the largest holder has to give way.
-    mutating func admitToReserve(_ bytes: Int, for payer: Payer, fits: Bool) -> Bool {
-        let isAdmitted = fits && all.holdsLittle(payer)
-        if !isAdmitted { all.countRefusal(of: fits ? all.capacity : bytes, for: payer) }
+    /// Whether a payer gets bytes of the reserve, of which `freeBytes` are left. If it is within its
+    /// share, the largest holder has to give way.
+    mutating func admitToReserve(_ bytes: Int, for payer: Payer, freeBytes: Int) -> Bool {
+        // A burst may have filled memory before any shard has counted its buffers.
+        let isBurst = payer != .backend && newBuffers[payer] ?? 0 > all.smallestShare
+        guard !isBurst, all.isWithinShare(0, for: payer) else {
+            all.name.counters.countRefusal(isUnfair: false)
+            return false
+        }
+        let margin = payer == .backend ? 0 : max(0, all.held(by: payer) - all.smallestShare) / 4
+        let isAdmitted = bytes + margin <= freeBytes
+        if !isAdmitted {
+            all.name.counters.countRefusal(
+                isUnfair: margin == 0 && all.isWithinShare(bytes, for: payer))
+        }
         all.claimRoom(isAdmitted ? 0 : bytes, for: payer)
         return isAdmitted
     }

@@ -27,13 +27,7 @@ public struct MetricsText {
     private mutating func add(_ snapshot: NodeSnapshot) {
         addFacts(snapshot)
         addRows(snapshot)
-        begin(
-            "needletail_pool_refusals" + (isOpenMetrics ? "" : "_total"), "counter",
-            "Clients that were refused, delayed or disconnected because a shared pool was full.")
-        for pool in PoolName.allCases {
-            let count = pool.counters.refusals
-            text += "needletail_pool_refusals_total{pool=\"\(pool.rawValue)\"} \(count)\n"
-        }
+        addPools()
         begin("needletail_problem", "gauge", "1 for each problem that the node has now.")
         for entry in snapshot.problems {
             text += "needletail_problem{name=\"\(entry.problem.rawValue)\"} 1\n"
@@ -225,6 +219,16 @@ public struct MetricsText {
         gauge(
             "needletail_cluster_groups_unreachable", "Groups without a live replica.",
             mapView?.orphans.count ?? 0)
+    }
+
+    private mutating func addPools() {
+        begin(
+            "needletail_pool_refusals" + (isOpenMetrics ? "" : "_total"), "counter",
+            "Clients that were refused, delayed or disconnected because a shared pool was full.")
+        for pool in PoolName.allCases {
+            let count = pool.counters.refusals
+            text += "needletail_pool_refusals_total{pool=\"\(pool.rawValue)\"} \(count)\n"
+        }
     }
 
     private mutating func addFacts(_ snapshot: NodeSnapshot) {

@@ -192,7 +192,10 @@ extension Shard {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
         }
         clientMemory.setBuffers(ofPayers, ofShard: number)
-        if !transport.claims.hasCountedBuffers {
+        let isMuch = ofPayers.contains {
+            $0.key != .backend && $0.value > ReplyMemory.copiedBytesMax
+        }
+        if isMuch, !transport.claims.hasCountedBuffers {
             transport.claims.hasCountedBuffers = true
             after(ms: Self.backedUpMs) { $0.recountBuffers() }
         }

@@ -28,6 +28,7 @@ extension Shard {
         transport.bills[Int(line.number)] = bill
         if carrier?.flags.contains(.refused) == true { return false }
         let isStream = carrier != nil || fd < 0
+        if isStream, !admitsInput(ConnectionLimit.streamBytes, for: bill.payer) { return false }
         guard withLimit(isStream ? .http2Streams : .connections, { $0.open(1, for: bill.payer) })
         else { return false }
         if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
@@ -96,20 +97,12 @@ extension Shard {
         if bytes > 0 { withLimit(.sessions) { body(&$0, bytes) } }
     }
 
-    /// The limits of streams and sessions follow the memory that is free.
+    /// The limit of sessions follows the memory that is free.
     mutating func withLimit<Value>(_ name: PoolName, _ body: (inout ConnectionLimit) -> Value)
         -> Value
     {
         switch name {
-        case .http2Streams:
-            // Like received bytes, streams may exceed client memory a little.
-            let freeBytes = clientMemory.bytesMax + excessBytesMax - clientMemory.heldBytes
-            let streamsMax = unsafe state.pointee.http2StreamsMax
-            return unsafe state.pointee.http2Streams.withLock { limit in
-                let fitting = limit.all.count + freeBytes / ConnectionLimit.streamBytes
-                limit.resize(to: min(fitting, streamsMax))
-                return body(&limit)
-            }
+        case .http2Streams: return unsafe state.pointee.http2Streams.withLock(body)
         case .sessions:
             var others = clientMemory.heldBytes
             for shard in unsafe state.pointee.metrics {

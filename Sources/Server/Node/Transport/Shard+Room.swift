@@ -150,15 +150,11 @@ extension Shard {
         }
     }
 
-    /// How far what can't wait may exceed client memory.
-    var excessBytesMax: Int { clientMemory.bytesMax / 16 }
-
-    /// Whether received bytes may be kept. They can't wait, so short input may exceed the limit.
-    /// Otherwise clients that never read would make other clients lose their connections.
+    /// Whether received bytes may be kept.
     mutating func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
-        replyMemory.payer = payer
-        return replyMemory.admits(bytes)
-            || bytes <= 256 * 1024 && clientMemory.hasRoom(bytes - excessBytesMax)
+        replyMemory.dropUnusedTexts(for: bytes)
+        if !clientMemory.hasRoom(bytes + clientMemory.reserveBytes) { replyMemory.callForRoom() }
+        return clientMemory.admitsInput(bytes, for: payer)
     }
 
     /// Counts memory for a request that is still arriving. Such requests also have a pool of their
