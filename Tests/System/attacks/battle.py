@@ -12,6 +12,7 @@ import subprocess
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
 from attacks.peer import Peer, carry_out, resident_bytes
 from harness import Failure
+from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
 from harness.node import Node
 from harness.resp import encoded
@@ -40,7 +41,7 @@ class Cast:
         self.directory = directory
         self.tls = directory + "-tls"
         subprocess.run([binary, "cert", "--out", self.tls], check=True, stdout=subprocess.DEVNULL)
-        node = Node(binary, directory, env={"ADMIN_PASSWORD": ADMIN}, shards=1).wait_ready()
+        node = Node(binary, directory, env={"ADMIN_PASSWORD": ADMIN, **SETTINGS}, shards=1).wait_ready()
         try:
             connection = Connection(node)
             self.admin = connection.token("admin", ADMIN)
@@ -113,7 +114,7 @@ class Battle:
     # The setting: who is there, and what is whose.
 
     def start(self):
-        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_CLIENT_MEMORY": str(CLIENT_MEMORY_BYTES)}
+        environment = {"ADMIN_PASSWORD": ADMIN, "NEEDLETAIL_CLIENT_MEMORY": str(CLIENT_MEMORY_BYTES), **SETTINGS}
         self.node = Node(self.binary, self.directory, *self.options, env=environment).wait_ready()
 
     def set_the_scene(self):
@@ -153,6 +154,11 @@ class Battle:
             self.ledger[table, key] = value
         elif answer.status not in (429, 503, 507):
             raise Failure(f"the owner's PUT of {table}/{key} was answered {answer}")
+
+    def bystander(self):
+        # The attackers change the protocols of their own context.
+        tls = ssl.create_default_context(cafile=self.cast.tls + "/ca.pem") if Peer.tls else None
+        return Bystander(self.node, tls)
 
     def peer(self, name, **more):
         return Peer(self.node.port, name, HIDDEN, **more)
@@ -336,8 +342,10 @@ def fight(battle, places=None, verifies=True):
     choice = Choice(places)
     try:
         battle.set_the_scene()
-        for number in range(STEPS) if places is None else sorted({place[0] for place in places}):
-            battle.step(number, choice)
+        with battle.bystander() as bystander:
+            for number in range(STEPS) if places is None else sorted({place[0] for place in places}):
+                battle.step(number, choice)
+                bystander.raise_failure()
         if verifies:
             battle.verify()
         return None

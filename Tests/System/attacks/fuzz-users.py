@@ -10,6 +10,7 @@ What they send comes from the node's own tables (attacks/tables.py), so a new co
 The keeper and the admin own records with secrets. If nobody in the round may read such a record, nobody may see its
 secret. If nobody may write it, it must not change. Besides, the node must live, answer every request, and never with 500.
 At the end a snapshot must finish, and the node's checks of its memory, its time and its rest must have found nothing.
+The bystander (harness/bystander.py) must be served in every round without the admin, who may flush its records.
 
 --sanitized is for a binary under AddressSanitizer: only crashes, hangs and rest count.
 --without takes commands and routes, as in 'MOVE,CLIENT LIST,GET /ws', to look past a known defect.
@@ -21,7 +22,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from random import Random
 
@@ -31,6 +32,7 @@ from attacks.peer import SILENCE_S_MAX, Closed, Peer, carry_out
 from attacks.redis_talk import Error, RedisPeer, shown
 from attacks.tables import FIELDS, SCRIPTS, STRINGS, command_forms, route_forms
 from harness import SEED, Failure, channels, ftp, until
+from harness.bystander import Bystander
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, UPGRADE, Socket, granted
 from harness.node import Node
@@ -174,11 +176,18 @@ class Fuzzer:
                 self.object_to(f"{user.name} may use {form.name}")
 
     def run(self):
+        with Bystander(self.node) as self.bystander:
+            self.run_rounds()
+
+    def run_rounds(self):
         first, last = options.rounds or (0, sys.maxsize)
         end = time.monotonic() + options.seconds
         for self.number in range(first, last + 1):
             try:
-                Round(self).run()
+                round = Round(self)
+                with self.bystander.away() if round.has_admin else nullcontext():
+                    round.run()
+                self.bystander.raise_failure()
             except Exception as error:
                 error.repeat_with = ["--rounds", f"{first}-{self.number}"]
                 raise
@@ -256,8 +265,10 @@ class Round:
             owner = "late" if self.anybody_may("write", table) else "keeper"
             fuzzer.links["admin"].pipeline(("SELECT", database(table)), ("SET", self.key(owner, "string"), self.secrets[table]),
                                            ("XADD", self.key(owner, "stream"), "*", "a", self.secrets[table]))
-        for table in (*self.rules, "files"):
-            fuzzer.links["admin"].pipeline(("SELECT", database(table)), ("FLUSHDB",))
+        # The bystander's file goes too.
+        with fuzzer.bystander.pause:
+            for table in (*self.rules, "files"):
+                fuzzer.links["admin"].pipeline(("SELECT", database(table)), ("FLUSHDB",))
         # A full quota would refuse the writes of all later rounds.
         fuzzer.links["tenant"]("DEL", "none", *fuzzer.links["tenant"]("KEYS", "*"))
         for peer in self.peers:

@@ -5,6 +5,9 @@ The node has `--max-memory 300MiB` and as many records as fit. Each attack runs 
 once. The node has to live, and another client's small GETs have to be answered, 99 of 100 within 10 ms. Needs root, for
 the memory group, and a quiet machine. The node and that client have a higher priority than the attackers, who would
 run on other machines.
+
+The attackers are one address and one user, and the bystander (harness/bystander.py) must be served beside them. Only
+the last case has no bystander: its Redis clients are local and don't log in, so they rank with the backend.
 """
 import contextlib
 import multiprocessing
@@ -16,7 +19,8 @@ import time
 from functools import partial
 
 sys.path[0] += "/.."
-from attacks.peer import Peer, resident_bytes
+from attacks.peer import Peer, carry_out, resident_bytes
+from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
 from harness.node import Node
 from harness.resp import encoded
@@ -25,6 +29,7 @@ from harness.run import binary, case, main, same
 MIB = 1 << 20
 ATTACK_S = 4
 P99_MS_MAX = 10
+ATTACKER = ("mallory", "the attacker's secret")
 LARGE = [f"large{number}" for number in range(8)]
 
 
@@ -68,9 +73,13 @@ def fill(node):
     number = 0
     while writer.ask("PUT", f"/filler/key/{number}", {"value": "f" * 20_000}, token).status != 507:
         number += 1
+    # Stored data is never taken away, so the bystander's records need some room.
+    for number in range(100):
+        writer.expect(200, "DELETE", f"/filler/key/{number}", token=token)
+    writer.token(*ATTACKER)
 
 
-def bystander(node, is_over, results):
+def time_reads(node, is_over, results):
     """Reports the p99 of its reads in milliseconds, or why it has none."""
     os.nice(-10)
     waits = []
@@ -86,12 +95,22 @@ def bystander(node, is_over, results):
         results.put(repr(failure))
 
 
-def besiege(node, names):
-    """(what the bystander reports, the most memory that the node had)"""
-    is_over, results = multiprocessing.Event(), multiprocessing.Queue()
-    multiprocessing.Process(target=bystander, args=(node, is_over, results), daemon=True).start()
-    peers = [[Peer(node.port, name, [], receive_buffer=None if reads else 4096), memoryview(data), reads]
-             for name in names for count, data, reads in [ATTACKS[name]] for _ in range(count)]
+def log_in(peer):
+    peer.say(encoded("AUTH", *ATTACKER))
+    same((yield from peer.line()), b"+OK")
+
+
+def attack(node, names, logs_in, stack):
+    """Returns the most memory that the node had. The connections stay until the stack ends."""
+    peers = []
+    for name in names:
+        count, data, reads = ATTACKS[name]
+        for _ in range(count):
+            peer = Peer(node.port, name, [], receive_buffer=None if reads else 4096)
+            stack.callback(peer.close, abruptly=True)
+            if logs_in and data.startswith(b"*"):
+                carry_out(node, [log_in(peer)])
+            peers.append([peer, memoryview(data), reads])
     most, end = 0, time.monotonic() + ATTACK_S
     while time.monotonic() < end and node.process.poll() is None:
         for state in peers:
@@ -104,11 +123,20 @@ def besiege(node, names):
                     peer.socket.recv(MIB)
         most = max(most, resident_bytes(node.process))
         time.sleep(0.002)
-    is_over.set()
-    result = results.get()
-    for peer, _, _ in peers:
-        peer.close(abruptly=True)
-    return result, most
+    return most
+
+
+def besiege(node, names, logs_in):
+    """(what `time_reads` reports, the most memory that the node had)"""
+    is_over, results = multiprocessing.Event(), multiprocessing.Queue()
+    multiprocessing.Process(target=time_reads, args=(node, is_over, results), daemon=True).start()
+    with contextlib.ExitStack() as stack:
+        try:
+            with Bystander(node) if logs_in else contextlib.nullcontext():
+                most = attack(node, names, logs_in, stack)
+        finally:
+            is_over.set()
+        return results.get(), most
 
 
 @contextlib.contextmanager
@@ -116,17 +144,18 @@ def full_node(home):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with memory_group() as group:
         launcher = ["nice", "-n", "-10", "sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "sh"]
-        with Node(binary(), home + "/data", "--max-memory", "300MiB", shards=2, launcher=launcher) as node:
+        with Node(binary(), home + "/data", "--max-memory", "300MiB", env=SETTINGS, shards=2, launcher=launcher) as node:
             fill(node.wait_ready())
             yield node
 
 
-def withstand(names, node):
-    result, most = besiege(node, names)
+def withstand(names, node, logs_in=True):
+    result, most = besiege(node, names, logs_in)
     print(f"at most {most // MIB} MiB,", f"GET p99 {result:.2f} ms" if isinstance(result, float) else result, flush=True)
     same((node.process.poll(), isinstance(result, float) and result < P99_MS_MAX), (None, True))
 
 
 for name in [*ATTACKS, "all"]:
     case(partial(withstand, list(ATTACKS) if name == "all" else [name]), name=name)
+case(partial(withstand, list(ATTACKS), logs_in=False), name="all, with local Redis clients")
 main(shared=full_node)

@@ -1,7 +1,7 @@
 """What the Python programs share. It uses the standard library only.
 
 `run` runs the cases. `node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners`
-talk to them, `receiver` takes their hooks, and `ports` finds free ports.
+talk to them, `receiver` takes their hooks, and `ports` finds free ports. `bystander` is the honest client beside an attack.
 """
 import os
 import time

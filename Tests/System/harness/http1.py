@@ -1,15 +1,43 @@
 """A client of HTTP/1.1, and the socket beneath it."""
 import json
 import socket
+from contextlib import closing
 
 from . import TIMEOUT_S, Failure
+
+
+class Origin:
+    """Give it to a client in place of the node. The client then comes from this loopback address, with TLS if there is a context.
+
+    `is_slow` makes the kernel's buffers small, so that what the client does not read stays in the node.
+    """
+
+    def __init__(self, node, address, tls=None, is_slow=False):
+        self.node, self.address, self.tls, self.is_slow = node, address, tls, is_slow
+
+    def connect(self, timeout):
+        plain = socket.socket()
+        plain.settimeout(timeout)
+        if self.is_slow:
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+        plain.bind((self.address, 0))
+        plain.connect((self.node.host, self.node.port))
+        return self.tls.wrap_socket(plain, server_hostname="localhost") if self.tls else plain
+
+    def ask(self, *request, **more):
+        with closing(Connection(self)) as connection:
+            return connection.ask(*request, **more)
 
 
 class Link:
     """A TCP connection to a server. A read raises ConnectionError once the server has closed it."""
 
     def __init__(self, node, timeout=TIMEOUT_S):
-        self.socket = socket.create_connection((getattr(node, "host", "127.0.0.1"), node.port), timeout)
+        if isinstance(node, Origin):
+            self.socket = node.connect(timeout)
+        else:
+            self.socket = socket.create_connection((getattr(node, "host", "127.0.0.1"), node.port), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.unread = bytearray()
 

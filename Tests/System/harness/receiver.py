@@ -1,6 +1,7 @@
 """An HTTP server that takes webhooks and pushes, and remembers them."""
 import http.server
 import json
+import socketserver
 import ssl
 import threading
 import time
@@ -30,16 +31,20 @@ class Receiver(http.server.ThreadingHTTPServer):
     """`answers[path]` is a status, or a function of the post that gives a status, header fields and perhaps a body. The default is 204."""
     request_queue_size = 1024
 
-    def __init__(self, certificate=None, key=None):
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, certificate=None, key=None, host="127.0.0.1"):
+        super().__init__((host, 0), Handler)
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(certificate, key)
             self.socket = context.wrap_socket(self.socket, server_side=True)
         self.port = self.server_address[1]
-        self.url = f"http{'s' * bool(certificate)}://127.0.0.1:{self.port}"
+        self.url = f"http{'s' * bool(certificate)}://{host}:{self.port}"
         self.posts, self.answers, self.ended = [], {}, threading.Event()
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
+
+    def server_bind(self):
+        """HTTPServer would ask DNS for the name of the address."""
+        socketserver.TCPServer.server_bind(self)
 
     def never(self, _):
         self.ended.wait()

@@ -1,22 +1,21 @@
 #!/usr/bin/env python3
 """Subscriptions, held keys and hooks of one client leave memory and time for the others.
 
+The bystander (harness/bystander.py) is beside each case.
 A stall is measured in the node's processor time, and only `./dev measure` judges that.
 """
 import json
 import os
 import sys
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
-from socket import create_connection
-from unittest.mock import patch
 
 sys.path[0] += "/.."
 from attacks.http2_talk import CONTINUATION, HEADERS, RST_STREAM, frame, head, literal, preface
 from attacks.socket_talk import frame as websocket_frame
 from harness import MEASURING, TIMEOUT_S, Failure, until
-from harness.http1 import Link
-from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.bystander import SETTINGS, Bystander
+from harness.http1 import Link, Origin
+from harness.listeners import Socket, Stream, granted
 from harness.node import Node
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
@@ -53,8 +52,17 @@ class Scene(ExitStack):
         redis("AUTH", user, SECRET)
         return redis
 
+    def restart(self, stop):
+        with self.bystander.away():
+            stop()
+            self.node.port = None
+            self.node.start()
+            self.node.wait_ready()
+
     def metrics(self):
-        return self.ask("admin", "GET", "/metrics").json
+        """Between its rounds the bystander holds next to no memory."""
+        with self.bystander.pause:
+            return self.ask("admin", "GET", "/metrics").json
 
     def used(self):
         return self.metrics()["client_memory"]["used_bytes"]
@@ -94,9 +102,9 @@ class Scene(ExitStack):
 
 @contextmanager
 def start(home, *options, shards=2):
-    env = {"ADMIN_PASSWORD": SECRET, "JWT_SECRET": SIGNING_KEY}
+    env = {"ADMIN_PASSWORD": SECRET, **SETTINGS}
     with Node(binary(), home + "/data", *options, env=env, shards=shards) as node:
-        with Scene(node.wait_ready()) as scene:
+        with Scene(node.wait_ready()) as scene, Bystander(node) as scene.bystander:
             yield scene
         node.drain()
 
@@ -161,10 +169,10 @@ def the_subscriptions_of_a_stranger_get_an_eighth_of_the_memory_and_give_it_back
 def strangers_with_many_addresses_do_not_stop_the_transfers_of_users(home):
     with start(home, *SMALL) as s:
         def subscribes(name):
-            return s.keep(Socket(s.node))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(8)]) == 200
+            return s.keep(Socket(origin))("subscribe", table="t", keys=[long_key(f"{name}.{n}") for n in range(8)]) == 200
         for host in range(2, 14):
-            with patch("socket.create_connection", partial(create_connection, source_address=(f"127.0.0.{host}", 0))):
-                until_refused(subscribes, 300)
+            origin = Origin(s.node, f"127.0.0.{host}")
+            until_refused(subscribes, 300)
         same(s.ask("alice", "PUT", "/file/alice/a", bytes(100_000)).status, 201)
         same(len(s.ask("alice", "GET", "/file/alice/a").body), 100_000)
 
@@ -189,7 +197,7 @@ def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
 def long_keys_of_http2_listeners_and_of_their_logs_are_counted(home):
     with start(home) as s:
         s.listen_over_http2([f"/default/subscribe/{long_key(n)}" for n in range(500)])
-        until(lambda: s.metrics()["streams"]["open"] == 500, "they do not listen")
+        until(lambda: s.metrics()["streams"]["open"] == 500 + Bystander.STREAMS, "they do not listen")
         socket = s.keep(Socket(s.node))
         for first in range(0, 256, 32):
             same(socket("subscribe", table="t", keys=[long_key(n) for n in range(first, first + 32)], **{"from": "start"}), 200)
@@ -267,10 +275,7 @@ def lingering_holds_count_in_the_share_of_their_holder_until_they_end(home):
         same(holds(mallory, long_key("more")), 503)
         same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice"), "1ms"), 200)
         s.close()
-        s.node.drain()
-        s.node.port = None
-        s.node.start()
-        s.node.wait_ready()
+        s.restart(s.node.drain)
         mallory = s.keep(Socket(s.node, granted("mallory")))
         same(holds(mallory, long_key("more")), 503)
         same(s.ask("admin", "DELETE", "/t/keys?prefix=").status, 200)
@@ -284,10 +289,7 @@ def the_holds_of_an_admin_with_a_name_need_no_share(home):
         same({holds(admin, long_key(n)) for n in range(300)}, {200})
         same(holds(s.keep(Socket(s.node, granted("alice"))), long_key("alice")), 200)
         s.close()
-        s.node.drain()
-        s.node.port = None
-        s.node.start()
-        s.node.wait_ready()
+        s.restart(s.node.drain)
         same(holds(s.keep(Socket(s.node, granted("bob"))), long_key("bob")), 200)
 
 
@@ -346,10 +348,7 @@ def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(
         s.redis("mallory").pipeline(*[("SET", long_key(n), "") for n in range(50)])
         s.wait_hook("mallory", "h0", lambda hook: hook["owed"] == 50 and "quota" in (hook["last_error"] or ""))
         s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
-        s.node.kill()
-        s.node.port = None
-        s.node.start()
-        s.node.wait_ready()
+        s.restart(s.node.kill)
         s.wait_hook("admin", "web", lambda hook: hook["owed"] == 50)
 
 
