@@ -42,7 +42,7 @@ class Bystander:
         self.backend_token = granted("bystander-backend", TOKEN_S, needletail="backend", read=topics, write=topics)
         self.user_token = granted("bystander", TOKEN_S, read=["bystander/*"])
         #: A test holds it to keep the bystander between two rounds.
-        self.pause = threading.Lock()
+        self.pause = threading.RLock()
         self.failure, self.rounds = None, 0
 
     def __enter__(self):

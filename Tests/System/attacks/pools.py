@@ -1,0 +1,571 @@
+#!/usr/bin/env python3
+"""One user or address fills each pool that clients share, and nobody else notices.
+
+A case takes from a pool until the node counts a refusal there. Then a second client must still get something from that
+pool, the bystander (harness/bystander.py) must have been served all the time, and the node must report no problem.
+
+The node lists its pools in /metrics, and a pool without a case fails. To add one, mark a function with `@fills`.
+"""
+import ftplib
+import itertools
+import os
+import re
+import resource
+import signal
+import ssl
+import sys
+import threading
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
+
+sys.path[0] += "/.."
+from attacks.http2_talk import DATA, END_STREAM, GOAWAY, RST_STREAM, head, preface
+from harness import Failure, channels, ftp, until
+from harness.bystander import SETTINGS, Bystander, expect_event
+from harness.http1 import Connection, Origin, request
+from harness.limits import limited
+from harness.listeners import Socket, Stream, granted
+from harness.node import Node
+from harness.ports import free_ports
+from harness.receiver import Receiver
+from harness.resp import Redis
+from harness.run import binary, case, main, need, same
+
+SECRET = "the secret of everybody"
+ADMIN = granted("operator", 86400, needletail="admin")
+#: No timeout empties a pool, however slow the machine is.
+PATIENT = ("--idle-timeout", "1h", "--header-timeout", "1h", "--body-timeout", "1h", "--heartbeat", "1h")
+FEW_CONNECTIONS = ("--max-connections", "400")
+LITTLE_MEMORY = ("--client-memory", "8MiB", "--max-value", "256KiB")
+LONG_VALUE = "v" * 100_000
+#: What a client sees when it is refused or disconnected.
+REFUSALS = (Failure, OSError, EOFError, ftplib.Error)
+POOLS_WITH_A_CASE = set()
+serial_numbers = itertools.count()
+
+
+class Client(Origin):
+    """An address, and a user who logs in where a case asks for it. Its connections stay until the case ends."""
+
+    def __init__(self, scene, is_slow=False):
+        number = next(scene.client_numbers)
+        super().__init__(scene.node, f"127.2.{number // 250}.{number % 250 + 1}", scene.tls, is_slow)
+        self.name, self.keep = f"user{number}", scene.keep
+
+    @cached_property
+    def token(self):
+        return self.ask("POST", f"/auth/{self.name}", {"secret": SECRET}).json["token"]
+
+    def redis(self):
+        # The first login makes the account.
+        assert self.token
+        redis = self.keep(Redis(self))
+        redis("AUTH", self.name, SECRET)
+        return redis
+
+    def say(self, data):
+        """Sends it on a new connection, and reads nothing."""
+        connection = self.keep(Connection(self))
+        connection.send(data)
+        return connection
+
+
+class Scene(ExitStack):
+    """A node with the record `t/k`, and the pool that the case is about."""
+
+    def __init__(self, node, pool, tls, receiver):
+        super().__init__()
+        self.node, self.pool, self.tls, self.receiver = node, pool, tls, receiver
+        self.client_numbers = itertools.count()
+        self.admin = self.keep(Connection(Origin(node, node.host, tls)))
+        until(lambda: self.admin.ask("GET", "/ready").status == 200, "the node is not ready", node)
+        self.put("/t/key/k", "first")
+        self.mallory, self.alice = Client(self, is_slow=True), Client(self)
+
+    def keep(self, link):
+        return self.enter_context(closing(link))
+
+    def put(self, path, value):
+        self.admin.expect(201, "PUT", path, {"value": value}, ADMIN)
+
+    def refusals(self):
+        """The count of each pool."""
+        text = self.admin.expect(200, "GET", "/metrics", token=ADMIN, headers=["Accept: text/plain"]).body.decode()
+        return {pool: int(count) for pool, count in re.findall(r'^needletail_pool_refusals_total\{pool="(\w+)"\} (\d+)', text, re.M)}
+
+    def problems(self):
+        problems = self.admin.expect(200, "GET", "/admin/problems", token=ADMIN).json["problems"]
+        return [(problem["name"], problem["message"]) for problem in problems]
+
+    def fill(self, step, most, batch=1, further=10):
+        """Repeats a step until the pool refuses somebody, and `further` times more. It looks at the count after each batch."""
+        before, last = self.refusals()[self.pool], None
+
+        def is_full():
+            self.bystander.raise_failure()
+            return self.refusals()[self.pool] > before
+        for number in range(most):
+            last = refusal_of(step) or last
+            if number % batch == 0 and is_full():
+                break
+        until(is_full, f"{most} steps do not fill {self.pool}; the last error is {last!r}", pause=0.05)
+        for _ in range(further):
+            refusal_of(step)
+        self.bystander.check()
+
+
+def refusal_of(step):
+    try:
+        step()
+    except REFUSALS as refusal:
+        return refusal
+    return None
+
+
+@contextmanager
+def start(home, pool, *options, has_tls=False, has_pusher_webhook=False, shards=2, launcher=()):
+    tls = None
+    if has_tls:
+        options += ftp.make_certificate(binary(), home)
+        tls = ssl.create_default_context(cafile=home + "/ca.pem")
+    with slow_receiver() as receiver:
+        env = {"ADMIN_PASSWORD": SECRET, **SETTINGS}
+        if has_pusher_webhook:
+            env["PUSHER_WEBHOOK_URL"] = receiver.url + "/"
+        with Node(binary(), home + "/data", *PATIENT, *options, env=env, shards=shards, launcher=launcher) as node:
+            with Scene(node.wait_listening(), pool, tls, receiver) as scene:
+                yield scene
+
+
+@contextmanager
+def watched(*arguments, **more):
+    with start(*arguments, **more) as scene:
+        try:
+            with Bystander(scene.node, scene.tls) as scene.bystander:
+                yield scene
+        except REFUSALS as error:
+            with suppress(*REFUSALS):
+                refusals = {pool: count for pool, count in scene.refusals().items() if count}
+                error.add_note(f"The refusals are {refusals}, and the problems {scene.problems()}")
+            raise
+        same(scene.problems(), [])
+
+
+def fills(pool, *options, mounts=None, **more):
+    """Makes a case of a function that gets a scene. `mounts` is a shell command that changes what the node sees of the machine."""
+    def register(function):
+        def run(home):
+            with watched(home, pool, *options, launcher=mounting(home, mounts), **more) as scene:
+                function(scene)
+        POOLS_WITH_A_CASE.add(pool)
+        case(run, name=f"{pool}: {function.__name__.replace('_', ' ')}")
+    return register
+
+
+def mounting(home, command):
+    if not command:
+        return ()
+    return ["unshare", "-rm" if os.geteuid() else "-m", "sh", "-c", f'cd "$0" && {command} && exec "$@"', home]
+
+
+def new_names(count, length=0):
+    return [f"n{next(serial_numbers)}".ljust(length, "x") for _ in range(count)]
+
+
+@case
+def every_pool_has_a_case(home):
+    with start(home, None) as s:
+        pools = set(s.refusals())
+    if pools != POOLS_WITH_A_CASE:
+        raise Failure(f"pools without a case: {sorted(pools - POOLS_WITH_A_CASE)}; unknown pools: {sorted(POOLS_WITH_A_CASE - pools)}")
+
+
+# Connections, streams and sessions.
+
+def listen(client, token=None):
+    stream = client.keep(Stream(client, "/t/subscribe/k", token))
+    expect_event(stream, "Updated", "first")
+
+
+def greet_in_http2(client):
+    """Opens a session, and sends no request."""
+    client.say(preface()).take(9)
+
+
+def listen_in_http2(client, count=1, token=None):
+    fields = [(b"authorization", b"Bearer " + token.encode())] if token else []
+    link = client.say(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/k", fields) for n in range(count)))
+    for _ in range(count):
+        hear_in_http2(link, b"first")
+    return link
+
+
+def hear_in_http2(link, text):
+    while True:
+        front = link.take(9)
+        kind, flags, payload = front[3], front[4], link.take(int.from_bytes(front[:3], "big"))
+        if kind in (GOAWAY, RST_STREAM) or kind == DATA and flags & END_STREAM:
+            raise Failure(f"a stream has ended with {payload!r}")
+        if kind == DATA and text in payload:
+            return
+
+
+@fills("connections", *FEW_CONNECTIONS)
+def silent_sockets(s):
+    s.fill(lambda: s.mallory.say(b""), 500, batch=10)
+    listen(s.alice)
+
+
+@fills("connections", *FEW_CONNECTIONS)
+def the_listeners_of_one_user_at_many_addresses(s):
+    s.fill(lambda: listen(Client(s), s.mallory.token), 500, batch=10)
+    listen(s.alice)
+
+
+@fills("connections", *FEW_CONNECTIONS)
+def five_addresses_in_turn(s):
+    for _ in range(5):
+        client = Client(s)
+        for _ in range(400):
+            refusal_of(lambda: listen(client))
+        s.fill(lambda: listen(client), 500)
+    for _ in range(30):
+        listen(Client(s))
+
+
+@fills("http2_streams", *LITTLE_MEMORY)
+def the_streams_of_one_address(s):
+    streams = preface() + b"".join(head(2 * n + 1, b"GET", b"/t/subscribe/none") for n in range(100))
+    # Streams take client memory too. A round of the bystander would close some for that, before their own limit.
+    with s.bystander.pause:
+        s.fill(lambda: s.mallory.say(streams).take(9), 100)
+    listen_in_http2(s.alice, 3)
+
+
+SMALL_MACHINE = 'echo "MemTotal: 49152 kB" >meminfo && mount --bind meminfo /proc/meminfo'
+FEW_SESSIONS = {"has_tls": True, "shards": 1, "mounts": SMALL_MACHINE}
+
+
+@fills("sessions", *LITTLE_MEMORY, "--max-memory", "8MiB", **FEW_SESSIONS)
+def idle_sessions_of_tls_and_http2(s):
+    s.fill(lambda: greet_in_http2(s.mallory), 3000, batch=50)
+    for _ in range(100):
+        listen_in_http2(Client(s))
+
+
+@fills("sessions", *LITTLE_MEMORY, "--max-memory", "8MiB", **FEW_SESSIONS)
+def unfinished_handshakes(s):
+    output = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        s.tls.wrap_bio(ssl.MemoryBIO(), output, server_hostname="localhost").do_handshake()
+    hello = output.read()
+    s.mallory.tls = None
+    s.fill(lambda: s.mallory.say(hello).take(1), 4000, batch=50)
+    for _ in range(100):
+        listen_in_http2(Client(s))
+
+
+# Memory.
+
+def subscribe_to_long_keys(client, token=None):
+    same(client.keep(Socket(client, token))("subscribe", table="t", keys=new_names(16, 1000)), 200)
+
+
+def queue_commands(client):
+    same(client.redis().pipeline(["MULTI"], *[["ECHO", "q" * 10_000]] * 4), ["OK"] + ["QUEUED"] * 4)
+
+
+def store_long_values(s):
+    """Readers of one value share its bytes, so each gets a value of its own."""
+    keys = new_names(150)
+    for key in ["long", *keys]:
+        s.put(f"/default/key/{key}", LONG_VALUE)
+    return itertools.cycle(keys)
+
+
+def ask_in_http(client, keys):
+    return client.say(b"".join(request("GET", f"/default/key/{key}") for key in itertools.islice(keys, 5)))
+
+
+def ask_in_redis(client, keys):
+    redis = client.redis()
+    redis.post(*[("GET", key) for key in itertools.islice(keys, 5)])
+    return redis
+
+
+def use_long_values(client):
+    with closing(Connection(client)) as http:
+        same(http.expect(200, "GET", "/default/key/long").json["value"], LONG_VALUE)
+        http.expect(201, "PUT", f"/default/key/{client.name}", {"value": LONG_VALUE}, client.token)
+    same(LONG_VALUE in client.redis()("GET", "long"), True)
+
+
+@contextmanager
+def trickling():
+    """Reads a little from each link of the list, again and again, so that none counts as stuck."""
+    links, is_over = [], threading.Event()
+
+    def read():
+        while not is_over.wait(0.2):
+            for link in links[:]:
+                with suppress(OSError):
+                    link.socket.setblocking(False)
+                    link.socket.recv(4096)
+    thread = threading.Thread(target=read)
+    thread.start()
+    try:
+        yield links
+    finally:
+        is_over.set()
+        thread.join()
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def the_subscriptions_of_an_address(s):
+    s.fill(lambda: subscribe_to_long_keys(s.mallory), 300)
+    subscribe_to_long_keys(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def the_queued_commands_of_a_user(s):
+    s.fill(lambda: queue_commands(s.mallory), 300)
+    queue_commands(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def five_users_in_turn(s):
+    for _ in range(5):
+        client = Client(s)
+        s.fill(lambda: subscribe_to_long_keys(client, client.token), 300)
+    for _ in range(10):
+        client = Client(s)
+        subscribe_to_long_keys(client, client.token)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def unread_replies_of_http(s):
+    keys = store_long_values(s)
+    s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)
+    use_long_values(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def unread_replies_of_redis(s):
+    keys = store_long_values(s)
+    s.fill(lambda: ask_in_redis(s.mallory, keys), 300, further=100)
+    use_long_values(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def readers_that_trickle(s):
+    keys = store_long_values(s)
+    with trickling() as links:
+        for ask in ask_in_http, ask_in_redis:
+            s.fill(lambda: links.append(ask(s.mallory, keys)), 300, further=100)
+            use_long_values(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
+def unread_replies_of_five_addresses_in_turn(s):
+    keys = store_long_values(s)
+    for _ in range(5):
+        client = Client(s, is_slow=True)
+        s.fill(lambda: ask_in_http(client, keys), 300, further=30)
+    use_long_values(s.alice)
+
+
+@fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
+def bodies_that_never_end(s):
+    unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, s.mallory.token)[:-1]
+    s.fill(lambda: s.mallory.say(unfinished), 100)
+    same(s.alice.ask("PUT", "/t/key/alice", {"value": LONG_VALUE}, s.alice.token).status, 201)
+
+
+def read_in_a_pipeline(client, requests, count):
+    connection = client.say(requests)
+    same([connection.read().status for _ in range(count)], [200] * count)
+
+
+@fills("reply_blocks", *LITTLE_MEMORY, shards=1)
+def unread_short_replies(s):
+    s.put("/t/key/short", "v" * 4000)
+    requests = request("GET", "/t/key/short") * 200
+    s.fill(lambda: s.mallory.say(requests), 100)
+    read_in_a_pipeline(s.alice, requests, 200)
+
+
+@fills("pending_replies", "--client-memory", "2GiB", "--turn-requests", "1024")
+def unread_replies_from_another_shard(s):
+    s.put("/t/key/s", "v" * 15_000)
+    get = request("GET", "/t/key/s")
+    s.fill(lambda: s.mallory.say(get * 1000), 1000)
+    # Some of these connections are on the shard without the key.
+    for _ in range(8):
+        read_in_a_pipeline(s.alice, get * 20, 20)
+
+
+# Topics and work.
+
+@fills("subscriptions", "--client-memory", "2GiB", shards=1)
+def many_keys_on_each_stream(s):
+    path = "/t/subscribe?initial=false&" + "&".join(f"key={n}" for n in range(256))
+    s.fill(lambda: s.keep(Stream(s.mallory, path)), 1100, batch=10)
+    stream = s.keep(Stream(s.alice, "/t/subscribe?key=a&key=b&key=k"))
+    same(stream.next(), ("Updated", "k"))
+
+
+@fills("awaited_tables")
+def tables_that_do_not_exist(s):
+    def await_tables(client, count):
+        topics = "&".join(f"topic={table}/k" for table in new_names(count))
+        s.keep(Stream(client, "/subscribe?" + topics))
+    s.fill(lambda: await_tables(s.mallory, 250), 70)
+    await_tables(s.alice, 10)
+
+
+@fills("patterns", shards=1)
+def patterns_that_are_compared(s):
+    def subscribe(client, count):
+        client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(count)])
+    s.fill(lambda: subscribe(s.mallory, 100), 50)
+    subscribe(s.alice, 10)
+
+
+@fills("prefix_requests", shards=1)
+def counts_of_many_keys(s):
+    s.admin.expect(200, "POST", "/many/store", dict.fromkeys(new_names(10_000), 1), ADMIN)
+    # The streams of one write arrive together, so the node can't finish one before the next.
+    counts = preface() + b"".join(head(2 * n + 1, b"GET", b"/many/count?prefix=n") for n in range(300))
+    s.fill(lambda: s.mallory.say(counts), 20)
+    same(s.alice.ask("GET", "/many/count?prefix=n").json, {"count": 10_000})
+
+
+PASSIVE_PORTS = free_ports(16)
+
+
+@fills("ftp_ports", *ftp.OPTIONS, "--ftp-passive", f"{PASSIVE_PORTS[0]}-{PASSIVE_PORTS[-1]}")
+def ports_that_nobody_connects_to(s):
+    def log_in(client):
+        return s.keep(ftp.connect(s.node, client.name, client.token))
+    s.fill(lambda: log_in(s.mallory).sendcmd("EPSV"), 20)
+    ftp.store(log_in(s.alice), f"/{s.alice.name}/file", b"content")
+
+
+# Queues and the disk.
+
+@fills("waiting_messages", "--client-memory", "32MiB", shards=1)
+def a_flood_to_many_listeners(s):
+    messages = request("POST", "/busy/publish/k", {"value": "m" * 10_000}, s.mallory.token) * 3
+    publishers = [s.mallory.say(b"") for _ in range(300)]
+
+    def flood():
+        """The node finds all messages at once, however fast it is."""
+        with s.bystander.pause:
+            s.node.process.send_signal(signal.SIGSTOP)
+            for publisher in publishers:
+                refusal_of(lambda: publisher.send(messages))
+            s.node.process.send_signal(signal.SIGCONT)
+        for publisher in publishers * 3:
+            refusal_of(publisher.read)
+    s.mallory.say(preface(0) + b"".join(head(2 * n + 1, b"GET", b"/busy/subscribe/k") for n in range(500)))
+    s.fill(flood, 10, further=0)
+    same(s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status, 202)
+
+
+@contextmanager
+def slow_receiver():
+    """It takes a moment for each post, so a backlog lasts for minutes."""
+    def answer(_):
+        receiver.ended.wait(0.5)
+        return 204, {}
+    with Receiver() as receiver:
+        receiver.answers["/"] = answer
+        yield receiver
+
+
+def wait_for_post(receiver, text):
+    until(lambda: any(text.encode() in post.body for post in receiver.at("/")), f"no webhook has {text}", pause=0.05)
+
+
+@fills("hook_queue", *LITTLE_MEMORY)
+def a_burst_of_changes(s):
+    s.admin.expect(201, "PUT", "/hooks/notes", {"topics": ["notes/*"], "url": s.receiver.url + "/"}, ADMIN)
+    s.fill(lambda: s.mallory.ask("POST", "/notes/store", dict.fromkeys(new_names(100, 500), 1), s.mallory.token), 100)
+    same(s.alice.ask("PUT", "/notes/key/of-alice", {"value": 1}, s.alice.token).status, 201)
+    wait_for_post(s.receiver, "of-alice")
+
+
+@fills("pusher_webhooks", "--client-memory", "16MiB", "--max-value", "256KiB", has_pusher_webhook=True)
+def invented_channels(s):
+    def occupy():
+        with closing(channels.Client(s.mallory)) as socket:
+            for name in new_names(50, 150):
+                socket.join(name)
+    s.fill(occupy, 300)
+    s.keep(channels.Client(s.alice)).join("presence-room", "member-alice")
+    wait_for_post(s.receiver, "member-alice")
+
+
+#: Files leave 32 MiB for the journal.
+SMALL_DISK = "mkdir data && mount -t tmpfs -o size=96m,mode=700 tmpfs data"
+
+
+@fills("files", mounts=SMALL_DISK)
+def uploads_within_the_quota(s):
+    def upload(client):
+        same(client.ask("PUT", f"/file/{client.name}/{new_names(1)[0]}", bytes(1 << 20), client.token).status, 201)
+    s.fill(lambda: upload(s.mallory), 100)
+    upload(s.alice)
+
+
+# Many honest clients: nobody holds too much, so the node is too small, and must say so.
+
+def overrun(s, step, problem):
+    """Each step is that of a new client."""
+    until(lambda: refusal_of(lambda: step(Client(s))), "nobody is refused", pause=0, seconds=120)
+    until(lambda: any(name == problem and s.pool in message for name, message in s.problems()),
+          f"no problem {problem} names {s.pool}", s.node, pause=0.05)
+
+
+@case
+def a_crowd_that_fills_the_connections_is_a_problem(home):
+    with start(home, "connections", *FEW_CONNECTIONS) as s:
+        overrun(s, listen, "few_connections")
+
+
+@case
+def a_crowd_that_fills_the_client_memory_is_a_problem(home):
+    with start(home, "client_memory", *LITTLE_MEMORY) as s:
+        overrun(s, lambda client: subscribe_to_long_keys(client, granted(client.name)), "client_memory_full")
+
+
+@case
+def a_crowd_that_fills_another_pool_is_a_problem(home):
+    def subscribe(client):
+        client.redis().pipeline(*[("PSUBSCRIBE", "*" + name) for name in new_names(100)])
+    with start(home, "patterns", shards=1) as s:
+        overrun(s, subscribe, "pool_full")
+
+
+#: The settings of docs/guides/production.md.
+PRODUCTION = ("--table-read", "granted", "--table-write", "granted", "--quota-bytes", "16MiB", "--rate", "100/s,200",
+              "--max-memory", "300MiB", "--cors-origin", "https://app.example.com", "--push-contact", "mailto:ops@example.com",
+              "--tls-only")
+
+
+@case(measures="only")
+def in_512_mib_a_thousand_users_listen_after_one_address_has_taken_all_it_can(home):
+    need(os.geteuid() == 0, "root, for a control group")
+    need(resource.getrlimit(resource.RLIMIT_NOFILE)[0] >= 16_000, "16,000 open files")
+    with limited("pools", 2) as (launcher, _), watched(home, "sessions", *PRODUCTION, has_tls=True, launcher=launcher) as s:
+        count = next(count for count in itertools.count() if refusal_of(lambda: greet_in_http2(s.mallory)))
+        print(f"one address has opened {count} sockets")
+        same(s.refusals()["sessions"] > 0, True)
+        links = [listen_in_http2(Client(s), token=granted(f"user{n}", read=["t/k"])) for n in range(1000)]
+        s.put("/t/key/k", "second")
+        for link in links:
+            hear_in_http2(link, b"second")
+
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+main()
