@@ -398,7 +398,7 @@ def unread_short_replies(s):
 def unread_replies_from_another_shard(s):
     s.put("/t/key/s", "v" * 15_000)
     get = request("GET", "/t/key/s")
-    s.fill(lambda: s.mallory.say(get * 1000), 1000)
+    s.fill(lambda: s.mallory.say(get * 1000), 2000, batch=10)
     # Some of these connections are on the shard without the key.
     for _ in range(8):
         read_in_a_pipeline(s.alice, get * 20, 20)

@@ -74,6 +74,8 @@ import Wire
 @safe struct PendingReplies: ~Copyable {
     /// The most requests of one shard that can be in flight on others.
     static let capacity = 16 * 1024
+    /// Requests that may wait for seconds leave a quarter of the slots free.
+    static let lastingMax = capacity / 4 * 3
     static let none = UInt32.max
     /// Slots that ordinary requests must leave free for transactions. A transaction that holds its
     /// locks must never wait for a slot that is taken by a request for those keys: that would be a
@@ -125,7 +127,10 @@ import Wire
     /// The slots in use.
     var count: Int { untouched - freeCount }
 
-    var isShort: Bool { count > Self.capacity - Self.capacity / 8 }
+    /// Deep pipelines get only half of the slots.
+    var hasPlenty: Bool { count < Self.capacity / 2 }
+
+    var isShort: Bool { count > Self.lastingMax - Self.lastingMax / 8 }
 
     var hasFree: Bool { freeCount > 0 || untouched < Self.capacity }
 

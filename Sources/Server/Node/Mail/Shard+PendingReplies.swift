@@ -61,7 +61,7 @@ extension Shard {
     mutating func mayAwaitMore(_ line: Line) -> Bool {
         let count = line.pendingCount
         return count < ShardSettings.uncountedAnswers
-            || (count < settings.pipelineDepthMax
+            || (count < settings.pipelineDepthMax && mail.pending.hasPlenty
                 && clientMemory.hasRoom(2 * clientMemory.reserveBytes))
     }
 

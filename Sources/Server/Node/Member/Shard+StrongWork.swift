@@ -25,10 +25,9 @@ extension Shard {
         needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }
 
-    /// Requests can wait for other nodes for seconds, so they leave a quarter of the reply slots
-    /// free.
+    /// Requests can wait for other nodes for seconds.
     var mayWaitForCluster: Bool {
-        mutating get { mail.pending.hasFree(PendingReplies.capacity / 4) }
+        mutating get { mail.pending.count <= PendingReplies.lastingMax }
     }
 
     /// Whether client memory has room for a copy of a request. Short requests always pass, because

@@ -133,12 +133,13 @@ extension Shard {
     private mutating func disconnect(_ line: Line, in name: PoolName, isUnfair: Bool) {
         name.counters.countRefusal(isUnfair: isUnfair)
         if name == .sessions { transport.claims.hasClosedSessions = true }
+        if name.counters.isWarningDue(atMs: turn.nowMs) {
+            log.warn(
+                "clients disconnected", ("pool", name.rawValue),
+                ("peer", PeerAddress.of(transport.fd(of: line)).text),
+                ("hint", "the pool is full, and the client that holds most of it loses first"))
+        }
         close(line)
-        guard name.counters.isWarningDue(atMs: turn.nowMs) else { return }
-        log.warn(
-            "clients disconnected", ("pool", name.rawValue),
-            ("peer", PeerAddress.of(transport.fd(of: line)).text),
-            ("hint", "the pool is full, and the client that holds most of it loses first"))
     }
 
     // MARK: Sessions
@@ -248,7 +249,7 @@ extension Shard {
             }
         }
         if mail.pending.isShort {
-            makeRoom(in: .pendingReplies, mail.pending.count, of: PendingReplies.capacity) {
+            makeRoom(in: .pendingReplies, mail.pending.count, of: PendingReplies.lastingMax) {
                 $0.isBackedUp($1) || $1.flags.contains(.waiting) ? Int($1.pendingCount) : 0
             }
         }
