@@ -91,6 +91,9 @@ public struct Asker: Hashable, Sendable, BitwiseCopyable {
     /// Whether only the node's own limits bind the caller, and no quota, rate or share of one user.
     @inlinable public var hasNoUserLimits: Bool { isTrusted || isBackend }
 
+    /// The caller is an admin or a backend, with or without topic lists.
+    @inlinable public var isPrivileged: Bool { isAdmin || isBackend }
+
     /// A copy of this caller with additional rights.
     @inlinable public func adding(_ more: Rights) -> Asker {
         Asker(principal, rights.union(more), grants: grants)

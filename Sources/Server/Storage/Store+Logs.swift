@@ -144,6 +144,11 @@ extension Store {
             countRefusal(at: .quota, of: owner)
             return .overQuota
         }
+        let guest = logs.plan.pageOwner
+        if guest != owner, limits.quota?.allows(more, for: guest, by: writer) == false {
+            countRefusal(at: .quota, of: guest)
+            return .overQuota
+        }
         let (pages, bytes) = (logs.plan.pageCount, logs.plan.writtenBytes)
         return pages == 0 || hasJournalRoom(changes: 2 * pages + 2, valueBytes: bytes)
             ? nil : .unwritable

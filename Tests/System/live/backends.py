@@ -290,10 +290,44 @@ def quotas_bind_users_and_name_them_but_bind_no_backend(s):
     metrics = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
     same([int(line.split()[1]) > 2 for line in metrics.splitlines() if line.startswith("needletail_writes_refused_for_quota")], [True])
     ask(node, 507, "PUT", "/rooms/key/named", entry, granted("backend", write=["rooms/*"]))
+    ask(node, 507, "POST", "/rooms/append/all", entry, ann)
+    ask(node, 201, "POST", "/rooms/append/all?keep_bytes=100000", entry)
     # The backend owns this log, and more than a quota.
     for _ in range(2):
         ask(node, 201, "POST", "/rooms/append/all", entry, ann)
         restart(node)
+
+
+@case
+def a_user_cannot_loosen_the_retention_of_anothers_log(s):
+    node, ann, entry = s.start(*CLOSED), granted("ann", read=["*"], write=["*"]), {"value": 1}
+    ask(node, 200, "PUT", "/strong", {"consistency": "strong"}, ROOT)
+    for table in "chat", "strong":
+        ask(node, 201, "POST", f"/{table}/append/7?keep=100&keep_bytes=9000&keep_for=1h", entry)
+        for query in "keep=0", "keep=101", "keep_bytes=0", "keep_bytes=9001", "keep_for=0", "keep=5&keep_for=2h":
+            for way in "append", "log":
+                ask(node, 403, "POST", f"/{table}/{way}/7?{query}", entry, ann)
+        same(Socket(node, ann)("append", table=table, key="7", value=1, keep=0), 403)
+        for keep, token in (100, ann), (50, ann), (0, granted("other", needletail="backend", write=["*"])):
+            ask(node, 201, "POST", f"/{table}/append/7?keep={keep}", entry, token)
+        for keep in 5, 0:
+            ask(node, 201, "POST", f"/{table}/append/hers?keep={keep}", entry, ann)
+
+
+@case
+def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
+    node, entry = s.start(*CLOSED, "--quota-bytes", "100KiB"), {"value": "x" * 20_000}
+    ann, bob = (granted(name, write=["chat/*"]) for name in ["ann", "bob"])
+    for path in "7", "8?keep=1000", "9?keep_bytes=300000":
+        ask(node, 201, "POST", f"/chat/append/{path}", {"value": "welcome"})
+    same(statuses(node, [request("POST", "/chat/append/7?keep_bytes=99999999", entry, ann)] * 20), {201: 5, 507: 15})
+    restart(node)
+    for path in "append/7", "append/8", "log/8":
+        same("'app:ann'" in ask(node, 507, "POST", f"/chat/{path}", entry, ann).json["error"], True)
+        ask(node, 201 if "append" in path else 204, "POST", f"/chat/{path}", entry, bob)
+    same(statuses(node, [request("POST", "/chat/append/9", entry, ann)] * 20), {201: 20})
+    ask(node, 201, "POST", "/chat/append/7?keep=1", entry)
+    ask(node, 201, "POST", "/chat/append/8", entry, ann)
 
 
 @case

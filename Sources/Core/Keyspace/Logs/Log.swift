@@ -10,6 +10,13 @@ public struct LogRetention: Equatable, Sendable, BitwiseCopyable {
         self.bytes = bytes
         self.ageMs = ageMs
     }
+
+    /// Whether it raises or removes one of the old limits.
+    func loosens(_ old: LogRetention) -> Bool {
+        func loosens(_ new: Int, _ old: Int) -> Bool { old > 0 && (new == 0 || new > old) }
+        return loosens(count, old.count) || loosens(bytes, old.bytes)
+            || loosens(Int(ageMs), Int(old.ageMs))
+    }
 }
 
 /// The numbers in the head of a log. The order of the fields is a file format, and each has 64
@@ -27,7 +34,8 @@ struct LogState: BitwiseCopyable {
     var retention = LogRetention()
     var idleMs: Int64 = 0
     var status: UInt64 = 0
-    /// Bit 0: closed. Bits 16 to 31: the tag of the parts.
+    /// Bit 0: closed. Bit 1: a guest has added the limit on bytes.
+    /// Bits 16 to 31: the tag of the parts.
     private var flags: UInt64 = 0
     private var partsID = Stamp(rawValue: 0)
     /// Where the oldest entry is. If `firstPage` is `tailPage`, it is in the tail.
@@ -52,6 +60,16 @@ struct LogState: BitwiseCopyable {
 
     var isClosed: Bool { flags & 1 != 0 }
     mutating func close() { flags |= 1 }
+
+    /// Whether the owner, a backend or the admin has limited the log's bytes.
+    var hasOwnersByteLimit: Bool { retention.bytes > 0 && flags & 2 == 0 }
+
+    mutating func set(_ new: LogRetention, byGuest isGuest: Bool) {
+        if new.bytes != retention.bytes {
+            flags = isGuest && !hasOwnersByteLimit ? flags | 2 : flags & ~2
+        }
+        retention = new
+    }
 
     var parts: LogParts {
         get { LogParts(tag: UInt16(truncatingIfNeeded: flags >> 16), id: partsID) }

@@ -14,6 +14,9 @@
     /// nil: the write changes nothing.
     public internal(set) var head: Command?
     public internal(set) var owner = Principal.anonymous
+    /// Whose quota the new pages count against. A guest pays for them, unless the owner has limited
+    /// the log's bytes: a limit on entries or age bounds no memory.
+    public internal(set) var pageOwner = Principal.anonymous
     /// The log gets its first parts, so the caller must write their anchor before all else.
     public internal(set) var newParts: LogParts?
     public internal(set) var pageCount = 0
@@ -41,7 +44,8 @@
         let value = unsafe UnsafeRawBufferPointer(start: start + 8 + key.count, count: count)
         place += 8 + key.count + count
         var command = unsafe Command(
-            hole == 0 ? .put : .splice, Key(LogParts.table, key, hashing), by: owner, reach: .all,
+            hole == 0 ? .put : .splice, Key(LogParts.table, key, hashing), by: pageOwner,
+            reach: .all,
             value: Value(.bytes, value))
         command.isSequel = true
         if hole > 0 {
@@ -107,6 +111,8 @@
     /// The bytes at the front of the tail that leave it.
     var cut = 0
     var reply = LogReply(.done)
+    /// A user writes to another's log.
+    var isByGuest = false
 
     var tailBytes: Int { unsafe stored.count + fresh.count }
     var adds: Bool { unsafe !fresh.isEmpty }
@@ -152,8 +158,9 @@ extension Keyspace {
         if let status = refusal(write, live, adds: adds) { return LogReply(status, live) }
         let log = live.map { Log($0) }
         var planned = unsafe Planned(log: log, state: log?.state ?? LogState())
-        if let log {
+        if let log, let live {
             unsafe planned.stored = log.tail
+            planned.isByGuest = isGuest(write.command.principal, of: live)
         } else {
             (planned.state.start, planned.state.end) = (write.start, write.start)
         }
@@ -213,6 +220,12 @@ extension Keyspace {
         }
         if unsafe Planned(log: log, state: state).mustGo(entry, nil, at: entry.timeMs) { return 0 }
         return kept.ageMs > 0 ? entry.timeMs + min(kept.ageMs, Stamp.millisecondsMax) : .max
+    }
+
+    /// The node's own writes have another principal than `writer`.
+    private mutating func isGuest(_ principal: Principal, of head: Record) -> Bool {
+        principal != head.owner && principal == writer.principal && writer.isSignedIn
+            && !writer.isPrivileged
     }
 
     private var pageBytes: Int {
@@ -298,7 +311,12 @@ extension Keyspace {
         }
         if let count = write.addedCount { planned.state.addedCount = count }
         if let id = write.deletedIDMax { planned.state.deletedIDMax = id }
-        if let retention = write.retention { planned.state.retention = retention }
+        if let retention = write.retention {
+            if planned.isByGuest, retention.loosens(planned.state.retention) {
+                return .notOwnRetention
+            }
+            planned.state.set(retention, byGuest: planned.isByGuest)
+        }
         if let idleMs = write.idleMs { planned.state.idleMs = idleMs }
         if let status = write.status { planned.state.status = status }
         if write.closes { planned.state.close() }
@@ -455,6 +473,8 @@ extension Keyspace {
         }
         plan.head = command
         plan.owner = live?.owner ?? command.principal
+        plan.pageOwner =
+            planned.isByGuest && !planned.state.hasOwnersByteLimit ? command.principal : plan.owner
         plan.writtenBytes = bytes.count + plan.pages.count
         // An append that retention makes room for is allowed at the quota, too.
         plan.growthBytes =

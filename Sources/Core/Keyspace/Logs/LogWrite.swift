@@ -65,6 +65,8 @@ public struct LogTrim: Sendable {
         /// An id is not greater than the last one, or a copied entry is not beyond the end.
         case idTooSmall
         case idsExhausted
+        /// A user has tried to loosen the retention of another's log.
+        case notOwnRetention
         /// A page has not reached this node.
         case missingPage
         case refused(Reply.Status)

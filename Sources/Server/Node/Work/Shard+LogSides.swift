@@ -23,6 +23,7 @@ extension Shard {
         switch reply.status {
         case .done: return reply.end
         case .refused(let status): throw DurableReply(outcome(refused: status))
+        case .notOwnRetention: throw DurableReply(Self.notOwnRetention)
         case .missingPage: throw .incomplete
         case .wrongKind, .closed, .idTooSmall, .idsExhausted:
             throw .error(.conflict, "The log takes no more entries")

@@ -45,6 +45,7 @@ extension Shard {
         case .closed: return .error(.conflict, "The log is closed: it takes no more entries")
         case .idTooSmall, .idsExhausted:
             return .error(.conflict, "The log has used the last possible Redis stream ID")
+        case .notOwnRetention: return Self.notOwnRetention
         case .missingPage: return Self.incompleteLog
         case .refused(let status): return outcome(refused: status)
         }
@@ -89,6 +90,10 @@ extension Shard {
             outcome.position = store.keyspace.position
         }
         return outcome
+    }
+
+    static var notOwnRetention: Outcome {
+        .error(.forbidden, "Only the log's owner, a backend or the admin may loosen its retention")
     }
 
     private static var noLog: Outcome {

@@ -138,6 +138,7 @@ extension Call {
         case .idTooSmall:
             text =
                 "ERR The ID specified in XADD is equal or smaller than the target stream top item"
+        case .notOwnRetention: text = "NOPERM only the stream's owner may loosen its retention"
         case .idsExhausted:
             text = "ERR The stream has exhausted the last possible ID, unable to add more items"
         }

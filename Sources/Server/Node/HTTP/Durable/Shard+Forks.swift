@@ -320,7 +320,8 @@ extension Shard {
             (write.status, write.closes) = (DurableStatus.deleted.rawValue, true)
             // One write trims only so much. The retention takes the rest.
             write.trim = LogTrim(count: 0)
-            write.retention = LogRetention(ageMs: 1)
+            write.retention = Log(record).retention
+            write.retention?.ageMs = 1
             try unsafe change(write)
         }
         return kin
