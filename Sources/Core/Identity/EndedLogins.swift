@@ -187,7 +187,10 @@ public struct EndedLogins: ~Copyable {
 extension Identifier {
     /// A login's renewals are not stored under the key of its revocation. Otherwise a renewal on
     /// another node could overwrite the revocation.
-    fileprivate var counterKey: Identifier { Identifier(high: high, low: ~low) }
+    fileprivate var counterKey: Identifier { twin }
+
+    /// The key of a second record about the same thing. The twin's twin is the identifier itself.
+    var twin: Identifier { Identifier(high: high, low: ~low) }
 }
 
 /// The stored form: a flat JSON object under the key `identifier`.
@@ -197,7 +200,7 @@ extension EndedLogins.End {
         case .one(let login): login.id
         case .renewed(let login, _): login.id.counterKey
         case .all(let user, _): user
-        case .application(let revocation): revocation.session
+        case .application(let revocation): revocation.key
         }
     }
 
@@ -214,6 +217,7 @@ extension EndedLogins.End {
             case .application(let revocation):
                 #""issued_up_to":\#(revocation.issuedUpToS),"until":\#(revocation.untilS)"#
                     + #","user":"\#(revocation.user.text)""#
+                    + (revocation.sparesPrivileged ? #","by":"backend""# : "")
             }
         return Array("{\(text)}".utf8)
     }
@@ -225,8 +229,12 @@ extension EndedLogins.End {
         let user = object.text("user").flatMap { unsafe Identifier($0.span.bytes) }
         if let lastS = object.seconds("issued_up_to") {
             if let user, let untilS = object.seconds("until") {
-                self = .application(
-                    Revocation(user: user, session: identifier, issuedUpToS: lastS, untilS: untilS))
+                let isByBackend = object.has("by")
+                var revocation = Revocation(
+                    user: user, session: isByBackend ? identifier.twin : identifier,
+                    issuedUpToS: lastS, untilS: untilS)
+                revocation.sparesPrivileged = isByBackend
+                self = .application(revocation)
             } else {
                 self = .all(user: identifier, issuedUpToS: lastS)
             }

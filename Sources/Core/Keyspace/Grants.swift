@@ -32,6 +32,10 @@ public struct Grants: Equatable, Hashable, Sendable {
         bytes.append(contentsOf: topic.prefix(count))
     }
 
+    public func hasTopic(for use: Use) -> Bool {
+        unsafe bytes.withUnsafeBytes { unsafe Self.contains($0, use) { _, _ in true } }
+    }
+
     /// Whether one of the topics in `packed` is this key, or a prefix of it.
     public static func name(
         _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,

@@ -26,6 +26,6 @@ public struct Credential: BitwiseCopyable, Sendable {
         asker.isSignedIn
             && ends.revoke(
                 login: login, of: owners.identifier(of: asker.principal.rawValue),
-                opensTopics: asker.rights.contains(.opensTopics))
+                opensTopics: asker.rights.contains(.opensTopics), isPrivileged: asker.isPrivileged)
     }
 }

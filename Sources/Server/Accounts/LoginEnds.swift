@@ -8,6 +8,9 @@ enum EarlyEnd: Hashable {
     case login(UInt64)
     /// All credentials of a user.
     case user(Identifier)
+    /// A backend's revocation of a user or a login, by the lower half of its identifier. It spares
+    /// backends and admins.
+    case unprivileged(UInt64)
     /// A user has a new password. For the shards this is like `user`, but no record is stored.
     case password(Identifier)
     /// One of the keys in `--token-keys` was withdrawn. The node does not track which key signed
@@ -22,6 +25,7 @@ enum EarlyEnd: Hashable {
 public struct EarlyEnds {
     private var logins: Set<UInt64> = []
     private var users: Set<Identifier> = []
+    private var unprivileged: Set<UInt64> = []
     private var isOfEverybody = false
     private var hasApplicationKey = false
 
@@ -29,14 +33,18 @@ public struct EarlyEnds {
         switch end {
         case .login(let login): logins.insert(login)
         case .user(let user), .password(let user): users.insert(user)
+        case .unprivileged(let id): unprivileged.insert(id)
         case .applicationKey: hasApplicationKey = true
         case .everybody: isOfEverybody = true
         }
     }
 
-    func revoke(login: UInt64, of user: Identifier, opensTopics: Bool) -> Bool {
+    func revoke(login: UInt64, of user: Identifier, opensTopics: Bool, isPrivileged: Bool = false)
+        -> Bool
+    {
         logins.contains(login) || users.contains(user) || isOfEverybody
             || (opensTopics && hasApplicationKey)
+            || (!isPrivileged && (unprivileged.contains(login) || unprivileged.contains(user.low)))
     }
 }
 
@@ -83,6 +91,11 @@ public final class LoginEnds: Sendable {
             case .all(let user, _): note(.user(user), .user(user), &state)
             case .application(let revoked):
                 guard state.revocations.add(revoked, nowS: nowS) else { break }
+                if revoked.sparesPrivileged {
+                    note(
+                        .unprivileged(revoked.session.low), .unprivileged(revoked.user.low), &state)
+                    break
+                }
                 let user = EarlyEnd.user(revoked.user)
                 note(
                     revoked.session == revoked.user ? user : .login(revoked.session.low), user,
@@ -101,10 +114,13 @@ public final class LoginEnds: Sendable {
     }
 
     /// `session` is that of an application's token, or else the user.
-    public func era(of user: Identifier, session: Identifier, nowS: UInt64) -> EndedLogins.Era {
+    public func era(of user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64)
+        -> EndedLogins.Era
+    {
         state.withLock { state in
             let era = state.ended.era(of: user)
-            let revokedS = state.revocations.issuedUpToS(user: user, session: session, nowS: nowS)
+            let revokedS = state.revocations.issuedUpToS(
+                user: user, session: session, isPrivileged: isPrivileged, nowS: nowS)
             return EndedLogins.Era(
                 password: era.password, loggedOutS: max(era.loggedOutS, revokedS))
         }

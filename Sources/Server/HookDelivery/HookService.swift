@@ -265,7 +265,9 @@ public final class HookService {
         let (maker, credentials) = (stored.hook.maker, exchange.credentials)
         let hasKey = maker.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(store.wallMs)) }
         let era = credentials.ends.era(
-            of: maker.user, session: maker.session ?? maker.user, nowS: UInt64(store.wallMs / 1000))
+            of: maker.user, session: maker.session ?? maker.user,
+            isPrivileged: Asker(.anonymous, Asker.Rights(rawValue: maker.rights)).isPrivileged,
+            nowS: UInt64(store.wallMs / 1000))
         if hasKey != false, !stored.hook.isPush || !maker.era.hasEnded(by: era) { return stored }
         delete(stored.id, &store)
         return nil

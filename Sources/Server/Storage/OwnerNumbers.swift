@@ -125,6 +125,15 @@ import Synchronization
             != nil
     }
 
+    /// The name of a user for the log, or the identifier of one whom this node has not seen.
+    public func label(of id: Identifier) -> String {
+        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        guard let number = unsafe number(of: id, name: nameless, adds: false) else {
+            return id.text
+        }
+        return unsafe String(decoding: name(of: number), as: UTF8.self)
+    }
+
     private func number(of id: Identifier, name: UnsafeRawBufferPointer, adds: Bool) -> UInt32? {
         guard name.count <= Self.nameBytesMax else { return nil }
         if id == .admin { return Principal.system.rawValue }

@@ -237,7 +237,7 @@ extension Paths {
             Operation(
                 method: "POST", name: "revokeTokens", title: "Revoke a user's tokens",
                 text:
-                    "The tokens that [your application](../guides/your-own-tokens.md#sign-a-user-out) has signed for this user until now are refused. Their streams end, and their push hooks are deleted. The answer takes up to a second.",
+                    "The tokens that [your application](../guides/your-own-tokens.md#sign-a-user-out) has signed for this user until now are refused. Their streams end, and their push hooks are deleted. Only the admin's request ends tokens of backends and admins. The answer takes up to a second.",
                 access: .backend,
                 body: Body(
                     text:
@@ -254,7 +254,10 @@ extension Paths {
                             #"{"type":"object","required":["message","known"],"properties":{"message":{"type":"string"},"known":{"type":"boolean"}}}"#
                     ),
                     .badRequest, .noToken,
-                    .error(403, "The credential is neither a backend's nor the admin's."), .notJSON,
+                    .error(
+                        403,
+                        "The credential is neither the admin's nor that of a backend that may write."
+                    ), .notJSON,
                 ],
                 sample: Sample(
                     "/token/revoke", body: #"{"sub":"device-7"}"#,

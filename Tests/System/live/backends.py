@@ -181,6 +181,39 @@ def only_a_backend_or_the_admin_revokes_and_only_the_tokens_that_it_names(s):
     same(is_accepted(node, user("ann", iat=(int(time.time()) - 3600) * 1000)), False)
 
 
+def a_backend_revokes_only_users(s, nodes):
+    first, last = nodes[0], nodes[-1]
+    ask(first, 403, "POST", "/token/revoke", {"sub": "ann"}, granted("report", needletail="backend", read=["stats/a"]))
+    tokens = [user("ann", sid="a"), user("ann", sid="a", needletail="backend"), user("ann", sid="a", needletail="admin")]
+    streams = [Stream(last, "/inbox/subscribe/ann?from=start", token) for token in tokens]
+    s.push(last, tokens[1], "pager", "inbox/ann")
+    revoke(first, "ann", sid="a")
+    revoke(first, "ann")
+    until(lambda: "tokens revoked user=app:ann devices=all by=app:backend" in first.log(), "the log lacks it", first)
+    ends(streams[0])
+    ask(first, 201, "POST", "/inbox/append/ann", {"value": "still"})
+    same([entry_of(stream) for stream in streams[1:]], ["still"] * 2)
+
+    def accepted_after_restart():
+        restart(last)
+        return {tuple(is_accepted(node, token) for token in tokens) for node in nodes}
+    same(accepted_after_restart(), {(False, True, True)})
+    same(hooks(last), [("app:ann", "pager")])
+    ask(last, 200, "POST", "/token/revoke", {"sub": "ann"}, ROOT)
+    revoke(last, "ann")
+    same(accepted_after_restart(), {(False, False, False)})
+
+
+@case
+def a_backend_revokes_no_backend_and_no_admin_on_one_node(s):
+    a_backend_revokes_only_users(s, [s.start(*CLOSED, *PUSH)])
+
+
+@case
+def a_backend_revokes_no_backend_and_no_admin_on_three_nodes(s):
+    a_backend_revokes_only_users(s, s.cluster(3, None))
+
+
 @case
 def a_revocation_ends_a_session_of_ftp_and_is_in_a_backup(s):
     node, token = s.start(*ftp.OPTIONS), granted("camera", sid="door")

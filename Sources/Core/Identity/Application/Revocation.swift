@@ -7,6 +7,11 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
     public var issuedUpToS: UInt64
     /// The tokens are refused until this time.
     public var untilS: UInt64
+    /// A backend has asked for it, so it spares the tokens of backends and admins.
+    public var sparesPrivileged = false
+
+    /// The key of its record. A backend's revocation has its own, so it never replaces the admin's.
+    var key: Identifier { sparesPrivileged ? session.twin : session }
 
     public init(user: Identifier, session: Identifier, issuedUpToS: UInt64, untilS: UInt64) {
         (self.user, self.session) = (user, session)
@@ -37,24 +42,29 @@ public struct Revocations {
     public var bytes: Int { entries.count * Self.entryBytes }
 
     /// Up to when the tokens of a session are revoked, alone or with all of its user's; 0 if none is.
-    public func issuedUpToS(user: Identifier, session: Identifier, nowS: UInt64) -> UInt64 {
+    public func issuedUpToS(user: Identifier, session: Identifier, isPrivileged: Bool, nowS: UInt64)
+        -> UInt64
+    {
         func lastS(_ id: Identifier) -> UInt64 {
             guard let entry = entries[id], nowS < entry.untilS else { return 0 }
             return entry.issuedUpToS
         }
-        return max(lastS(user), lastS(session))
+        let byAdmin = max(lastS(user), lastS(session))
+        return isPrivileged ? byAdmin : max(byAdmin, lastS(user.twin), lastS(session.twin))
     }
 
     /// A token without `iat` counts as issued before every revocation.
     public func refuses(_ claims: ApplicationClaims, nowS: UInt64) -> Bool {
         guard !entries.isEmpty else { return false }
-        let lastS = issuedUpToS(user: claims.identifier, session: claims.session, nowS: nowS)
+        let lastS = issuedUpToS(
+            user: claims.identifier, session: claims.session,
+            isPrivileged: claims.isAdmin || claims.isBackend, nowS: nowS)
         return lastS > 0 && claims.issuedAtS ?? 0 <= lastS
     }
 
     /// The revocation together with an earlier one of the same tokens, which it must not shorten.
     public func joined(_ new: Revocation) -> Revocation {
-        guard let old = entries[new.session] else { return new }
+        guard let old = entries[new.key] else { return new }
         var joined = new
         joined.issuedUpToS = max(new.issuedUpToS, old.issuedUpToS)
         joined.untilS = max(new.untilS, old.untilS)
@@ -68,7 +78,7 @@ public struct Revocations {
             sweepAtCount = max(1024, 2 * entries.count)
         }
         let joined = joined(new)
-        let old = entries.updateValue((joined.issuedUpToS, joined.untilS), forKey: new.session)
+        let old = entries.updateValue((joined.issuedUpToS, joined.untilS), forKey: new.key)
         return old?.issuedUpToS != joined.issuedUpToS
     }
 }

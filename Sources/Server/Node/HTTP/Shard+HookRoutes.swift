@@ -79,7 +79,8 @@ extension Shard {
             user: principal.user, apiKey: isKey ? principal.credential : nil,
             rights: asker.rights.rawValue, grants: store.topicLists(of: asker),
             era: hooks.credentials.ends.era(
-                of: principal.user, session: session, nowS: UInt64(turn.wallMs / 1000)))
+                of: principal.user, session: session, isPrivileged: asker.isPrivileged,
+                nowS: UInt64(turn.wallMs / 1000)))
         if session != principal.user { maker.session = session }
         // Another shard may have revoked the token since it was checked. The hook would then have
         // the era after that revocation, and outlive it.

@@ -24,11 +24,23 @@ extension Shard {
         if !asker.mayAdminister, asker.rights.contains(.writesNothing) {
             return replyError(line, shape, .forbidden, "The API key has no scope write")
         }
+        if let lists = store.topicLists(of: asker), !Grants(packed: lists).hasTopic(for: .write) {
+            return replyError(
+                line, shape, .forbidden, "A backend that may write nothing may not revoke tokens")
+        }
         guard let body = accountBody(line, request, shape, bytesMax: Token.bytesMax) else { return }
         // The signer of the next token has the machine's clock, not the cluster's.
         let nowS = Clock.wallMs() / 1000
         do throws(RequestRefusal) {
-            revoke(try AccountBody.revocation(body, nowS: nowS), line, shape)
+            var revocation = try AccountBody.revocation(body, nowS: nowS)
+            revocation.sparesPrivileged = !asker.mayAdminister
+            let owners = store.owners
+            log.info(
+                "tokens revoked", ("user", owners.label(of: revocation.user)),
+                ("devices", revocation.session == revocation.user ? "all" : "one"),
+                ("by", owners.label(of: owners.identifier(of: asker.principal.rawValue))),
+                ("as", asker.mayAdminister ? "admin" : "backend"))
+            revoke(revocation, line, shape)
         } catch {
             replyError(line, shape, error.status, error.sentence)
         }
