@@ -51,14 +51,14 @@ struct FileDirectory: Sendable {
     /// Throws unless that many bytes leave the reserve for journals and snapshots: a tenth of the disk,
     /// from 32 MiB to 4 GiB, and a tenth of its inodes, up to 10,000.
     func requireRoom(_ bytes: Int) throws(FileFailure) {
-        if !hasRoom(bytes) { throw reported(.diskFull) }
+        if roomBytes < bytes { throw reported(.diskFull) }
     }
 
-    /// Any user can declare a size that no disk has, so that alone is no problem of the node.
-    func requireRoom(declared bytes: Int) throws(FileFailure) {
-        if hasRoom(bytes) { return }
-        try requireRoom(0)
-        throw .diskFull
+    /// How many more bytes files may take. Throws if the reserve is in use.
+    func freeBytes() throws(FileFailure) -> Int {
+        let bytes = roomBytes
+        guard bytes >= 0 else { throw reported(.diskFull) }
+        return bytes
     }
 
     private func reported(_ failure: FileFailure) -> FileFailure {
@@ -69,12 +69,12 @@ struct FileDirectory: Sendable {
         return failure
     }
 
-    private func hasRoom(_ bytes: Int) -> Bool {
+    private var roomBytes: Int {
         var disk = statvfs()
-        guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return true }
-        guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return false }
+        guard unsafe statvfs(path, &disk) == 0, disk.f_blocks > 0 else { return 1 << 60 }
+        guard disk.f_favail >= min(disk.f_files / 10, 10_000) else { return -1 }
         let reserve = min(max(Int(clamping: disk.f_blocks * disk.f_frsize) / 10, 32 << 20), 4 << 30)
-        return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve >= bytes
+        return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve
     }
 
     func write(_ bytes: UnsafeRawBufferPointer, to name: String, at offset: Int) throws(FileFailure)

@@ -34,6 +34,8 @@ public final class FileStore: Sendable {
         var uploading: [Tag: (running: Int, stored: Int)] = [:]
         /// The targets of uploads that are breaking off, with the tasks that need their length.
         var ending: [Tag: [TaskQueue.Task]] = [:]
+        /// Uploads that wait for the sweep. They look again every second.
+        var delayed: [TaskQueue.Task] = []
         var fetches: [VersionID: Fetch] = [:]
         var source: (any FileSource)?
         /// Under a map: for each group, the nodes that must have its versions.
@@ -248,6 +250,7 @@ public final class FileStore: Sendable {
     private func tend(_ sync: JournalSync) {
         let nowMs = Clock.monotonicMs()
         remove(locked { $0.index.takePartials(endedAt: nowMs) })
+        for retry in locked({ exchange(&$0.delayed, with: []) }) { retry() }
         shedForeign(nowMs: nowMs)
         countMissing(isDue: true)
         let sweeps = locked { state in

@@ -1,4 +1,5 @@
 import Machine
+import Pools
 
 /// Who uploads to which path. A broken-off upload is found by this.
 public struct UploadTarget: Sendable {
@@ -18,6 +19,12 @@ public struct UploadTarget: Sendable {
 
 /// What an upload may add to its user's folder.
 private struct Allowance {
+    /// How many quotas a folder's replaced and deleted files may take before new uploads wait for the
+    /// sweep. Running uploads fail one quota later.
+    static let unusedQuotasMax = 2
+    /// A single node has swept by then. A cluster's member takes a minute.
+    static let waitMsMax: UInt64 = 10_000
+
     let target: UploadTarget
     /// nil: there is no quota.
     let quotaBytes: Int?
@@ -31,6 +38,24 @@ private struct Allowance {
     func room(in index: VersionIndex) -> Int {
         guard let quotaBytes else { return 1 << 62 }
         return quotaBytes + index.size(of: target.key) - index.bytes(in: target.folder)
+    }
+
+    func needsSweep(_ index: VersionIndex, quotas: Int = unusedQuotasMax) -> Bool {
+        quotaBytes.map { index.unusedBytes(in: target.folder) > quotas * $0 } ?? false
+    }
+
+    func refuseUntilSweep(_ log: Logger) -> FileFailure {
+        _ = refuse(log)
+        return .unavailable("The folder's replaced files are still on the disk: try again later")
+    }
+
+    func requireDisk(_ bytes: Int, of freeBytes: Int, _ index: inout VersionIndex)
+        throws(FileFailure)
+    {
+        let payer: Payer = quotaBytes == nil ? .backend : .user(named: target.folder)
+        if index.admits(bytes, for: payer, freeBytes: freeBytes) { return }
+        problems.checkSoon()
+        throw .diskFull
     }
 }
 
@@ -80,12 +105,11 @@ public final class UploadFile: @unchecked Sendable {
 
     public func write(_ bytes: UnsafeRawBufferPointer) throws(FileFailure) {
         guard partial.size + bytes.count <= store.fileBytesMax else { throw .tooLarge }
-        let isCharged = store.locked { state in
-            guard bytes.count <= allowance.room(in: state.index) else { return false }
-            state.index.charge(bytes.count, to: partial.folder)
-            return true
+        let (count, freeBytes) = (bytes.count, try store.directory.freeBytes())
+        let charged = store.locked { state in
+            Result { () throws(FileFailure) in try charge(count, of: freeBytes, &state.index) }
         }
-        guard isCharged else { throw allowance.refuse(store.directory.log) }
+        try charged.get()
         do throws(FileFailure) {
             unsafe try store.directory.write(bytes, to: name, at: partial.size)
             partial.size += bytes.count
@@ -93,6 +117,19 @@ public final class UploadFile: @unchecked Sendable {
             store.locked { $0.index.charge(-bytes.count, to: partial.folder) }
             throw error
         }
+    }
+
+    private func charge(_ bytes: Int, of freeBytes: Int, _ index: inout VersionIndex)
+        throws(FileFailure)
+    {
+        guard bytes <= allowance.room(in: index) else {
+            throw allowance.refuse(store.directory.log)
+        }
+        if allowance.needsSweep(index, quotas: Allowance.unusedQuotasMax + 1) {
+            throw allowance.refuseUntilSweep(store.directory.log)
+        }
+        try allowance.requireDisk(bytes, of: freeBytes, &index)
+        index.charge(bytes, to: partial.folder)
     }
 
     /// Makes the version. The caller writes its record, and then calls `end`.
@@ -106,7 +143,9 @@ public final class UploadFile: @unchecked Sendable {
             let held = HeldVersion(partial.id, in: store)
             store.keeper.run { [self] in
                 store.locked {
-                    $0.index.change(partial.id, nowMs: Clock.monotonicMs()) { $0.isHere = true }
+                    $0.index.change(partial.id, nowMs: Clock.monotonicMs()) {
+                        ($0.isHere, $0.size, $0.payer) = (true, partial.size, partial.folder)
+                    }
                 }
                 let entry = FileEntry(partial.id, size: partial.size, sha256: checksum.text)
                 reply(.success((entry, held)))
@@ -176,7 +215,7 @@ extension FileStore {
         then reply: @escaping Reply<UploadFile>
     ) {
         let allowance = Allowance(target: target, quotaBytes: hasQuota ? quotaBytes : nil)
-        whenSettled(target) { [self] in
+        whenSwept(allowance, orAtMs: Clock.monotonicMs() + Allowance.waitMsMax) { [self] in
             let admitted = locked { state in
                 Result { () throws(FileFailure) in
                     try admit(target, options, present, allowance, &state)
@@ -214,6 +253,17 @@ extension FileStore {
         }
     }
 
+    private func whenSwept(
+        _ allowance: Allowance, orAtMs endMs: UInt64, _ task: @escaping TaskQueue.Task
+    ) {
+        whenSettled(allowance.target) { [self] in
+            let mustWait = locked { allowance.needsSweep($0.index) }
+            guard mustWait, Clock.monotonicMs() < endMs else { return task() }
+            let retry: TaskQueue.Task = { [self] in whenSwept(allowance, orAtMs: endMs, task) }
+            locked { $0.delayed.append(retry) }
+        }
+    }
+
     private func whenSettled(_ target: UploadTarget, _ task: @escaping TaskQueue.Task) {
         whenOpen { [self] in
             if locked({ $0.ending[target.tag]?.append(task) }) == nil { task() }
@@ -226,6 +276,7 @@ extension FileStore {
         _ allowance: Allowance,
         _ state: inout State
     ) throws(FileFailure) -> (UploadFile, Int) {
+        if allowance.needsSweep(state.index) { throw allowance.refuseUntilSweep(directory.log) }
         let broken = state.index.partials[target.tag]
         let available = broken?.size ?? present?.size ?? 0
         var kept = available
@@ -238,7 +289,8 @@ extension FileStore {
             guard size <= fileBytesMax else { throw .tooLarge }
             let room = allowance.room(in: state.index) + (broken?.charge ?? 0)
             guard size == 0 || size <= room else { throw allowance.refuse(directory.log) }
-            try directory.requireRoom(declared: size - (broken?.size ?? 0))
+            try allowance.requireDisk(
+                size - (broken?.size ?? 0), of: directory.freeBytes(), &state.index)
         }
         if broken == nil { try directory.requireRoom(0) }
         _ = state.index.takePartial(target.tag)

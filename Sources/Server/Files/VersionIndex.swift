@@ -1,3 +1,5 @@
+import Pools
+
 /// Which versions the records name, which of them are on this disk, and how many bytes each user's
 /// folder holds. It does no I/O and reads no clock.
 struct VersionIndex {
@@ -14,8 +16,12 @@ struct VersionIndex {
         var missedMs: UInt64 = 0
         /// The folder of the last record that named it.
         var folder: Tag?
+        /// The folder that pays for its bytes until they leave the disk.
+        var payer: Tag?
         /// Its downloads must end, and keep it on the disk no longer.
         var isCutOff = false
+
+        var isNeeded: Bool { records > 0 || holds > 0 && !isCutOff }
 
         /// Its file was replaced or deleted, and only downloads keep it on the disk.
         var isOutdated: Bool { isHere && records == 0 && holds > 0 && !isCutOff }
@@ -54,6 +60,10 @@ struct VersionIndex {
     /// Versions on the disk that other nodes must have, and from when these may be asked.
     private var foreign: [VersionID: UInt64] = [:]
     private var usage: [Tag: Int] = [:]
+    /// By folder: the bytes of versions that wait for the sweep.
+    private var unusedBytes: [Tag: Int] = [:]
+    /// The versions and uploads on this disk. Folders pay, because every node knows a file's folder.
+    private var disk = Pool(.files, capacity: 0)
     /// By folder, the oldest first.
     private var outdated: [Tag: [VersionID]] = [:]
     /// Broken-off uploads, by target.
@@ -68,7 +78,7 @@ struct VersionIndex {
 
     /// About how much memory it takes: the slots of its dictionaries, and each version's checksum.
     var memoryBytes: Int {
-        96 * (records.capacity + partials.capacity) + 184 * versions.capacity + 96 * versions.count
+        96 * (records.capacity + partials.capacity) + 216 * versions.capacity + 96 * versions.count
     }
 
     /// A record has changed. `entry` is nil if it is gone.
@@ -78,14 +88,15 @@ struct VersionIndex {
         let old = records.removeValue(forKey: key)
         if let entry, let id = entry.id {
             records[key] = (id, folder, entry.size)
-            charge(entry.size, to: folder)
+            chargeQuota(entry.size, to: folder)
             change(id, nowMs: nowMs) {
                 ($0.size, $0.sha256, $0.origin) = (entry.size, entry.sha256, origin)
                 ($0.records, $0.isCutOff) = ($0.records + 1, false)
+                $0.payer = folder
             }
         }
         guard let old else { return }
-        charge(-old.size, to: old.folder)
+        chargeQuota(-old.size, to: old.folder)
         change(old.id, nowMs: nowMs) { ($0.records, $0.folder) = ($0.records - 1, old.folder) }
     }
 
@@ -94,19 +105,18 @@ struct VersionIndex {
         var version = versions[id] ?? Version()
         let wasMissing = missing.remove(id) != nil
         if wasMissing { missingBytes -= version.size }
-        if version.isHere { storedBytes -= version.size }
+        count(version, -1)
         if version.records > 0 { totals[id.group] -= 1 }
         let wasOutdated = version.isOutdated
         body(&version)
         if version.records > 0 { totals[id.group] += 1 }
-        if version.isHere { storedBytes += version.size }
+        count(version, 1)
         if version.records > 0, !version.isHere, keeps(id) {
             missing.insert(id)
             missingBytes += version.size
             if !wasMissing { version.missedMs = nowMs }
         }
-        let isNeeded = version.records > 0 || version.holds > 0 && !version.isCutOff
-        unused[id] = version.isHere && !isNeeded ? nowMs + graceMs : nil
+        unused[id] = version.isHere && !version.isNeeded ? nowMs + graceMs : nil
         let isForeign = version.isHere && version.records > 0 && version.holds == 0 && !keeps(id)
         foreign[id] = isForeign ? nowMs + Self.foreignMs : nil
         versions[id] = version.isHere || version.records + version.holds > 0 ? version : nil
@@ -114,6 +124,17 @@ struct VersionIndex {
         let ids = outdated[folder, default: []].filter { $0 != id } + (wasOutdated ? [] : [id])
         outdated[folder] = ids.isEmpty ? nil : ids
         if !wasOutdated { cutOffOldest(of: ids, nowMs: nowMs) }
+    }
+
+    private mutating func count(_ version: Version, _ sign: Int) {
+        guard version.isHere else { return }
+        let bytes = sign * version.size
+        storedBytes += bytes
+        guard let folder = version.payer else { return }
+        chargeDisk(bytes, to: folder)
+        guard !version.isNeeded else { return }
+        let sum = unusedBytes(in: folder) + bytes
+        unusedBytes[folder] = sum == 0 ? nil : sum
     }
 
     /// To count outdated versions against the quota would let any slow reader stop the owner's uploads.
@@ -160,6 +181,26 @@ struct VersionIndex {
         return true
     }
 
+    // MARK: The disk
+
+    func unusedBytes(in folder: Tag) -> Int { unusedBytes[folder, default: 0] }
+
+    /// Whether an upload may add bytes to a disk on which files can take `freeBytes` more.
+    mutating func admits(_ bytes: Int, for payer: Payer, freeBytes: Int) -> Bool {
+        disk.capacity = disk.count + freeBytes
+        if bytes <= 0 || disk.hasRoom(bytes, for: payer) { return true }
+        disk.countRefusal(of: bytes, for: payer)
+        return false
+    }
+
+    private mutating func chargeDisk(_ bytes: Int, to folder: Tag) {
+        if bytes > 0 {
+            disk.hold(bytes, for: .user(named: folder))
+        } else {
+            disk.give(-bytes, from: .user(named: folder))
+        }
+    }
+
     // MARK: Quotas
 
     func bytes(in folder: Tag) -> Int { usage[folder, default: 0] }
@@ -167,7 +208,13 @@ struct VersionIndex {
     /// The length of the file that a key names now.
     func size(of key: Tag) -> Int { records[key]?.size ?? 0 }
 
+    /// Counts the bytes of an upload.
     mutating func charge(_ bytes: Int, to folder: Tag) {
+        chargeQuota(bytes, to: folder)
+        chargeDisk(bytes, to: folder)
+    }
+
+    private mutating func chargeQuota(_ bytes: Int, to folder: Tag) {
         let sum = self.bytes(in: folder) + bytes
         usage[folder] = sum == 0 ? nil : sum
     }

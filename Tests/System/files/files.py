@@ -426,6 +426,57 @@ def a_full_disk_stops_uploads_before_the_journal(home):
 
 
 @case
+def a_nearly_full_disk_refuses_its_largest_holder_first_and_the_admin_last(home):
+    try:
+        disk = Mount(home, "tmpfs", 256)
+    except (OSError, subprocess.CalledProcessError):
+        raise Skipped("it needs the right to mount") from None
+
+    def fill(user):
+        return next(count for count in range(99) if put_in_chunks(user, str(count), BYTES[:MIB]) == 507)
+
+    def problems():
+        return [problem["name"] for problem in admin.ask(200, "GET", "/admin/problems").json["problems"]]
+    try:
+        with start(disk.path, shards=1) as (node, alice):
+            bob, admin = User(node, "bob"), User(node, "admin")
+            with open(disk.path + "/ballast", "wb") as ballast:
+                os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(disk.path).free - (32 + 16) * MIB)
+            same(fill(alice) in range(4, 9), True)
+            restart(node)
+            alice.put(507, "more", BYTES[:2 * MIB])
+            bob.put(201, "one", BYTES[:MIB])
+            same(problems(), [])
+            admin.put(201, "most", BYTES[:shutil.disk_usage(disk.path).free - 32 * MIB - 450_000])
+            bob.put(507, "two", BYTES[:20_000])
+            admin.put(201, "two", BYTES[:20_000])
+            until(lambda: problems() == ["pool_full"], "an unfair refusal is no problem")
+            same(alice.get("0") == BYTES[:MIB], True)
+    finally:
+        disk.unmount()
+
+
+@case
+def a_user_who_replaces_a_file_again_and_again_waits_for_the_old_ones_to_go(home):
+    with start(home, "--file-quota", "64KiB") as (node, alice):
+        for _ in range(7):
+            alice.put(201, "film", BYTES[:60_000])
+            same(len(os.listdir(node.directory + "/files")) <= 4, True)
+
+
+@case(mode="cluster")
+def uploads_that_began_together_do_not_fill_the_disk_with_replaced_files(home):
+    with members(home, "--file-quota", "64KiB") as (nodes, alice), ExitStack() as stack:
+        links = [stack.enter_context(closing(alice.begin("film", 60_000, "Expect: 100-continue"))) for _ in range(9)]
+        same({http.read().status for http in links}, {100})
+        for http in links:
+            http.send(BYTES[:60_000])
+            status = http.read().status
+        same(status, 503)
+        User(nodes[0], "bob").put(201, "film", BYTES[:60_000])
+
+
+@case
 def empty_files_do_not_take_the_last_inodes_of_my_disk(home):
     try:
         disk = Mount(home, "tmpfs", 256)
@@ -601,8 +652,8 @@ def a_backup_has_the_bytes(home):
 
 
 @contextmanager
-def members(home):
-    nodes = [Member(number, [binary(), "--engine", engine()], home) for number in (1, 2, 3)]
+def members(home, *words):
+    nodes = [Member(number, [binary(), "--engine", engine(), *words], home) for number in (1, 2, 3)]
     try:
         nodes[0].start().wait_ready()
         nodes[1].start(nodes[0]).wait_ready()

@@ -142,7 +142,7 @@ extension Shard {
             presentTag = place.file?.tag
             shard.fileStore.beginUpload(
                 shard.uploadTarget(path, who), options, present: place.file?.entry,
-                hasQuota: !call.asker.isAdmin && !call.asker.isBackend, then: call.reply)
+                hasQuota: !call.asker.isPrivileged, then: call.reply)
         }
     }
 
