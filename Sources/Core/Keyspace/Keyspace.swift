@@ -128,7 +128,7 @@ public struct Keyspace: ~Copyable {
     var isOverfull = false
     /// While this is set, a write to one of the node's own tables leaves half of their reserve.
     public var sparesReserve = false
-    /// The client whose request runs, for the quota.
+    /// The client whose request runs, for the quota and the memory limit.
     public var writer = Asker.nobody
     /// The entries from which the listings are built after loading.
     var arrivals = Arrivals(most: 0)

@@ -115,6 +115,12 @@ extension Keyspace {
     /// How many more live bytes fit without evicting anything.
     public var freeBytes: Int { mutating get { max(0, liveBytesMax - arena.live) } }
 
+    /// The part of `freeBytes` that a user must leave to backends and the admin.
+    public mutating func bytesKept(from asker: Asker) -> Int {
+        let isUser = asker.isSignedIn && !asker.isPrivileged
+        return isUser && settings.eviction == .none ? settings.memoryBytesMax / 32 : 0
+    }
+
     /// Whether `bytes` more live bytes fit in a table. Evicts records other than `ref`, if eviction
     /// is allowed.
     ///
@@ -123,7 +129,7 @@ extension Keyspace {
     /// have been lowered.
     mutating func makeRoom(_ bytes: Int, in table: TableNumber, sparing ref: Ref) -> Bool {
         guard settings.memoryBytesMax > 0, !isRestoring || evicts else { return true }
-        let beyond = isOwn(table) ? ownBytesMax : 0
+        let beyond = isOwn(table) ? ownBytesMax : -bytesKept(from: writer)
         var left = Keyspace.removalsPerCallMax - changeCount
         while bytes > 0, arena.live + bytes > liveBytesMax + beyond {
             if isLoading {

@@ -50,7 +50,8 @@ extension Call {
         guard !store.limits.evicts, unsafe isThere(key) else { return true }
         let target = unsafe Key(context.table, key, store.keyspace.hashing)
         let freed = store.keyspace.get(target, at: store.wallMs)?.valueCount ?? 0
-        if store.keyspace.freeBytes >= 2 * bytes - freed { return true }
+        let kept = store.keyspace.bytesKept(from: context.asker)
+        if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
         refuse(.outOfMemory)
         return false
     }

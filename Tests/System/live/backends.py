@@ -287,6 +287,15 @@ def a_full_node_revokes_and_says_when_it_can_store_no_more(s):
 
 
 @case
+def a_backend_still_writes_when_users_have_filled_the_memory(s):
+    node, ann, entry = s.start("--max-memory", "4MiB", shards=1), granted("ann"), {"value": "x" * 5000}
+    same(507 in statuses(node, [request("PUT", f"/t/key/{n}", entry, ann) for n in range(1000)]), True)
+    same(statuses(node, [request("POST", f"/inbox/append/{n}", entry, BACKEND) for n in range(15)]), {201: 15})
+    ask(node, 507, "PUT", "/t/key/more", entry, ann)
+    ask(node, 200, "DELETE", "/t/key/0", token=ann)
+
+
+@case
 def the_rate_binds_users_but_no_backend_and_no_admin(s):
     node = s.start("--rate", "1/h,20")
     admin = ask(node, 200, "POST", "/auth/admin", {"secret": ADMIN}, None).json["token"]

@@ -80,7 +80,8 @@ extension Shard {
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
-            growthBytes: work.grows ? kept.byteCount : 0,
+            growthBytes: work.grows
+                ? kept.byteCount + store.keyspace.bytesKept(from: work.asker) : 0,
             run: { $0.draft(kept, for: asker, ticket: ticket) },
             fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
         propose(

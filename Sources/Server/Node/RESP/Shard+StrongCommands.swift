@@ -167,7 +167,7 @@ extension Shard {
             growthBytes: queue.entries.contains {
                 $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
             }
-                ? queue.bytes : 0,
+                ? queue.bytes + store.keyspace.bytesKept(from: context.asker) : 0,
             run: { shard in
                 var messages: [DraftedMessage] = []
                 let reply = shard.draft(queue, watched, context, &messages)

@@ -59,7 +59,8 @@ extension Store {
         }
         bytes += min(bytes, 32 << 10)
         guard fitsQuota(keys: 0, bytes: bytes, asker) else { return .overQuota }
-        guard limits.evicts || mayGrow(by: bytes) else { return .outOfMemory }
+        let kept = keyspace.bytesKept(from: keyspace.writer)
+        guard limits.evicts || mayGrow(by: bytes + kept) else { return .outOfMemory }
         let changes = 8 + stream.groups.count + bytes >> 12
         return hasJournalRoom(changes: changes, valueBytes: bytes) ? nil : .unwritable
     }
