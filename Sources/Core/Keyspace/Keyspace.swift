@@ -130,6 +130,8 @@ public struct Keyspace: ~Copyable {
     public var sparesReserve = false
     /// The client whose request runs, for the quota and the memory limit.
     public var writer = Asker.nobody
+    /// Memory elsewhere in the node that counts against this keyspace's limit.
+    public var outsideBytes = 0
     /// The entries from which the listings are built after loading.
     var arrivals = Arrivals(most: 0)
     /// The bytes reserved for those listings.

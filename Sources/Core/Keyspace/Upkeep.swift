@@ -99,7 +99,7 @@ extension Keyspace {
     var liveBytesMax: Int {
         mutating get {
             guard settings.memoryBytesMax > 0 else { return Int.max }
-            return (arenaLimit - 5 * settings.segmentBytes) / 8 * 7
+            return (arenaLimit - 5 * settings.segmentBytes) / 8 * 7 - outsideBytes
         }
     }
 

@@ -23,6 +23,9 @@ import Synchronization
     /// The longest name: that of an application's user. Its length is stored in one byte.
     public static let nameBytesMax = ApplicationClaims.nameBytesMax
 
+    /// What a user takes here and in the counters of quotas, with a name of up to 60 bytes.
+    @inlinable public static var bytesOfUser: Int { 128 }
+
     private static let chunkNames = 4096
     private static let arenaBytes = 64 * 1024
     private static let slotsAtFirst = 1024

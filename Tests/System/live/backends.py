@@ -296,6 +296,17 @@ def a_backend_still_writes_when_users_have_filled_the_memory(s):
 
 
 @case
+def users_who_have_gone_count_against_the_memory_limit(s):
+    def room_after(users):
+        node = s.start("--max-memory", "4MiB", name=str(users), shards=1)
+        for first in range(0, users, 100):
+            statuses(node, [request("GET", "/hooks", None, granted(n)) for n in range(first, first + 100)])
+        return 5000 * statuses(node, [request("PUT", f"/t/key/{n}", {"value": "x" * 5000}, BACKEND) for n in range(1000)])[201]
+    bytes_of_user = (room_after(0) - room_after(2000)) // 2000
+    assert 180 < bytes_of_user < 300, bytes_of_user
+
+
+@case
 def the_rate_binds_users_but_no_backend_and_no_admin(s):
     node = s.start("--rate", "1/h,20")
     admin = ask(node, 200, "POST", "/auth/admin", {"secret": ADMIN}, None).json["token"]

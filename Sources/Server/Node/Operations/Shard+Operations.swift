@@ -85,11 +85,16 @@ extension Shard {
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
         metrics.counters.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        // A user who has gone keeps a record and a number. Both count against `--max-memory`.
+        let users = store.keyspace.count(of: ReservedTable.owners)
+        let userBytes = users * OwnerNumbers.bytesOfUser
+        store.keyspace.outsideBytes = userBytes
         let indexed =
-            own - store.keyspace.count(of: ReservedTable.logs)
+            own - users - store.keyspace.count(of: ReservedTable.logs)
             - store.keyspace.count(of: ReservedTable.holds) + store.tables.count
         metrics.counters.indexBytes = UInt64(
-            clamping: store.keyspace.heapBytes + indexed * MemoryCheck.Allowance.indexEntry)
+            clamping: store.keyspace.heapBytes + userBytes + indexed
+                * MemoryCheck.Allowance.indexEntry)
         store.noteMemoryRoom()
         metrics.counters.changes = store.keyspace.position
         metrics.counters.tombstones = UInt64(truncatingIfNeeded: store.keyspace.tombstoneEntries)
