@@ -26,8 +26,9 @@ extension Option {
                 + "process."),
         Option(
             "shards", .node, .whole(1...256) { $0.shards = $1 },
-            default: .automatic("the number of available CPU cores"),
-            doc: "The number of shards. Each is one thread with its own connections and keys."),
+            default: .automatic("the number of available CPU cores, or fewer if memory is small"),
+            doc: "The number of shards. Each is one thread with its own connections and keys. "
+                + "A number that does not fit the memory is refused."),
         Option(
             "io", .node, .choice { $0.io = $1 }, default: .value("auto"),
             doc: "The I/O backend. auto tries io_uring and falls back to epoll."
@@ -80,14 +81,14 @@ extension Option {
         Option(
             "max-memory", .node,
             .size(Configuration.memoryBytesOfShardMin...(1 << 45)) { $0.memoryBytesMax = $1 },
-            default: .automatic("75 % of the machine's memory, or of the cgroup's limit"),
+            default: .automatic("75 % of the machine's (or cgroup's) memory that the shards leave"),
             brief: "The memory limit for records, as in 512MiB.",
             doc: "The memory limit for records, divided equally among the shards."),
         Option(
             "client-memory", .node, .size((1 << 20)...(1 << 45)) { $0.clientBytesMax = $1 },
             default: .automatic(
-                "half of the machine's (or cgroup's) memory that remains after --max-memory, "
-                    + "capped at --max-memory or 256 MiB, whichever is larger"),
+                "half of the machine's (or cgroup's) memory that remains after the shards and "
+                    + "--max-memory, capped at --max-memory or 256 MiB, whichever is larger"),
             doc: "The memory limit for all clients together: incoming requests, unsent replies, "
                 + "subscriptions and HTTP/2 streams. At the limit, requests that need more "
                 + "memory wait, and then get 503 or -OOM."),

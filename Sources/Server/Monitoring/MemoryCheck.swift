@@ -14,8 +14,8 @@ public struct MemoryCheck: Sendable {
 
     /// What the accounts allow for memory that they do not count byte by byte.
     public enum Allowance {
-        /// Libraries, caches of tokens, and the journal's buffers.
-        public static func base(shards: Int) -> Int { (8 + 4 * shards) << 20 }
+        /// Libraries, and the threads that are no shards.
+        public static let base = 8 << 20
         /// The queues to and from the engine.
         public static let cluster = 128 << 20
         /// The buffers of a snapshot, a dump or a backup, besides two copies of a long value.

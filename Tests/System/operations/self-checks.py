@@ -4,6 +4,7 @@ import ftplib
 import re
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -14,7 +15,7 @@ from harness.http1 import Connection, request
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.node import Node
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
+from harness.run import Skipped, binary, case, main, same
 
 SECRET = "a long secret"
 #: In the gate, no ordinary request reaches this limit of a turn.
@@ -176,6 +177,27 @@ def time_in_which_the_process_is_stopped_counts_against_nobody(home):
         asking.join()
         node.check_books()
         node.drain()
+
+
+@case
+def the_shards_and_the_default_limits_fit_a_small_machine(home):
+    def start_in(mebibytes, *options):
+        pretend = f'mount -t tmpfs none /sys/fs/cgroup && echo {mebibytes << 20} >/sys/fs/cgroup/memory.max && exec "$@"'
+        launcher = ["unshare", "-rm", "sh", "-c", pretend, "-"]
+        if subprocess.run([*launcher, "true"], capture_output=True).returncode:
+            raise Skipped("it needs the right to mount")
+        return Node(binary(), home + "/data", *options, launcher=launcher)
+
+    def chosen(*words):
+        with start_in(*words) as node:
+            log = node.wait_listening().log()
+            return [int(re.search(rf" {name}=(\d+)", log)[1]) for name in ["shards", "memory", "client_memory"]]
+    with start_in(512, "--shards", "64") as node:
+        same([node.process.wait(TIMEOUT_S) != 0, "use --shards 25 or fewer" in node.log()], [True, True])
+    same(chosen(512, "--shards", "8"), [8, 349, 58])
+    same(chosen(96), [1, 69, 32])
+    same(chosen(96, "--shards", "2", "--max-memory", "56MiB", "--client-memory", "19MiB"), [2, 56, 19])
+    same(chosen(512, "--shards", "6", "--max-memory", "300MiB"), [6, 300, 90])
 
 
 @case

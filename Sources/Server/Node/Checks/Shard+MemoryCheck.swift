@@ -57,7 +57,7 @@ extension Shard {
         typealias Allowance = MemoryCheck.Allowance
         let shards = unsafe state.pointee.shardCount
         var records = 0
-        var heap = Allowance.base(shards: shards) + clientMemory.heldBytes
+        var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
         for shard in 0..<shards {
             let counters = unsafe state.pointee.metrics[shard].counters
             records += Int(counters.keyspaceBytes)

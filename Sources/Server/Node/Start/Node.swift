@@ -33,7 +33,7 @@ import Synchronization
         problems.start(log)
         Memory.returnLongBlocks()
         let signals = Signals.block()
-        let shardCount = configuration.shards ?? CPU.available()
+        let shardCount = try ShardMemory.shardCount(configuration)
         let descriptors = Descriptors.raise(shards: shardCount)
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
         let directory = try DataDirectory.open(configuration.dir, nodeID: configuration.nodeID)

@@ -71,7 +71,7 @@ struct Setup {
         clientBytes =
             configuration.clientBytesMax
             ?? ClientMemory.bytes(
-                available: Memory.available(), records: recordBytes,
+                available: ShardMemory.bytesLeft(shards: shardCount), records: recordBytes,
                 valueBytesMax: configuration.valueBytesMax)
         let bound = listeners.main.address.text
         facts = NodeFacts(
@@ -176,7 +176,9 @@ struct Setup {
                 Quota.Amount(
                     keys: configuration.quotaKeys ?? .max, bytes: configuration.quotaBytes ?? .max))
         }
-        let memory = configuration.memoryBytesMax ?? Memory.available().map { $0 / 4 * 3 }
+        let memory =
+            configuration.memoryBytesMax
+            ?? ShardMemory.bytesLeft(shards: shardCount).map { $0 / 4 * 3 }
         guard let memory else { return settings }
         settings.memoryBytesMax = memory / shardCount
         // Reserve only a moderate surplus of address space, because that can be limited, too.
