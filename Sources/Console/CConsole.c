@@ -52,6 +52,9 @@ static const unsigned char docs_js[] = {
 static const unsigned char markdown_js[] = {
 #embed "files/markdown.js"
 };
+static const unsigned char console_downloads_js[] = {
+#embed "files/console/downloads.js"
+};
 static const unsigned char console_uploads_js[] = {
 #embed "files/console/uploads.js"
 };
@@ -345,6 +348,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/client.js", SCRIPT, client_js),
     FILE("/assets/docs.js", SCRIPT, docs_js),
     FILE("/assets/markdown.js", SCRIPT, markdown_js),
+    FILE("/assets/console/downloads.js", SCRIPT, console_downloads_js),
     FILE("/assets/console/uploads.js", SCRIPT, console_uploads_js),
     FILE("/assets/console/api.js", SCRIPT, console_api_js),
     FILE("/assets/console/console.css", STYLE, console_console_css),

@@ -423,6 +423,36 @@ async def files_are_dropped_with_a_progress_bar_replaced_downloaded_and_deleted(
 
 
 @case
+async def the_address_of_a_download_opens_no_more_than_its_file(browser, node):
+    token, saved = admin_token(node), pathlib.Path(node.directory, "saved")
+    files = {"small.html": b"<p>", "film #1.mp4": bytes(range(17)) * (1 << 20)}
+
+    def ask(*request):
+        return harness.node.Node.ask(node, *request)
+    for name, content in files.items():
+        assert ask("PUT", "/file/admin/" + urllib.parse.quote(name), content, token).status == 201
+    for _ in range(10):
+        assert ask("POST", "/apikeys", {"name": "Console download", "expires_in_days": 1}, token).status == 201
+
+    async with as_admin(browser, node, "files", refusals=[409, 412]) as console:
+        await console.call("Page.setDownloadBehavior", behavior="allow", downloadPath=str(saved))
+        await console.run("""{ const click = HTMLElement.prototype.click
+            window.addresses = []
+            HTMLAnchorElement.prototype.click = function () { addresses.push(this.href); click.call(this) }; 0 }""")
+        for name, content in files.items():
+            await console.click(f"Download {name}")
+            await asyncio.to_thread(until, (saved / name).exists, "the browser saved no file")
+            assert (saved / name).read_bytes() == content
+        small, large = map(urllib.parse.urlsplit, await console.run("addresses"))
+    assert (small.scheme, small.query) == ("blob", "")
+    key = large.query.removeprefix("access_token=")
+    for method, path in [("GET", "/admin/users"), ("GET", "/apikeys"), ("GET", "/file/admin/small.html"), ("DELETE", large.path)]:
+        assert ask(method, path, None, key).status == 403, path
+    keys = ask("GET", "/apikeys", None, token).json["api_keys"]
+    assert len(keys) == 10 and keys[-1]["expires_at"], keys
+
+
+@case
 async def the_console_and_the_camera_page_show_a_picture_as_it_arrives_by_ftp(browser, _):
     def picture(width):
         return f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="9"><circle cx="8" cy="4" r="4"/></svg>'.encode()

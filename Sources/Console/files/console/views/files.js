@@ -1,7 +1,7 @@
 // One folder of the files, as it changes. The address names it, as in #files/alice/pictures.
 import { ask, complain, follow, get, pause } from '../api.js'
+import { download } from '../downloads.js'
 import { button, command, guarded, h, headline, rowHead, say, table } from '../parts.js'
-import { whoAmI } from '../session.js'
 import { filesOfDrop, upload, uploadList } from '../uploads.js'
 import { bytes, count, moment, now } from '../words.js'
 
@@ -47,7 +47,7 @@ export function show(place, { me, signal, path }) {
     h('td.r', entry.folder ? '' : bytes(entry.size)), h('td.r', entry.time ? moment(entry.time) : ''),
     h('td.r', !isRoot && h('div.row.right',
       !entry.folder && h('button', { type: 'button', 'aria-label': `Download ${entry.name}`,
-        onclick: () => download(entry).catch(complain) }, 'Download'),
+        onclick: () => download(entry, [...folder, entry.name].join('/'), urlOf(entry.name)).catch(complain) }, 'Download'),
       guarded('Delete', entry.name, entry.folder ? 'The folder must be empty.' : 'It is gone for good.', () =>
         ask('DELETE', urlOf(entry.name) + (entry.folder ? '/' : '')).then(load).catch(complain)))),
   ])
@@ -62,12 +62,6 @@ export function show(place, { me, signal, path }) {
   const pages = h('div.row', { hidden: true }, back, forward)
   list.hidden = true
   place.append(h('div.stack.tight', !isRoot && trail, head), h('div.stack', drop, uploadList, list, empty, pages))
-
-  // The browser saves the file by itself, so it never has to fit the page's memory.
-  async function download(entry) {
-    const { token } = await whoAmI()
-    h('a', { href: `${urlOf(entry.name)}?access_token=${token}`, download: entry.name }).click()
-  }
 
   function add(files) {
     for (const { file, names } of files) upload(file, names.join('/'), urlOf(...names))
