@@ -56,8 +56,9 @@ extension Store {
     }
 
     /// Runs a command on a side record of the log at `key`. The caller has checked the access.
+    /// With `chargesGuest`, a new record belongs to the user who writes, and not to the log's owner.
     public mutating func changeSide(
-        _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command
+        _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command, chargesGuest: Bool = false
     ) -> Reply {
         guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
         guard var head = keyspace.get(key, at: wallMs), head.kind == .log,
@@ -72,6 +73,10 @@ extension Store {
         }
         var command = command
         (command.principal, command.reach) = (head.owner, .all)
+        let writer = keyspace.writer
+        if chargesGuest, writer.isSignedIn, !writer.isPrivileged {
+            command.principal = writer.principal
+        }
         let sharedCount = outbox.changes.count
         let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
             command.key = unsafe Key(LogParts.table, side, keyspace.hashing)

@@ -384,6 +384,15 @@ def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
 
 
 @case
+def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
+    node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
+    ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})
+    appends = [request("POST", "/chat/log/7", {"n": n}, ann, [f"Producer-Id: {n:0200}", "Producer-Epoch: 0", "Producer-Seq: 0"])
+               for n in range(100)]
+    same(sorted(statuses(node, appends)), [200, 507])
+
+
+@case
 def a_log_counts_the_entries_after_an_offset(s):
     node = s.start()
     offsets = [ask(node, 201, "POST", "/inbox/append/ann?keep=50", {"value": "x" * 500}).json["offset"] for _ in range(60)]

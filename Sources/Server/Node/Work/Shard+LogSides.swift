@@ -36,14 +36,15 @@ extension Shard {
 
     /// `isSequel`: it belongs to a write that was made, so no quota refuses it.
     mutating func setSide(
-        _ name: [UInt8], of key: Key, to value: [UInt8], isSequel: Bool = false
+        _ name: [UInt8], of key: Key, to value: [UInt8], isSequel: Bool = false,
+        chargesGuest: Bool = false
     ) throws(DurableReply) {
         let status = unsafe value.withUnsafeBytes { value in
             var command = unsafe Command(
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
             return unsafe name.withUnsafeBytes {
-                unsafe store.changeSide($0, of: key, command).status
+                unsafe store.changeSide($0, of: key, command, chargesGuest: chargesGuest).status
             }
         }
         guard status == .created || status == .updated else {
@@ -88,7 +89,8 @@ extension Shard {
         if let old, old.valueCount >= bytes + (old.created == old.stamp ? 8 : 0) { return }
         let last = old.flatMap { LastAppend(stored: unsafe Array($0.value)) }
         let value = last?.stored(paddedTo: bytes) ?? [UInt8](repeating: 0, count: bytes + 8)
-        try setSide(name, of: key, to: value, isSequel: old != nil || !isCharged)
+        try setSide(
+            name, of: key, to: value, isSequel: old != nil || !isCharged, chargesGuest: isCharged)
     }
 
     mutating func lastAppend(_ name: [UInt8], of record: Record) -> LastAppend? {
