@@ -3,7 +3,8 @@ public import Keyspace
 
 /// The identity of a stream or a WebSocket, and when it expires.
 public struct Credential: BitwiseCopyable, Sendable {
-    public var asker: Asker
+    /// Not public, so that nobody uses its rights without the time.
+    @usableFromInline var asker: Asker
     /// In milliseconds since 1970.
     public var endsAtMs: Int64
     /// The lower half of the login's identifier, which is random.
@@ -21,6 +22,20 @@ public struct Credential: BitwiseCopyable, Sendable {
 
     /// The current identity; `.nobody` once the token has expired.
     @inlinable public func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
+
+    /// Who has signed in, even if the token has expired since. It gives no rights.
+    @inlinable public var principal: Principal { asker.principal }
+    @inlinable public var hasSignedIn: Bool { asker.isSignedIn }
+
+    /// Gives a local client access to records without an owner.
+    public mutating func addLocalRights() { asker = asker.adding(.ownerless) }
+
+    /// Takes a new token. Local rights stay: they were checked when the connection opened.
+    public mutating func renew(with next: Credential) {
+        let isLocal = asker.rights.contains(.ownerless) && !asker.isAdmin
+        self = next
+        if isLocal { addLocalRights() }
+    }
 
     public func isEnded(by ends: EarlyEnds, _ owners: OwnerNumbers) -> Bool {
         asker.isSignedIn

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Raw and named events, CORS, and messages that are not stored."""
+"""Raw and named events, CORS, messages that are not stored, and listeners whose credentials expire."""
 import json
 import sys
 
@@ -193,6 +193,40 @@ def a_slow_listener_is_told_how_many_messages_it_lost_and_still_gets_the_record(
         same((received + lost, lost > 0), (count, True))
     scene.put("/t/key/k", 1)
     same([stream.next() for stream in streams], [("Updated", "k")] * 2)
+
+
+# Credentials that expire
+
+@case
+def a_stream_that_outlives_its_token_shows_only_public_records(scene):
+    node, short = scene.start("--test-routes", "--heartbeat", "1h", "--idle-timeout", "1h", shards=1), granted("root", 600, needletail="admin")
+    redis = scene.redis()
+    redis("SET", "hidden", 1)
+    same(node.ask("GET", "/default/key/hidden").status != 200, True)
+    streams, idle = [Stream(node, "/default/subscribe", short), Socket(node, short, "/default/subscribe")], Socket(node, short)
+    same([stream.event()["key"] for stream in streams], ["hidden"] * 2)
+    node.advance_clock(601)
+    redis("SET", "hidden", 2)
+    same(idle("subscribe"), 200)
+    scene.put("/default/key/public", 1)
+    same([stream.event()["key"] for stream in [*streams, idle]], ["public"] * 3)
+
+
+@case
+def a_redis_subscriber_ends_with_its_api_key(scene):
+    node = scene.start("--test-routes", shards=1)
+    # A key can't subscribe, but it can take over a connection that has.
+    subscriber = scene.redis("bob")
+    key = node.ask("POST", "/apikeys", {"name": "a day", "expires_in_days": 1}, scene.alice).json["key"]
+    for command, word in ("HELLO", "3"), ("SUBSCRIBE", "__topic__:t/k"), ("AUTH", key):
+        subscriber.socket.sendall(f"*2\r\n${len(command)}\r\n{command}\r\n${len(word)}\r\n{word}\r\n".encode())
+    until(lambda: subscriber.line() == b"+OK", "the key is refused")
+    same(scene.status("POST", "/t/publish/k", 77), 202)
+    until(lambda: subscriber.line() == b"77", "no message comes")
+    node.advance_clock(86_401)
+    scene.log_in()
+    same(scene.status("POST", "/t/publish/k", 2), 202)
+    same(subscriber.socket.recv(100), b"")
 
 
 main(Scene)

@@ -31,7 +31,7 @@ extension Shard {
             caller = unsafe self.caller(token: token.bytes)
         }
         var credential = credential(of: caller)
-        if isLocal(line, request) { credential.asker = credential.asker.adding(.ownerless) }
+        if isLocal(line, request) { credential.addLocalRights() }
         return credential
     }
 
@@ -43,7 +43,7 @@ extension Shard {
             guard request.slice(item.name).equals("access_token") else { continue }
             caller = self.caller(token: request.slice(item.value))
         }
-        return credential(of: caller).asker
+        return credential(of: caller).asker(atMs: turn.wallMs)
     }
 
     /// The user who has just logged in.

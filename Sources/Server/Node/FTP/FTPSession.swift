@@ -51,7 +51,8 @@ final class FTPSession {
         self.loginDueMs = loginDueMs
     }
 
-    var payer: Payer { Payer(credential.asker, network: peer.network) }
+    /// Who has taken a port gives it back, also after the token has expired.
+    var payer: Payer { Payer(credential.asker(atMs: .min), network: peer.network) }
     var hasWayForData: Bool { passive != nil || activePort != nil || data != nil }
     var isBusy: Bool { isAsking || transfer != nil }
 }

@@ -114,7 +114,7 @@ extension Shard {
             path != home, let table = openFiles()
         else { return path }
         let takesFolder = [.cwd, .mkd, .rmd, .list, .nlst, .mlsd, .mlst, .stat].contains(verb)
-        let asker = session.credential.asker.adding(.writesFiles)
+        let asker = session.credential.asker(atMs: turn.wallMs).adding(.writesFiles)
         let call = FileCall<Void>(table: table, asker: asker) { _ in }
         return takesFolder && seesFolder(path, call) ? path : home.resolving(path.bytes)
     }

@@ -65,7 +65,7 @@ extension Shard {
                 return 0
             }
             line.deadlineMeaning = .idle
-            let (asker, start) = (session.credential.asker, Clock.ticks())
+            let (asker, start) = (session.credential.asker(atMs: turn.wallMs), Clock.ticks())
             if !command.verb.isPublic, !asker.isSignedIn {
                 reply(session, 530, "Log in with USER and PASS")
             } else if !command.verb.isPublic, command.verb != .abor, refusesForMemory(asker) {
@@ -103,7 +103,7 @@ extension Shard {
         if turn.wallMs >= session.credential.endsAtMs { return .revoked }
         if session.isBusy { return nil }
         if acceptsNoMoreRequests { return .draining }
-        let isLate = !session.credential.asker.isSignedIn && turn.nowMs >= session.loginDueMs
+        let isLate = !session.credential.hasSignedIn && turn.nowMs >= session.loginDueMs
         return isLate ? FTPReply(421, "Login timed out") : nil
     }
 
@@ -113,7 +113,7 @@ extension Shard {
         let leftMs = UInt64(clamping: session.credential.endsAtMs - turn.wallMs)
         if session.isBusy {
             setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
-        } else if !session.credential.asker.isSignedIn {
+        } else if !session.credential.hasSignedIn {
             setDeadline(line, .idle, after: session.loginDueMs - turn.nowMs)
         } else if line.input.count == 0 {
             setDeadline(line, .idle, after: min(settings.idleTimeoutMs, leftMs))
@@ -169,7 +169,7 @@ extension Shard {
         guard ["tls", "tls-c", "ssl"].contains(command.word) else {
             return reply(session, 504, "Use AUTH TLS")
         }
-        guard !transport.isSecure(line), !session.credential.asker.isSignedIn else {
+        guard !transport.isSecure(line), !session.credential.hasSignedIn else {
             return reply(session, 503, "Send AUTH TLS once, before the login")
         }
         reply(session, 234, "Begin the handshake")
@@ -210,7 +210,7 @@ extension Shard {
     // MARK: Logging in
 
     mutating func logIn(_ command: FTPCommand, _ line: Line, _ session: FTPSession) {
-        if session.credential.asker.isSignedIn { return reply(session, 503, "You are logged in") }
+        if session.credential.hasSignedIn { return reply(session, 503, "You are logged in") }
         if transport.requiresTLS, !transport.isSecure(line) {
             return reply(session, 530, "This node requires TLS: send AUTH TLS first")
         }
@@ -248,7 +248,7 @@ extension Shard {
         switch reply.status {
         case .ok:
             // The session outlasts the token of this login. It ends with the password or the user.
-            let asker = credential(of: caller(of: reply)).asker
+            let asker = credential(of: caller(of: reply)).asker(atMs: turn.wallMs)
             admit(session, as: Credential(asker: asker))
         case .serviceUnavailable: endFTP(session, because: .busy)
         case .tooManyRequests:

@@ -62,7 +62,9 @@ extension Shard {
         } else if isLoading {
             reply(.failure(.unavailable("The node is still loading")))
         } else if let table = openFiles(), !fileStore.hasFailed {
-            return FileCall(table: table, asker: who.asker.adding(.writesFiles), reply: reply)
+            return FileCall(
+                table: table, asker: who.asker(atMs: turn.wallMs).adding(.writesFiles), reply: reply
+            )
         } else {
             reply(
                 .failure(

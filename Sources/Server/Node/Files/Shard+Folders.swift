@@ -7,7 +7,7 @@ import Storage
 extension Shard {
     /// The caller's own folder, which always exists.
     func homeFolder(of who: Credential) -> FilePath? {
-        let name = unsafe Array(store.owners.name(of: who.asker.principal.rawValue))
+        let name = unsafe Array(store.owners.name(of: who.principal.rawValue))
         return name.isEmpty ? nil : FilePath(name)
     }
 

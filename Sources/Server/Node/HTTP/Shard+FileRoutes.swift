@@ -29,13 +29,14 @@ extension Shard {
         let writes = request.method == .put || request.method == .delete
         let exchange = FileExchange(
             line, store.isInCluster && writes ? shape.union(.withToken) : shape)
-        if !who.asker.isSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
+        if !who.hasSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
         begin(exchange, on: line)
         var address = IPAddress(high: 0, low: 0)
-        if !who.asker.isSignedIn {
+        if !who.hasSignedIn {
             address = self.client(of: request, on: line)
         }
-        let client = TransferClient(who, Payer(who.asker, network: address.network), on: &self)
+        let client = TransferClient(
+            who, Payer(who.asker(atMs: turn.wallMs), network: address.network), on: &self)
         switch (request.method, target.isFolder) {
         case (.put, false): putFile(path, target, request, for: client, exchange)
         case (.put, true):

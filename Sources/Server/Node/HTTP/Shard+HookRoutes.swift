@@ -53,7 +53,7 @@ extension Shard {
             throw RequestRefusal(status: .unauthorized, sentence: tokenRefusal(request))
         }
         let (asker, isOfAll) = (
-            credential(of: caller).asker, route == .allHooks || route == .anyHook
+            credential(of: caller).asker(atMs: turn.wallMs), route == .allHooks || route == .anyHook
         )
         let start = isOfAll ? "/admin/hooks/".utf8.count : "/hooks/".utf8.count
         let name = unsafe Array(request.rawPath.dropFirst(start))

@@ -250,7 +250,7 @@ extension Shard {
     mutating func rememberCaller(_ credential: Credential, of request: borrowing Request) {
         guard let section = http.heads.section else { return }
         http.callers.remember(
-            section, credential.asker,
+            section, credential.asker(atMs: turn.wallMs),
             endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
             ends: accounts.authenticator.ends,
             hasLocalHead: unsafe state.pointee.shardCount > 1 && hasLocalHead(request))

@@ -73,7 +73,7 @@ extension Shard {
             } ?? credential(line, request, token: nil)
         var own: TableNumber?
         if isOwn {
-            let asker = listener.credential.asker
+            let asker = listener.credential.asker(atMs: turn.wallMs)
             guard asker.isSignedIn else {
                 throw RequestRefusal(
                     status: .unauthorized, sentence: tokenRefusal(request, query.accessToken))
@@ -90,17 +90,21 @@ extension Shard {
                 }
             guard let table = number else { return (nil, listener) }
             if store.rules(of: table).read != .open {
-                let access = store.reading(table, listener.credential.asker)
+                let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
                 let isAdmitted = unsafe topic.bytes.withUnsafeBytes {
                     unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
                 }
                 guard isAdmitted else {
-                    if isOwn { countUse(by: listener.credential.asker, isServed: false) }
-                    throw listener.credential.asker.isSignedIn
+                    if isOwn {
+                        countUse(by: listener.credential.asker(atMs: turn.wallMs), isServed: false)
+                    }
+                    throw listener.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
                             sentence: ErrorText(
-                                Store.mayNotRead(store.rules(of: table), listener.credential.asker))
+                                Store.mayNotRead(
+                                    store.rules(of: table),
+                                    listener.credential.asker(atMs: turn.wallMs)))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
@@ -125,7 +129,7 @@ extension Shard {
                     from: query.from(of: topic)))
         }
         if let id = query.lastID { resume(&wanted, &listener, from: id) }
-        if isOwn { countUse(by: listener.credential.asker, isServed: true) }
+        if isOwn { countUse(by: listener.credential.asker(atMs: turn.wallMs), isServed: true) }
         return (wanted, listener)
     }
 
@@ -133,7 +137,7 @@ extension Shard {
     mutating func admitPresences(
         _ request: borrowing Request, _ query: SubscribeQuery, _ listener: inout Listener
     ) throws(RequestRefusal) {
-        let asker = listener.credential.asker
+        let asker = listener.credential.asker(atMs: turn.wallMs)
         for path in query.presences.keys {
             guard asker.isSignedIn else {
                 throw RequestRefusal(

@@ -43,6 +43,13 @@ extension Message {
         var reach = OwnerSet.nothing
         /// When the request first needed another node; 0 if it has not.
         var routedMs: UInt64 = 0
+        /// When the asker's token expires.
+        var endsAtMs = Int64.max
+
+        /// A request may wait for memory or another node for longer than its token lasts.
+        mutating func checkExpiry(atMs nowMs: Int64) {
+            if nowMs >= endsAtMs { asker = .nobody }
+        }
     }
 
     /// An `EventPage`, which travels as a pointer.

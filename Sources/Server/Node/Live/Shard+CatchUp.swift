@@ -117,12 +117,13 @@ extension Shard {
         let head = unsafe Message.Ask(
             connection: stream.pointee.connection, stream: stream.pointee.serial,
             subscription: listener, serial: serial, missing: missing,
-            asker: stream.pointee.credential.asker,
+            asker: stream.pointee.credential.asker(atMs: turn.wallMs),
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
             byteCount: UInt32(topic.bytes.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
             payer: payer(of: transport.line(stream.pointee.connection)),
-            log: wish(topic, missing, isOfKey: isOfKey, number), place: place)
+            log: wish(topic, missing, isOfKey: isOfKey, number), place: place,
+            endsAtMs: stream.pointee.credential.endsAtMs)
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)
         }

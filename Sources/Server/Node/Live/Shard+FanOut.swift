@@ -444,7 +444,8 @@ extension Shard {
         let everybody = unsafe store.reading(frame.pointee.table, .nobody)
         if unsafe everybody.covers(FramePool.key(frame), of: frame.pointee.owner) { return true }
         if unsafe stream.pointee.isTranslated { return true }
-        let access = unsafe store.reading(frame.pointee.table, stream.pointee.credential.asker)
+        let access = unsafe store.reading(
+            frame.pointee.table, stream.pointee.asker(atMs: turn.wallMs))
         return unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner)
     }
 

@@ -244,9 +244,12 @@ extension Shard {
             return true
         }
         // The replica has filtered the page by rules that may have changed here meanwhile.
-        let reach = store.reading(request.ask.table, request.ask.asker).reach
-        guard reach == request.reach, clientMemory.hasRoom(from.left) else {
-            if reach == request.reach { replyMemory.callForRoom() }
+        let asker = request.ask.asker
+        request.ask.checkExpiry(atMs: turn.wallMs)
+        let reach = store.reading(request.ask.table, asker).reach
+        let hasSameRights = reach == request.reach && asker == request.ask.asker
+        guard hasSameRights, clientMemory.hasRoom(from.left) else {
+            if hasSameRights { replyMemory.callForRoom() }
             request.ask.routedMs = 0
             feeds.router.park(request, at: turn.nowMs)
             return true

@@ -69,7 +69,7 @@ extension Shard {
         unsafe stream.pointee.flags.formUnion([.hasPresence, .needsToken])
         let (request, home) = (live.subscribers.nextStreamSerial(), self.number)
         let (name, terms, asker) = unsafe (
-            wanted.name, wanted.terms, stream.pointee.credential.asker
+            wanted.name, wanted.terms, stream.pointee.credential.asker(atMs: turn.wallMs)
         )
         let line = unsafe transport.line(stream.pointee.connection)
         noticeSilence(of: line)
@@ -140,7 +140,8 @@ extension Shard {
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
     mutating func endIfPresenceIsLost(_ line: Line, _ stream: UInt32) -> Bool {
-        let asker = unsafe live.subscribers.slots.place(stream).pointee.credential.asker
+        let asker = unsafe live.subscribers.slots.place(stream).pointee.credential.asker(
+            atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)
             let reach = unsafe presence.name.key.withUnsafeBytes { unsafe access.reach(at: $0) }

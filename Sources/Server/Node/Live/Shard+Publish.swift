@@ -229,6 +229,7 @@ extension Shard {
         let earlierPayer = Swift.exchange(&replyMemory.payer, with: ask.payer)
         defer { replyMemory.payer = earlierPayer }
         var ask = ask
+        ask.checkExpiry(atMs: turn.wallMs)
         if let feeds = live.feeds, unsafe !route(&ask, topic, after: after, from: shard, feeds) {
             return
         }

@@ -55,7 +55,10 @@ extension Shard {
         _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
-        guard mayListen(line, as: Payer(listener.credential.asker, network: listener.network))
+        guard
+            mayListen(
+                line,
+                as: Payer(listener.credential.asker(atMs: turn.wallMs), network: listener.network))
         else { return false }
         var flags: Subscriber.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
@@ -532,7 +535,7 @@ extension Shard {
                     .nextOfStream
             }
             guard isClosed else { continue }
-            if unsafe !stream.pointee.credential.asker.isSignedIn {
+            if unsafe !stream.pointee.credential.hasSignedIn {
                 endStream(transport.line(index))
             } else {
                 unsafe stream.pointee.flags.insert(.needsToken)

@@ -79,10 +79,11 @@ import Pools
     var skipped: UInt32 = 0
     /// The lower half of the time of the next heartbeat.
     private var beatMs: UInt32 = 0
-    private var asker: Asker
-    private var endsAtMs: Int64
-    private var login: UInt64
-    /// The client's network, whose share of the subscriptions is charged.
+    /// The parts of `credential`, which as a whole would leave gaps.
+    private var asker = Asker.nobody
+    private var endsAtMs = Int64.max
+    private var login: UInt64 = 0
+    /// Whose share of the subscriptions is charged.
     let payer: Payer
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
     /// this holds `positions`.
@@ -98,8 +99,8 @@ import Pools
         self.format = format
         self.flags = flags
         self.shard = shard
-        (asker, endsAtMs, login) = (credential.asker, credential.endsAtMs, credential.login)
         self.payer = payer
+        self.credential = credential
     }
 
     var mayGrow: Bool { flags.contains(.mayGrow) }
@@ -113,9 +114,16 @@ import Pools
             + UInt64(max(0, Int32(bitPattern: beatMs &- UInt32(truncatingIfNeeded: nowMs))))
     }
 
+    /// `credential.asker(atMs:)`, without a call into another module for each delivery.
+    func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
+
     var credential: Credential {
         get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }
-        set { (asker, endsAtMs, login) = (newValue.asker, newValue.endsAtMs, newValue.login) }
+        set {
+            (asker, endsAtMs, login) = (
+                newValue.asker(atMs: .min), newValue.endsAtMs, newValue.login
+            )
+        }
     }
 
     /// The last change received from each shard, if the topics are on several.

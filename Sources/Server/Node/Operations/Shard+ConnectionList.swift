@@ -59,7 +59,7 @@ extension Shard {
         var topics: [Topic] = []
         if case .events(let number) = line.stream {
             let stream = unsafe live.subscribers.slots.place(number)
-            asker = unsafe stream.pointee.credential.asker
+            asker = unsafe stream.pointee.credential.asker(atMs: turn.wallMs)
             topicCount = unsafe Int(stream.pointee.subscriptionCount)
             live.subscribers.forEachTopic(of: number, most: Self.shownTopicsMax) {
                 topics.append($0)
@@ -71,13 +71,13 @@ extension Shard {
         case .http2: name = "http2"
         case .ftp:
             name = line.ftp?.control == line.number ? "ftp" : "ftp-data"
-            asker = line.ftp?.credential.asker ?? .nobody
+            asker = line.ftp?.credential.asker(atMs: turn.wallMs) ?? .nobody
         case .resp(let session):
             name = "resp"
             asker = unsafe session.pointee.context.asker
         case .webSocket(let session):
             name = unsafe session.pointee.purpose == .pusher ? "pusher" : "websocket"
-            asker = unsafe session.pointee.credential.asker
+            asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
         }
         var row = Array("{\"address\":\"\(address)\",\"protocol\":\"\(name)\",\"user\":".utf8)
         let user = unsafe Array(store.owners.name(of: asker.principal.rawValue))

@@ -200,7 +200,7 @@ extension Shard {
         let question = unsafe SocketQuestion(
             connection: line.number, session: session.pointee.serial, id: request.id)
         var credential = unsafe session.pointee.credential
-        credential.asker = work.asker
+        if credential.endsAtMs <= turn.wallMs { credential = Credential() }
         unsafe beginListing(
             line, [], table, path: UnsafeRawBufferPointer(start: nil, count: 0),
             withRecords: false, credential, query, for: question, name: name)
@@ -218,14 +218,10 @@ extension Shard {
                 token: request.token.bytes, nowS: turn.wallMs / 1000)
             return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
         }
-        var credential = credential(of: caller)
-        // Keep the local rights, which were checked when the connection opened.
-        let before = unsafe session.pointee.credential.asker
-        if before.rights.contains(.ownerless), !before.isAdmin {
-            credential.asker = credential.asker.adding(.ownerless)
-        }
+        var credential = unsafe session.pointee.credential
+        credential.renew(with: self.credential(of: caller))
         unsafe session.pointee.credential = credential
-        setPayer(Payer(credential.asker), of: line)
+        setPayer(Payer(caller.asker), of: line)
         if case .events(let number) = line.stream {
             let stream = unsafe live.subscribers.slots.place(number)
             unsafe stream.pointee.credential = credential

@@ -70,7 +70,10 @@ extension Shard {
             return false
         }
         let address = client(of: request, on: line)
-        guard mayListen(line, as: Payer(credential.asker, network: address.network)) else {
+        guard
+            mayListen(
+                line, as: Payer(credential.asker(atMs: turn.wallMs), network: address.network))
+        else {
             replyFull(line, shape)
             return false
         }

@@ -63,7 +63,7 @@ import Wire
 
     /// The error for a request that needs credentials and has none that are valid.
     var tokenRefusal: ErrorText {
-        !credential.asker.isSignedIn
+        !credential.hasSignedIn
             ? "This needs a token: get one with POST /auth/NAME and open /ws?access_token=TOKEN"
             : "The token has expired: send {\"op\":\"auth\",\"token\":…} with a new one from POST /auth/NAME"
     }

@@ -81,7 +81,8 @@ extension Shard {
     private mutating func subject(of request: borrowing Request, _ line: Line) -> RateSubject? {
         let caller = caller(of: request)
         if case .user(let principal) = caller {
-            return credential(of: caller).asker.hasNoUserLimits ? nil : .user(principal.user)
+            return credential(of: caller).asker(atMs: turn.wallMs).hasNoUserLimits
+                ? nil : .user(principal.user)
         }
         return .address(client(of: request, on: line))
     }

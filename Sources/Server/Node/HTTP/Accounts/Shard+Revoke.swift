@@ -12,7 +12,7 @@ extension Shard {
     @inline(never)
     mutating func routeRevocation(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         if isLoading { return replyLoading(line, shape) }
-        let asker = credential(of: caller(of: request)).asker
+        let asker = credential(of: caller(of: request)).asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }

@@ -26,7 +26,7 @@ final class DurableCall {
     var location: String?
     /// For a live read: the client's network.
     var network: UInt64 = 0
-    var payer: Payer { Payer(credential.asker, network: network) }
+    var payer: Payer { Payer(credential.asker(atMs: .min), network: network) }
     /// Under a map: the request's head, from which a replica makes the same call.
     var head: [UInt8] = []
 
@@ -99,7 +99,8 @@ extension Shard {
         }
         let submitted = unsafe name.key.withUnsafeBytes { key in
             var work = unsafe TableWork(
-                kind: writes ? .logStep : .get, form: .log, asker: call.credential.asker,
+                kind: writes ? .logStep : .get, form: .log,
+                asker: call.credential.asker(atMs: turn.wallMs),
                 table: table, hash: store.keyspace.hashing.hash(table, key), key: key,
                 value: bytes)
             work.consistency = call.consistency
@@ -207,7 +208,9 @@ extension Shard {
 
     mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {
         resume(call) { shard, line in
-            shard.send(reply, body, on: line, call.shape, by: call.credential.asker)
+            shard.send(
+                reply, body, on: line, call.shape,
+                by: call.credential.asker(atMs: shard.turn.wallMs))
         }
     }
 

@@ -60,7 +60,7 @@ extension Shard {
         _ credential: Credential, makesTable: Bool = true
     ) throws(DurableReply) -> DurableCall {
         let writes = request.method != .get && request.method != .head
-        if writes, !credential.asker.isSignedIn {
+        if writes, !credential.hasSignedIn {
             throw .error(.unauthorized, tokenRefusal(request))
         }
         guard let consistency = request.consistency else { throw .bad(.badConsistency) }
@@ -75,9 +75,10 @@ extension Shard {
         }
         // In a cluster another node may know the table, and only the leader can tell about the log.
         if makesTable, request.method == .put || (writes && store.isInCluster) {
+            let asker = credential.asker(atMs: turn.wallMs)
             let refusal = unsafe name.table.withUnsafeBytes { table in
-                unsafe store.table(table, for: credential.asker, writes: true) == nil
-                    ? DurableReply(store.tableRefusal(table, credential.asker)) : nil
+                unsafe store.table(table, for: asker, writes: true) == nil
+                    ? DurableReply(store.tableRefusal(table, asker)) : nil
             }
             if let refusal { throw refusal }
         }

@@ -185,7 +185,7 @@ extension Shard {
         try Self.check(cursor)
         var copy = Copy(
             sourceCreated: source.created,
-            isOwnersFork: source.owner == call.credential.asker.principal, type: log.type,
+            isOwnersFork: source.owner == call.credential.principal, type: log.type,
             lifetime: call.request.lifetime ?? Self.lifetime(of: source), start: log.start,
             through: cursor.offset, reached: log.start)
         cursor.holesLeft = LogCursor.holesPerStep

@@ -127,7 +127,7 @@ extension Shard {
     ) -> PassedLogRequest? {
         var packer = Packer()
         packer.put(call.name.stored)
-        pack(call.credential.asker, into: &packer)
+        pack(call.credential.asker(atMs: turn.wallMs), into: &packer)
         packer.put(call.credential.endsAtMs)
         packer.put(call.credential.login)
         packer.put(call.network)

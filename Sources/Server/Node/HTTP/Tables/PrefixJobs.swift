@@ -86,7 +86,7 @@ struct PrefixCount: GatherJob {
             return .done(PrefixTally(.error(.serviceUnavailable, "The client has stopped sending")))
         }
         let isAsked = shard.store.filter(groups, in: walk.table)
-        let access = shard.store.reading(walk.table, credential.asker)
+        let access = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
         var found = 0
         walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
             if isAsked($0), access.covers($0) { found += 1 }
@@ -182,8 +182,8 @@ struct PrefixDeletion: GatherJob {
         }
         if keys.isEmpty {
             let isAsked = shard.store.filter(groups, in: walk.table)
-            let reading = shard.store.reading(walk.table, credential.asker)
-            let writing = shard.store.writing(walk.table, credential.asker)
+            let reading = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
+            let writing = shard.store.writing(walk.table, credential.asker(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
             walk.advance(in: &shard.store, steps: Self.stepsMax) {
                 if isAsked($0), reading.covers($0), writing.covers($0) {
@@ -220,7 +220,8 @@ struct PrefixDeletion: GatherJob {
             }
             return unsafe shard.runWork(
                 TableWork(
-                    kind: .delete, asker: credential.asker, table: walk.table, hash: hash, key: key)
+                    kind: .delete, asker: credential.asker(atMs: shard.turn.wallMs),
+                    table: walk.table, hash: hash, key: key)
             )
         }
     }
@@ -237,7 +238,7 @@ extension Shard {
     fileprivate mutating func pack(_ walk: PrefixWalk, _ who: Credential, into packer: inout Packer)
     {
         pack(table: walk.table, into: &packer)
-        pack(who.asker, into: &packer)
+        pack(who.asker(atMs: turn.wallMs), into: &packer)
         packer.put(walk.prefix)
         packer.put(who.endsAtMs)
         packer.put(who.login)

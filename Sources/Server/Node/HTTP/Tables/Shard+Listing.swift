@@ -66,7 +66,7 @@ extension Shard {
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, of table: TableNumber
     ) {
         let isPublic = unsafe store.rules(of: table).showsOnlyPublic(
-            to: listing.pointee.credential.asker)
+            to: listing.pointee.credential.asker(atMs: turn.wallMs))
         unsafe listing.pointee.table = table
         unsafe listing.pointee.isCompressible = listing.pointee.question == nil && isPublic
         if store.tables[table].isConfigured { unsafe listing.pointee.isConfigured = true }
@@ -101,12 +101,19 @@ extension Shard {
         }
     }
 
-    /// A reply that has begun ends with its connection, so that no client takes it for complete.
     private mutating func fail(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ failure: GatherFailure
     ) {
+        unsafe fail(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
+    }
+
+    /// A reply that has begun ends with its connection, so that no client takes it for complete.
+    private mutating func fail(
+        _ line: Line, _ listing: UnsafeMutablePointer<Listing>, _ status: HTTPStatus,
+        _ why: ErrorText
+    ) {
         guard unsafe listing.pointee.stage != .streaming else { return close(line) }
-        unsafe refuseListing(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
+        unsafe refuseListing(line, listing, status, why)
     }
 
     private mutating func awaitTable(
@@ -119,7 +126,8 @@ extension Shard {
             guard let table else {
                 return unsafe shard.refuseListing(line, listing, .notFound, .noSuchTable)
             }
-            let (asker, prefix) = unsafe (listing.pointee.credential.asker, listing.pointee.prefix)
+            let asker = unsafe listing.pointee.credential.asker(atMs: shard.turn.wallMs)
+            let prefix = unsafe listing.pointee.prefix
             guard let refusal = unsafe shard.refusal(ofPrefix: .init(prefix), in: table, to: asker)
             else {
                 return unsafe shard.begin(line, listing, of: table)
@@ -142,7 +150,8 @@ extension Shard {
             return self.after(ms: 20) { again(&$0, .success(())) }
         }
         let job = unsafe PageJob(
-            table: listing.pointee.table, asker: listing.pointee.credential.asker,
+            table: listing.pointee.table,
+            asker: listing.pointee.credential.asker(atMs: turn.wallMs),
             prefix: Array(listing.pointee.prefix), after: Array(after),
             withRecords: listing.pointee.withRecords)
         let take = unsafe Self.resuming(line, listing) {
@@ -248,6 +257,12 @@ extension Shard {
                     isComplete = false
                     break
                 }
+                // Without its token's rights, the rest of the list would lack records in silence.
+                guard unsafe turn.wallMs < listing.pointee.credential.endsAtMs else {
+                    unsafe fail(
+                        line, listing, .unauthorized, "The token expired during the request")
+                    return false
+                }
                 let before = unsafe listing.pointee.pages[shard].lastKey
                 let after =
                     unsafe before.isEmpty ? UnsafeRawBufferPointer(listing.pointee.after) : before
@@ -261,7 +276,7 @@ extension Shard {
                         listing.pointee.table,
                         prefix: UnsafeRawBufferPointer(listing.pointee.prefix),
                         after: after, withRecords: listing.pointee.withRecords,
-                        asker: listing.pointee.credential.asker)
+                        asker: listing.pointee.credential.asker(atMs: turn.wallMs))
                     guard var next = made else {
                         // Once there is memory, the page is delivered like a page from another
                         // shard.
@@ -634,7 +649,8 @@ extension Shard {
             of: Message.List(
                 connection: line.number, serial: listing.pointee.serial,
                 table: listing.pointee.table,
-                withRecords: listing.pointee.withRecords, asker: listing.pointee.credential.asker,
+                withRecords: listing.pointee.withRecords,
+                asker: listing.pointee.credential.asker(atMs: turn.wallMs),
                 payer: payer(of: line), prefixCount: UInt32(listing.pointee.prefix.count),
                 afterCount: UInt32(after.count)),
             as: Message.List.self)

@@ -21,7 +21,7 @@ extension Shard {
         // Read before the token is checked, so that no revocation falls between the two.
         let endsSeen = accounts.authenticator.endsSoFar
         let credential = unsafe credential(line, request, token: nil)
-        let asker = credential.asker
+        let asker = credential.asker(atMs: turn.wallMs)
         if deletes, !asker.isSignedIn {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }

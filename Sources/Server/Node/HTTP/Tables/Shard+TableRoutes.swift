@@ -28,7 +28,7 @@ extension Shard {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
         let credential = unsafe credential(line, request, token: nil)
-        let asker = credential.asker
+        let asker = credential.asker(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch unsafe ListQuery.parse(
             request.queryItems, request.bytes, scratch: http.scratch,

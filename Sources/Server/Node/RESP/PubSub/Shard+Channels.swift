@@ -331,6 +331,8 @@ extension Shard {
         guard line.state == .open, !line.flags.contains(.closeAfterReply),
             let session = unsafe line.resp
         else { return }
+        // A subscriber sends no command that could notice the end of its key.
+        guard unsafe turn.wallMs < session.pointee.apiKeyEndsAtMs else { return close(line) }
         guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
         else { return close(line) }
         unsafe resp.pointee.pushed.removeAll()
