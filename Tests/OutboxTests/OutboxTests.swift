@@ -34,6 +34,15 @@ private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(
         #expect(batch.settlement.delayed == [Array("t/b".utf8)])
     }
 
+    @Test func `a topic whose run was cut short is passed over`() {
+        var batch = batch("publish t/a", "publish t/a", "publish t/a")
+        var result = applied(1)
+        result.delay = "busy"
+        batch.finishRound([result])
+        #expect(batch.isFinished && batch.settlement.finished == [1])
+        #expect(batch.settlement.delayed == [Array("t/a".utf8)])
+    }
+
     @Test func `a batch does not both append to a log and delete it`() {
         var batch = batch("append t/a", "delete t/a", "append t/a")
         batch.finishRound([applied(1)])

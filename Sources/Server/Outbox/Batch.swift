@@ -101,17 +101,18 @@ struct Batch {
         }
     }
 
-    /// Takes a result for each run of `nextRound`. A key that made no progress is delayed.
+    /// Takes a result for each run of `nextRound`. A key that made no progress is delayed. So is one
+    /// whose run was cut short, or its backlog would fill every batch.
     mutating func finishRound(_ results: [RunResult]) {
         for (place, result) in zip(queues.indices, results) {
-            if result.failures.isEmpty, let row = queues[place].first {
-                settlement.delayed.append(row.topic)
-                settlement.delay = result.delay
-                queues[place] = []
-            }
             for failure in result.failures {
                 guard let row = queues[place].popFirst() else { break }
                 settlement.finish(row.number, failure: failure)
+            }
+            if result.mustWait, let row = queues[place].first {
+                settlement.delayed.append(row.topic)
+                settlement.delay = result.delay
+                queues[place] = []
             }
         }
         queues.removeAll(where: \.isEmpty)

@@ -37,6 +37,8 @@ public struct RunResult: Sendable {
     public var delay = ""
 
     public init(delay: String = "") { self.delay = delay }
+
+    var mustWait: Bool { failures.isEmpty || !delay.isEmpty }
 }
 
 extension CallRun {

@@ -175,7 +175,9 @@ extension Shard {
             // Any other status is the node's: the step did not run, or its writes are not safe.
             if answer?.status != .ok {
                 result = RunResult(delay: answer?.error?.string ?? "The node is too busy")
-                if answer?.status == .contentTooLarge { result.failures = [result.delay] }
+                if answer?.status == .contentTooLarge {
+                    (result.failures, result.delay) = ([result.delay], "")
+                }
             }
             shard.answered(place, of: parcel, result)
         }
@@ -198,9 +200,13 @@ extension Shard {
     /// Messages go one at a time, so that none overtakes one that is refused.
     private mutating func publishNext(_ place: Int, of parcel: Parcel, in table: TableNumber) {
         let (run, sentCount) = (parcel.runs[place], parcel.results[place].failures.count)
-        guard sentCount < run.calls.count,
-            sentCount == 0 || turn.nowMs + Self.lastMessageMs < parcel.deadlineMs
-        else { return answered(place, of: parcel, parcel.results[place]) }
+        guard sentCount < run.calls.count else {
+            return answered(place, of: parcel, parcel.results[place])
+        }
+        guard sentCount == 0 || turn.nowMs + Self.lastMessageMs < parcel.deadlineMs else {
+            parcel.results[place].delay = "A topic has more messages than one round can send"
+            return answered(place, of: parcel, parcel.results[place])
+        }
         unsafe run.key.withUnsafeBytes { key in
             unsafe run.values[run.calls[sentCount].place].withUnsafeBytes { value in
                 let work = unsafe TableWork(

@@ -31,10 +31,9 @@ extension Shard {
             do throws(DurableReply) {
                 result.failures = Array(repeating: nil, count: try appendOnce(run, work, key))
             } catch {
-                result.delay = error.error?.string ?? ""
-                if error.status.isFinal {
-                    result.failures = Array(repeating: result.delay, count: run.calls.count)
-                }
+                let why = error.error?.string ?? ""
+                guard error.status.isFinal else { return RunResult(delay: why) }
+                result.failures = Array(repeating: why, count: run.calls.count)
             }
             return result
         }
