@@ -145,7 +145,10 @@ extension Store {
     private mutating func refusal(isCreation: Bool) -> Reply.Status? {
         let more = Quota.Amount(keys: isCreation ? 1 : 0, bytes: logs.plan.growthBytes)
         let (owner, writer) = (logs.plan.owner, keyspace.writer)
-        if limits.quota?.allows(more, for: owner, by: writer) == false {
+        // PostgreSQL has committed its call, which would wait for as long as the log's owner likes.
+        if writer.principal != .postgres,
+            limits.quota?.allows(more, for: owner, by: writer) == false
+        {
             countRefusal(at: .quota, of: owner)
             return .overQuota
         }

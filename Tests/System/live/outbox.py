@@ -324,6 +324,19 @@ def a_key_that_must_wait_holds_no_other_up(s):
 
 
 @case
+def a_user_at_the_quota_holds_no_append_up(s):
+    s.start("--quota-bytes", "64KiB")
+    s.rules("t", read="granted", write="granted")
+    user = granted("17", write=["t/*"])
+    same(s.node.ask("POST", "/t/append/log", {"value": "x" * 60_000}, user).status < 300, True)
+    s.node.expect(507, "POST", "/t/append/log", {"value": "x" * 9000}, user)
+    for count in 9000, 10:
+        s.drain(f"SELECT needletail.append('t/log', to_jsonb(repeat('x', {count})))")
+    same([len(entry) for entry in s.entries("t/log")], [60_000, 9000, 10])
+    s.node.expect(507, "POST", "/t/append/log", {"value": "x"}, user)
+
+
+@case
 def appends_arrive_once_after_a_crash_and_a_restore(s):
     s.start()
     s.drain("SELECT needletail.append('t/log', '1')")
