@@ -8,8 +8,9 @@ import time
 
 sys.path[0] += "/.."
 from attacks.http2_talk import DATA, END_STREAM, RST_STREAM, WINDOW_UPDATE, frame, head, preface
-from harness import TIMEOUT_S
+from harness import TIMEOUT_S, until
 from harness.http1 import Link
+from harness.listeners import Socket, Stream
 from harness.node import Node
 from harness.resp import Redis
 from harness.run import binary, case, main
@@ -172,6 +173,32 @@ def a_stranger_who_does_not_read_cannot_end_a_proxy_with_one_slow_client(home):
         proxy.read_until(lambda body: b"still there" in body, [3])
         for link in strangers:
             link.close()
+
+
+def kernel_bytes(node, link):
+    """What the node's end of a connection has not got rid of; None once the kernel has forgotten it."""
+    ends = [f"0100007F:{port:04X}" for port in (node.port, link.socket.getsockname()[1])]
+    with open("/proc/net/tcp") as rows:
+        return next((int(row[4].split(":")[0], 16) for row in map(str.split, rows) if row[1:3] == ends), None)
+
+
+@case
+def a_stalled_listener_holds_little_in_the_kernel_and_nothing_once_it_is_closed(home):
+    with start(home, "--test-routes", heartbeat="15s") as node:
+        path, writer = "/default/subscribe/k1", Redis(node)
+        links = {"HTTP/2": Streams(node, 1), "HTTP/1.1": Stream(node, path), "WebSocket": Socket(node, path=path)}
+        until(lambda: node.ask("GET", "/default/subscribers/k1").json["count"] == 3, "they do not listen")
+        for _ in range(400):
+            writer("SET", "k1", "x" * 3000)
+        for name, link in links.items():
+            held = until(lambda: kernel_bytes(node, link), f"{name} does not stall")
+            print(f"{name}: {held >> 10} KiB in the kernel")
+            assert held <= (100 if name == "HTTP/2" else 128) << 10
+
+        def are_gone():
+            node.advance_clock(10)
+            return all(kernel_bytes(node, link) is None for link in links.values())
+        until(are_gone, "the kernel keeps a closed socket", seconds=20)
 
 
 main()

@@ -21,7 +21,7 @@ from harness.http1 import Connection
 from harness.node import Node
 from harness.receiver import PUSH_KEYS, Receiver
 from harness.resp import Redis, Refusal
-from harness.run import binary, case, main, same
+from harness.run import binary, case, main, need, same
 from harness.spread import ADMIN, Spread
 
 PATIENCE_S = 150
@@ -434,6 +434,26 @@ def a_cluster_lists_a_map_that_keeps_changing_and_slows_it_down(home):
         same(time.monotonic() - began > 3, True)
         begins(first, "map_keeps_changing")
         ends(first, "map_keeps_changing")
+
+
+@case
+def tcp_memory_under_pressure_is_a_problem(home):
+    """The real limit is the whole machine's, so the node gets a copy of the kernel's file."""
+    def set_pressure(word):
+        with open("/proc/net/protocols") as real, open(home + "/net/next", "w") as copy:
+            copy.write(re.sub(r"(?m)^(TCP( +\d+){3} +)\w+", rf"\g<1>{word}", real.read()))
+        os.rename(home + "/net/next", home + "/net/protocols")
+    os.mkdir(home + "/net")
+    launcher = ["unshare", "-rm", "sh", "-c", 'mount --bind "$0" /proc/$$/net && exec "$@"', home + "/net"]
+    need(subprocess.run([*launcher, "true"], capture_output=True).returncode == 0, "a mount namespace")
+    set_pressure("no")
+    with Node(binary(), home + "/data", launcher=launcher, shards=1) as node:
+        is_well(node.wait_ready())
+        set_pressure("yes")
+        same(status(node)[0], 1)
+        begins(node, "tcp_memory_pressure")
+        set_pressure("no")
+        ends(node, "tcp_memory_pressure")
 
 
 @case

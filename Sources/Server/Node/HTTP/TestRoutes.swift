@@ -61,7 +61,7 @@ extension Shard {
             let beyond = unsafe request.bytes[request.bytes.count]
             return replyFiller(line, shape, count: UInt64(beyond))
         }
-        if request.path.equals("/_test/crash") { abort() }
+        if request.path.equals("/_test/crash") { Glibc.abort() }
         replyError(line, shape, .notFound, "There is no such test route")
     }
 

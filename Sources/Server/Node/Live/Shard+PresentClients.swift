@@ -1,4 +1,3 @@
-import Glibc
 import Accounts
 import Buffers
 import HTTPAPI
@@ -97,10 +96,7 @@ extension Shard {
     /// A client of Server-Sent Events sends nothing, so only an unacknowledged heartbeat shows that
     /// its network is gone. By default the kernel would try for a quarter of an hour.
     private mutating func noticeSilence(of line: Line) {
-        var timeoutMs = UInt32(ShardSettings.sendStallMs)
-        unsafe setsockopt(
-            transport.fd(of: line), Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, &timeoutMs,
-            socklen_t(MemoryLayout<UInt32>.size))
+        KernelBuffers.limitStall(of: transport.fd(of: line), toMs: ShardSettings.sendStallMs)
     }
 
     /// False: the stream has ended meanwhile, or has released the key.

@@ -4,7 +4,6 @@ import HTTPAPI
 import Monitoring
 import Pools
 import Storage
-import Glibc
 import Keyspace
 import Machine
 import Wire
@@ -262,13 +261,14 @@ extension Shard {
 
     /// A client that does not read must not make the kernel keep megabytes for it.
     private mutating func limitSendBuffer(_ line: Line) {
-        // An HTTP/2 stream shares its socket with other streams. Its output is buffered in the
-        // node.
-        guard transport.hasSocket(line) else { return }
-        var bytes = Subscribers.sendBufferBytes
-        unsafe setsockopt(
-            transport.fd(of: line), SOL_SOCKET, SO_SNDBUF, &bytes,
-            socklen_t(MemoryLayout<Int32>.size))
+        if transport.hasSocket(line) {
+            KernelBuffers.limitAll(of: transport.fd(of: line), to: Subscribers.sendBufferBytes)
+        } else if let carrier = transport.carrier(of: line),
+            case .http2(let session) = carrier.session, session.heartbeatDueMs == .max
+        {
+            // This is the first listener on a socket that may carry downloads too.
+            KernelBuffers.limitUnsent(of: transport.fd(of: line), to: Subscribers.unsentBytesMax)
+        }
     }
 
     /// The node has loaded: serves the requests for streams that waited for that.

@@ -14,6 +14,8 @@ import Wire
     /// The `SO_SNDBUF` of a stream's socket. The kernel doubles this value, and charges the
     /// buffered bytes to the node.
     static let sendBufferBytes: Int32 = 32 * 1024
+    /// The `TCP_NOTSENT_LOWAT` of an HTTP/2 socket with listeners: one record of TLS.
+    static let unsentBytesMax: Int32 = 16 * 1024
 
     var topics: TopicIndex
     var slots: Slab<Subscriber>

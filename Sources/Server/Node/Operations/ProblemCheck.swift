@@ -50,6 +50,7 @@ import Synchronization
             if reason != nil { problems.checkSoon() }
             for shard in seen.indices { check(shard, &seen[shard]) }
             checkPools()
+            checkTCPMemory()
         }
     }
 
@@ -72,6 +73,15 @@ import Synchronization
         case .clientMemory, .requestBodies: .clientMemoryFull
         default: .poolFull
         }
+    }
+
+    private func checkTCPMemory() {
+        guard KernelBuffers.isUnderPressure else { return problems.end(.tcpMemoryPressure) }
+        problems.begin(
+            .tcpMemoryPressure,
+            "The machine's TCP memory is under pressure, which slows all its connections.")
+        // This may end without a turn of any shard.
+        problems.checkSoon()
     }
 
     private func check(_ shard: Int, _ seen: inout Seen) {

@@ -243,7 +243,8 @@ extension Shard {
         where line.firstBlock != Connection.noBlock && !line.flags.contains(.sendInFlight):
             // The awaited reply has just arrived, so the client has had no chance to read it.
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
-        case .send, .linger: close(line)
+        case .send: abort(line)
+        case .linger: close(line)
         case .beat: expireSession(line)
         case .idle, .head, .body:
             if line.isRequestReply, line.firstBlock != Connection.noBlock {
@@ -285,9 +286,21 @@ extension Shard {
         setDeadline(line, .linger, after: waitMs)
     }
 
+    /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.
+    /// An HTTP/2 stream ends alone: its socket belongs to its carrier.
+    mutating func abort(_ line: Line) {
+        guard line.state == .open || line.state == .lingering else { return }
+        if transport.hasSocket(line) { KernelBuffers.discardAtClose(of: transport.fd(of: line)) }
+        close(line)
+    }
+
+    /// The kernel still sends what it holds, for as long as the client reads.
     mutating func close(_ line: Line) {
         guard line.state == .open || line.state == .lingering
         else { return }
+        if transport.hasSocket(line) {
+            KernelBuffers.limitStall(of: transport.fd(of: line), toMs: ShardSettings.sendStallMs)
+        }
         line.state = .closing
         // The connection's remaining input is not served.
         line.flags.insert(.closeAfterReply)

@@ -316,7 +316,7 @@ extension Shard {
         }
         if unsafe turn.nowMs >= session.pointee.beatMs {
             guard unsafe session.pointee.ending.pingIsDue(), hasReplyRoom(line) else {
-                return close(line)
+                return abort(line)
             }
             var writer = writer(line)
             unsafe WebSocketFrame.control(
