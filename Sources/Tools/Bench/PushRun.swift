@@ -153,6 +153,7 @@ struct PushRun {
             plan.isBusy = settings.command == .busy
             plan.stoppedFrom = settings.listeners - settings.stopped
             plan.http2Streams = settings.http2Streams
+            plan.hearsMessages = settings.sendsMessages
             plan.followsLog = settings.followsLog
             plan.outageNs = settings.command == .drops ? UInt64(settings.outageMs) * 1_000_000 : 0
             plan.isStorm = settings.command == .storm

@@ -30,6 +30,7 @@ import Synchronization
         var http2Streams: Int?
         /// A listener of a log is open once it has received `following`.
         var followsLog = false
+        var hearsMessages = false
         /// Each socket loses its network for this long, and then has it for as long. 0: never.
         var outageNs: UInt64 = 0
         /// Listeners stay away until `RunControl.stormNs` is set, and then all return at once.
@@ -325,7 +326,7 @@ import Synchronization
         while completeCount < plan.listeners {
             let slot = unsafe slots[completeCount]
             guard slot.account.unheard(of: taken[Int(slot.key)]).missed == 0,
-                log?.isFinal(slot.account.highest, ofKey: slot.key) ?? true
+                hasLastEvent(completeCount)
             else { return false }
             if plan.outageNs > 0 {
                 let isCut = unsafe links[completeCount / plan.perLink].isCut
@@ -336,13 +337,20 @@ import Synchronization
         return true
     }
 
+    /// A record's last state always arrives. The last message may be one that `lagged` counts.
+    private func hasLastEvent(_ index: Int) -> Bool {
+        let slot = unsafe slots[index]
+        if plan.hearsMessages, slot.wasTold { return true }
+        return log?.isFinal(slot.account.highest, ofKey: slot.key) ?? true
+    }
+
     private func settleAccounts() {
         let taken = takenPerKey()
         for index in 0..<plan.listeners {
             let slot = unsafe slots + index
             let key = unsafe slot.pointee.key
             let unheard = unsafe slot.pointee.account.unheard(of: taken[Int(key)])
-            let isFinal = unsafe log?.isFinal(slot.pointee.account.highest, ofKey: key) ?? true
+            let isFinal = hasLastEvent(index)
             if unsafe slot.pointee.phase == .open { unsafe figures.pointee.openAtEnd += 1 }
             if unsafe slot.pointee.isStopped {
                 unsafe figures.pointee.stopped.listeners += 1

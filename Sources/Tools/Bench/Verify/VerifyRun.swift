@@ -317,7 +317,8 @@ struct VerifyRun {
         return line
     }
 
-    /// A flood of messages. A smoke run is paced: on a busy machine its listeners would be too slow.
+    /// At a paced rate every message arrives. In a flood, each listener gets each accepted message or
+    /// a `lagged` that counts it.
     private func busy(
         _ promise: Promise, _ node: NodeProcess, _ token: String
     ) throws(RunError) -> Verdicts.Line {
@@ -325,15 +326,21 @@ struct VerifyRun {
         words.table = "verify-busy"
         words.listeners = promise.listeners
         words.isWords = false
-        words.isFlood = !settings.isSmoke
         words.useBusyTopic()
         words.useMessages()
-        let report = try run(words)
-        let fault = faults(report, listeners: promise.listeners)
+        let paced = try run(words)
+        var fault = faults(paced, listeners: promise.listeners)
+        if paced.figure("arrived") != 100 { fault = fault ?? "paced messages were left out" }
+        words.isFlood = true
+        // A `lagged` for the warm-up would excuse a loss after it.
+        words.warmupMs = 0
+        let flood = try run(words)
+        fault = fault ?? faults(flood, listeners: promise.listeners).map { "in a flood, \($0)" }
+        let arrived = Cells.share(flood.figure("arrived") ?? 0)
         return Verdicts.Line(
-            promise: promise, measured: report.figure("arrived"),
-            remark: fault ?? report.busyResult,
-            isWhole: fault == nil, latencies: ["quiet topic", "GET"].compactMap(report.latency))
+            promise: promise, measured: paced.figure("arrived"),
+            remark: fault ?? "in a flood \(arrived) arrived, \(flood.busyResult)",
+            isWhole: fault == nil, latencies: ["quiet topic", "GET"].compactMap(flood.latency))
     }
 
     private func broadcast(
