@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Busy topics: a flood loses no accepted message, ends at a record's last value, and leaves other topics alone.
+"""Busy topics: a flood loses no message in silence, ends at a record's last value, and leaves other topics alone.
 
 --long floods crowds of 16, 1,000 and 10,000 listeners, with the node's usual buffers.
 """
 import itertools
+import re
 import resource
 import selectors
 import sys
@@ -14,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 sys.path[0] += "/.."
 from harness import Failure, until
 from harness.http1 import Connection, request
-from harness.listeners import Socket, Stream
+from harness.listeners import Socket, Stream, granted
 from harness.run import case, main, option, options, same
 from live.scene import Scene, listening, refusal
 
@@ -164,20 +165,67 @@ def listeners_share_a_batch_only_if_they_may_read_all_of_it(scene):
         same([stream.next()[1] for _ in due], due)
 
 
+def one_publisher_floods(scene, flooder, others):
+    """The listener's topic is the whole table. The clock jumps, so a message that waits at all is refused."""
+    node = scene.node
+    stream, flooded, refused, quiet = Stream(node, "/t/subscribe", scene.admin), [], [], []
+    links = [(token, key, Connection(node)) for token in others for key in ("busy", "quiet")]
+    statuses = set()
+    begin(scene, [stream], "first")
+
+    def flood_until_refused(name):
+        for lap in range(20):
+            values = [f"{name} {lap} {number} {PAD * 25}" for number in range(64)]
+            accepted = write(scene, "POST", "/t/publish/busy", values, flooder)
+            flooded.extend(accepted)
+            refused.extend(set(values) - set(accepted))
+            if refused and len(quiet) > 20:
+                return
+    with ThreadPoolExecutor(7) as pool:
+        heard = pool.submit(lambda: list(iter(lambda: stream.event()["value"]["value"], "last")))
+        floods = [pool.submit(flood_until_refused, name) for name in "abcdef"]
+        while not all(flood.done() for flood in floods):
+            for token, key, http in links:
+                quiet.append(f"q {len(quiet)}")
+                http.send(request("POST", f"/t/publish/{key}", {"value": quiet[-1]}, token))
+            node.ask("GET", "/health")
+            if flooded and node.ahead_s < 8:
+                node.advance_clock(1)
+            statuses.update(http.read().status for _, _, http in links)
+        for flood in floods:
+            flood.result()
+        scene.put("/t/key/busy", "last")
+        same(statuses, {202})
+        same(sorted(heard.result()) == sorted(flooded + quiet), True)
+    same(len(refused) > 0, True)
+    same("pool_full" in str(node.ask("GET", "/admin/problems", None, scene.admin).json), False)
+
+
 @case
-def a_publisher_that_waits_for_a_second_is_refused_and_its_message_is_not_sent(scene):
-    node = scene.start(*ROOMY)
-    stream, quiet = Stream(node, "/t/subscribe/busy"), Stream(node, "/t/subscribe/quiet")
-    begin(scene, [stream], "busy")
-    # The only listener does not read, so the node sends twenty of these a second.
-    with ThreadPoolExecutor(4) as pool:
-        floods = [pool.submit(write, scene, "POST", "/t/publish/busy", [f"{name} {number} {PAD * 160}" for number in range(64)])
-                  for name in "abcd"]
-        begin(scene, [quiet], "quiet")
-        accepted = [value for flood in floods for value in flood.result()]
-    same(0 < len(accepted) < 256, True)
-    same(sorted(stream.event()["value"]["value"] for _ in accepted), sorted(accepted))
-    begin(scene, [stream], "busy")
+def a_user_who_floods_is_refused_alone_and_a_refused_message_is_not_sent(scene):
+    scene.start(*ROOMY, "--test-routes", shards=1)
+    one_publisher_floods(scene, scene.alice, [scene.bob, granted("app", needletail="backend")])
+
+
+@case
+def a_backend_that_floods_is_refused_alone_and_that_is_no_problem(scene):
+    scene.start(*ROOMY, "--test-routes", shards=1)
+    one_publisher_floods(scene, granted("app", needletail="backend"), [scene.bob])
+
+
+@case
+def listeners_that_do_not_read_slow_no_publisher_and_leave_memory_to_a_quiet_topic(scene):
+    node, keys = scene.start("--client-memory", "32MiB", shards=1), [f"k{number}" for number in range(100)]
+    deaf, quiet = [Stream(node, f"/t/subscribe/{key}") for key in keys], Stream(node, "/t/subscribe/quiet")
+    begin(scene, [quiet], "quiet")
+    redis = scene.redis()
+    # Full buffers would take more than all client memory.
+    for key in keys:
+        same(redis.pipeline(*[("PUBLISH", f"__topic__:t/{key}", PAD * 85)] * 28), [0] * 28)
+        same(write(scene, "POST", "/t/publish/quiet", range(8)), list(range(8)))
+        same([quiet.event().get("value", {}).get("value") for _ in range(8)], list(range(8)))
+    for stream in deaf:
+        stream.close()
 
 
 @case
@@ -195,39 +243,29 @@ def publishers_that_wait_leave_client_memory_to_others(scene):
 
 
 @case
-def a_listener_that_stops_reading_lags_alone(scene):
+def a_listener_that_stops_reading_falls_a_mebibyte_behind_and_then_lags_alone(scene):
     node = scene.start(shards=1)
     all_, stopped = listeners(node, "busy"), Stream(node, "/t/subscribe/busy")
     begin(scene, [*all_, stopped], "busy")
     count = 0
-    for _ in range(20):
-        values = [f"{count + number} {PAD * 10}" for number in range(24)]
+    for _ in range(30):
+        values = [f"{count + number} {PAD * 15}" for number in range(24)]
         same(write(scene, "POST", "/t/publish/busy", values), values)
         count += len(values)
         for listener in all_:
             same([listener.event()["value"]["value"] for _ in values], values)
-    while (event := stopped.event())["event"] != "lagged":
-        count -= 1
-    same(event["skipped"], count)
-
-
-@case(mode="long")
-def one_slow_listener_among_fast_ones_loses_no_message(scene):
-    node = scene.start("--stream-buffer", "2MiB", shards=1)
-    crowd, slow = Crowd(node, 8), Stream(node, "/t/subscribe/busy")
-    listening(node, "/t/subscribers/busy", 9)
-    crowd.start()
-    try:
-        with ThreadPoolExecutor(1) as pool:
-            flood = pool.submit(write, scene, "POST", "/t/publish/busy", [PAD * 40] * 1200)
-            got = 0
-            while got < 1200:
-                same(slow.event()["event"], "Published")
-                got += 1
-                time.sleep(0.002)
-            same(len(flood.result()), got)
-    finally:
-        crowd.is_over = True
+    number, gaps = 0, []
+    while number < count:
+        event = stopped.event()
+        if event["event"] == "lagged":
+            gaps.append(number)
+        else:
+            same(event["value"]["value"].split()[0], str(number))
+        number += event.get("skipped", 1)
+        if number == 200:
+            write(scene, "POST", "/t/publish/busy", ["after the gap"])
+    same((number, gaps[0] * 3200 > 1 << 20), (count, True))
+    same(stopped.event()["value"]["value"], "after the gap")
 
 
 @case
@@ -245,14 +283,17 @@ def a_stream_of_several_busy_topics_gets_more_messages_at_once_than_its_buffer_h
 
 @case
 def an_owner_hears_of_a_deletion_although_somebody_else_has_taken_the_key(scene):
-    node = scene.start(*ROOMY, shards=1)
+    node = scene.start(*ROOMY, "--test-routes", shards=1)
     scene.rules("t", read="owner")
-    stream, stopped = Stream(node, "/t/subscribe", scene.alice), Stream(node, "/t/subscribe", scene.admin)
-    begin(scene, [stream, stopped], "k")
-    # The admin's stream does not read, so the changes wait behind these messages.
-    write(scene, "POST", "/t/publish/other", [PAD * 150] * 16, scene.admin)
-    same(scene.status("DELETE", "/t/key/k"), 200)
-    write(scene, "PUT", "/t/key/k", [PAD * 5] * 64, scene.bob)
+    stream, crowd = Stream(node, "/t/subscribe", scene.alice), [Stream(node, "/t/subscribe", scene.admin) for _ in range(400)]
+    begin(scene, [stream, *crowd], "k")
+    # Each of these messages takes several turns, and the changes grow old behind them.
+    requests = [*[request("POST", "/t/publish/other", {"value": PAD * 21}, scene.admin)] * 14, request("DELETE", "/t/key/k", None, scene.alice),
+                *[request("PUT", "/t/key/k", {"value": PAD * 5}, scene.bob)] * 64]
+    http = Connection(node)
+    http.send(b"".join(requests))
+    same([http.read().status for _ in requests], [202] * 14 + [200] + [201] * 64)
+    node.advance_clock(1)
     scene.put("/t/key/marker", 1)
     same(stream.next(), ("Deleted", "k"))
 
@@ -288,7 +329,7 @@ def a_message_that_another_node_drops_makes_only_its_topic_lag(scene):
 
 
 class Crowd(threading.Thread):
-    """Listeners that only count their messages, and note the record's last value."""
+    """Listeners that only count their messages and those that `lagged` reports, and note the record's last value."""
 
     def __init__(self, node, count):
         super().__init__(daemon=True)
@@ -303,6 +344,9 @@ class Crowd(threading.Thread):
                 for ready, _ in selector.select(0.1):
                     piece = ready.fileobj.recv(1 << 18)
                     self.counts[ready.data] += piece.count(b"~")
+                    tail = self.tails[ready.data]
+                    notices = re.finditer(rb'"skipped":(\d+)}', tail + piece)
+                    self.counts[ready.data] += sum(int(notice[1]) for notice in notices if notice.end() > len(tail))
                     self.tails[ready.data] = (self.tails[ready.data] + piece[-200:])[-200:]
 
 

@@ -2,11 +2,13 @@ import Keyspace
 import Machine
 import Synchronization
 
-/// The topics that have their share of waiting messages on some shard. Their publishers wait.
+/// Who has to wait for which topic, because its `MessageShares` are full on some shard.
 final class FullTopics: Sendable {
     enum Name: Hashable {
         case key(hash: UInt64)
         case prefix(TableNumber, [UInt8])
+        /// All topics of a shard together. Backends don't wait for this.
+        case all
 
         init(_ topic: Topic) {
             self =
@@ -15,38 +17,45 @@ final class FullTopics: Sendable {
         }
     }
 
+    /// With the number of shards on which the topic is full.
     private struct Names {
-        /// With the number of shards on which the topic is full.
-        var keys: [UInt64: Int] = [:]
-        var prefixes: [Name] = []
+        var prefixes: [Name: Int] = [:]
+        var others: [Name: Int] = [:]
+
+        mutating func add(_ step: Int, to name: Name) {
+            let shards = (prefixes[name] ?? others[name] ?? 0) + step
+            if case .prefix = name {
+                prefixes[name] = shards > 0 ? shards : nil
+            } else {
+                others[name] = shards > 0 ? shards : nil
+            }
+        }
     }
 
     private let count = Atomic(0)
-    private let names = Guarded(Names())
+    /// By publisher; nil stands for all users.
+    private let names = Guarded([Principal?: Names]())
 
-    var isEmpty: Bool { count.load(ordering: .relaxed) == 0 }
-
-    func set(_ name: Name, isFull: Bool) {
-        let step = isFull ? 1 : -1
+    func apply(_ change: MessageShares.Change, to name: Name) {
+        let step = change.isFull ? 1 : -1
         names.withLock { names in
-            if case .key(let hash) = name {
-                let shards = names.keys[hash, default: 0] + step
-                names.keys[hash] = shards > 0 ? shards : nil
-            } else if isFull {
-                names.prefixes.append(name)
-            } else if let place = names.prefixes.firstIndex(of: name) {
-                names.prefixes.remove(at: place)
-            }
+            var own = names.removeValue(forKey: change.publisher) ?? Names()
+            own.add(step, to: name)
+            if !own.prefixes.isEmpty || !own.others.isEmpty { names[change.publisher] = own }
         }
         count.add(step, ordering: .relaxed)
     }
 
-    func cover(_ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer) -> Bool {
-        guard !isEmpty else { return false }
-        let (isFull, prefixes) = names.withLock { ($0.keys[hash] != nil, $0.prefixes) }
-        for case .prefix(table, let bytes) in prefixes where unsafe key.starts(with: bytes) {
+    /// Whether the message of `work` has to wait for a publisher's share, or for that of all users.
+    func cover(_ work: TableWork, of publisher: Principal?) -> Bool {
+        guard count.load(ordering: .relaxed) > 0, let own = names.withLock({ $0[publisher] })
+        else { return false }
+        if own.others[.key(hash: work.hash)] != nil { return true }
+        if own.others[.all] != nil, !work.asker.hasNoUserLimits { return true }
+        for case .prefix(work.table, let bytes) in own.prefixes.keys
+        where unsafe work.key.starts(with: bytes) {
             return true
         }
-        return isFull
+        return false
     }
 }

@@ -12,9 +12,9 @@ struct Live: ~Copyable {
     var topicMemory = SplitMap<HeldBytes>()
     /// How much memory of lingering topics and of changes for hooks is counted in `ClientMemory`.
     var countedStoreBytes = 0
-    /// The work of publishers that wait for their topics, by the hash of the key.
-    var waitingMessages: [UInt64: ArraySlice<Shard.RoomWaiter>] = [:]
-    var waitingMessageBytes = 0
+    /// The messages in all topics' queues.
+    var messageShares: MessageShares
+    var waitingMessages: WaitingMessages
     /// Set while one of those is published.
     var resumesMessage = false
     var forms = StreamForms()
@@ -22,6 +22,11 @@ struct Live: ~Copyable {
     var shedding: Shedding? = nil
 
     init(_ start: ShardStart, _ events: borrowing ChangeEvents) {
+        let memoryBytes =
+            unsafe start.state.pointee.clientMemory.bytesMax / start.state.pointee.shardCount
+        // All users' shares make an eighth of client memory.
+        messageShares = MessageShares(shareBytes: max(memoryBytes / 64, 4 * TopicQueue.shareBytes))
+        waitingMessages = WaitingMessages(bytesMax: memoryBytes / 4)
         let hashing = KeyHash(seed: start.keyspace.seed)
         publisher = unsafe Publisher(events, shards: start.state.pointee.shardCount)
         subscribers = Subscribers(

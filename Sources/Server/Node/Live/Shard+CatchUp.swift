@@ -27,9 +27,7 @@ extension Shard {
         if unsafe stream.pointee.flags.contains(.lagging) || stream.pointee.skipped > 0 {
             // Send `lagged` only after the client has read all earlier output.
             guard unsafe stream.pointee.heldBytes == 0 else { return }
-            unsafe sendLagged(number, UInt64(stream.pointee.skipped))
-            unsafe stream.pointee.skipped = 0
-            unsafe stream.pointee.flags.remove(.lagging)
+            reportLag(number)
         }
         guard unsafe stream.pointee.pending > 0 else { return }
         var subscription = unsafe stream.pointee.firstSubscription

@@ -33,13 +33,9 @@ extension Shard {
     /// While a shard's frames take more, all topics share `queuedEventsMax`, down to a few events each.
     private static let crowdedBytes = 32 << 20
     private static let queuedWhenCrowdedMin = 16
-    /// A topic's share of waiting messages: one round under way, and one to follow.
-    private static let messageShareBytes = 64 * 1024
-    /// Other nodes do not wait for that share. Beyond this limit, their messages are dropped.
+    /// Other nodes do not wait for a full topic. Beyond this limit, their messages are dropped.
     private static let messageBytesMax = 8 << 20
     private static let spareQueuesMax = 16
-    /// For this long after a send has completed, a slow stream counts as still reading.
-    private static let readingMs: UInt64 = 250
 
     // MARK: Receiving
 
@@ -164,15 +160,15 @@ extension Shard {
         unsafe FramePool.writePrefix(frame, origin: live.subscribers.origin)
         for place in 0..<count {
             let queue = unsafe live.subscribers.topicQueue(of: matched[place])
-            let isLost =
-                unsafe frame.pointee.isMessage
-                && (FramePool.text(frame).isEmpty || queue.messageBytes > Self.messageBytesMax)
+            let isLost = unsafe frame.pointee.isMessage && mustDrop(frame, from: queue)
             unsafe frame.pointee.references += 1
-            queue.append(
-                unsafe TopicQueue.Event(
-                    frame: frame, order: EventOrder(number: live.subscribers.order.number &+ 1),
-                    queuedMs: turn.nowMs, isShared: count > 1, isLost: isLost))
-            noteShare(of: queue)
+            let event = unsafe TopicQueue.Event(
+                frame: frame, order: EventOrder(number: live.subscribers.order.number &+ 1),
+                queuedMs: turn.nowMs, isShared: count > 1, isLost: isLost)
+            queue.append(event)
+            if event.messageBytes > 0 {
+                unsafe countMessages(event.messageBytes, of: frame.pointee.owner, in: queue)
+            }
             // Among thousands of topics, a turn comes too late to bound the memory.
             if queue.isBehind(roundBytes: 0, nowMs: turn.nowMs), isCrowded { shorten(queue) }
         }
@@ -192,13 +188,27 @@ extension Shard {
         }
     }
 
-    /// Makes publishers wait while the topic has its share of messages.
-    private mutating func noteShare(of queue: TopicQueue) {
-        let isFull = queue.messageBytes > Self.messageShareBytes
-        guard isFull != (queue.fullTopic != nil) else { return }
-        let name = queue.fullTopic ?? FullTopics.Name(live.subscribers.topic(of: queue))
-        queue.fullTopic = isFull ? name : nil
-        unsafe state.pointee.fullTopics.set(name, isFull: isFull)
+    private func mustDrop(_ message: UnsafeMutablePointer<Frame>, from queue: TopicQueue) -> Bool {
+        if unsafe FramePool.text(message).isEmpty { return true }
+        return unsafe queue.messageBytes > Self.messageBytesMax
+            && queue.shares.isFull(for: message.pointee.owner)
+    }
+
+    /// Counts bytes that enter or leave a queue. A publisher waits while it has its share.
+    @inline(never)
+    private mutating func countMessages(
+        _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue
+    ) {
+        let fullTopics = unsafe state.pointee.fullTopics
+        for change in queue.shares.add(bytes, of: publisher) {
+            let name = queue.name ?? FullTopics.Name(live.subscribers.topic(of: queue))
+            queue.name = name
+            fullTopics.apply(change, to: name)
+        }
+        if queue.shares.isEmpty { queue.name = nil }
+        for change in live.messageShares.add(bytes, of: publisher) {
+            fullTopics.apply(change, to: .all)
+        }
     }
 
     // MARK: Rounds
@@ -233,10 +243,12 @@ extension Shard {
     }
 
     private mutating func endRound(of queue: TopicQueue) {
-        let (visited, backedUp) = (queue.visitedCount, queue.backedUpCount)
-        let hasSlowReader =
-            queue.hasHalfFullStream && turn.nowMs &- live.subscribers.slowSendMs < Self.readingMs
-        let (messageBytes, nowNs) = (queue.messageBytes, Clock.monotonicNs())
+        if queue.messageBytes > 0 {
+            for event in queue.endingEvents where event.messageBytes > 0 {
+                unsafe countMessages(-event.messageBytes, of: event.frame.pointee.owner, in: queue)
+            }
+        }
+        let nowNs = Clock.monotonicNs()
         let shown = metrics.shown
         var totalNs: UInt64 = 0
         queue.endRound(&live.subscribers.frames) { event in
@@ -245,20 +257,10 @@ extension Shard {
             totalNs &+= ns
         }
         metrics.counters.pushNs &+= totalNs
-        noteShare(of: queue)
         guard !queue.isAbandoned else { return }
-        // If many streams are backed up, the network is the limit, and messages must wait for it.
-        // They also wait for a single stream that still reads, before its buffer overflows. The wait
-        // is 50 ms for a full round, and up to a second for a crowd. Slower readers lag.
-        let sentBytes = messageBytes - queue.messageBytes
-        if 4 * backedUp <= visited, !hasSlowReader {
-            queue.pausedUntilMs = 0
-        } else if sentBytes > 0 {
-            let waitMs = min(sentBytes, roundBytesMax) * min(50 + backedUp, 1000) / roundBytesMax
-            queue.pausedUntilMs = turn.nowMs + 1 + UInt64(waitMs)
-        }
-        if turn.nowMs < queue.pausedUntilMs {
-            after(ms: 1 + UInt64(visited / 1000)) { $0.live.subscribers.giveTurn(to: queue) }
+        if queue.messageBytes > 0 {
+            // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
+            runLater(on: number) { $0.live.subscribers.giveTurn(to: queue) }
         } else if queue.count > 0 {
             live.subscribers.giveTurn(to: queue)
         } else {
@@ -289,10 +291,6 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(number)
         let heldBytes = unsafe stream.pointee.heldBytes
         queue.visitedCount += 1
-        if heldBytes > 0, unsafe !stream.pointee.flags.contains(.lagging) {
-            queue.backedUpCount += 1
-            if heldBytes > settings.streamBufferBytes / 2 { queue.hasHalfFullStream = true }
-        }
         let start = unsafe queue.index(after: stream.pointee.served)
         guard start < queue.taken else { return Self.cost(events: 0) }
         let (events, last) = (start..<queue.taken, queue.events[queue.taken - 1].order)
@@ -301,7 +299,7 @@ extension Shard {
             count = deliverAll(to: number, through: last)
         } else {
             unsafe stream.pointee.served = last
-            if count > 1, unsafe stream.pointee.sharesIDs,
+            if count > 1, unsafe stream.pointee.sharesIDs, unsafe stream.pointee.skipped == 0,
                 unsafe SubscriptionState(rawValue: subscription.pointee.state).isLive,
                 unsafe !stream.pointee.flags.contains(.isUnended)
             {
@@ -322,7 +320,8 @@ extension Shard {
         let format = unsafe stream.pointee.format
         let known = queue.batches.firstIndex { $0.format == format }
         if let known, case let batch = queue.batches[known], batch.events == events,
-            unsafe canHold(stream, Int(batch.byteCount)),
+            unsafe canHold(stream, Int(batch.byteCount))
+                || batch.hasOnlyMessages && canHoldMessages(stream, Int(batch.byteCount)),
             unsafe mayReceive(stream, events, of: queue)
         {
             metrics.counters.eventsPushed &+= UInt64(events.count)
@@ -341,7 +340,8 @@ extension Shard {
         unsafe piece.frame.pointee.references += 1
         queue.batches.append(
             unsafe TopicQueue.Batch(
-                events: events, format: format, frame: piece.frame, byteCount: piece.end))
+                events: events, format: format, frame: piece.frame, byteCount: piece.end,
+                hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 }))
     }
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.
@@ -402,8 +402,12 @@ extension Shard {
         let count = unsafe Int(frame.pointee.dataEnd &- frame.pointee.chunkStart) + 2
         // An event without text says that the key's record has to be asked for.
         if !event.isLost, unsafe !FramePool.text(frame).isEmpty,
-            unsafe canHold(stream, count) || frame.pointee.isMessage && canHoldBurst(stream, count)
+            unsafe canHold(stream, count)
+                || (frame.pointee.isMessage || stream.pointee.isTranslated)
+                    && canHoldMessages(stream, count)
         {
+            // A gap between messages is reported where it is.
+            if unsafe frame.pointee.isMessage && stream.pointee.skipped > 0 { reportLag(number) }
             if unsafe stream.pointee.flags.contains(.followsLogs) {
                 guard unsafe leaveLog(frame, to: listener, number) else { return }
             }
@@ -445,7 +449,7 @@ extension Shard {
         if unsafe everybody.covers(FramePool.key(frame), of: frame.pointee.owner) { return true }
         if unsafe stream.pointee.isTranslated { return true }
         let access = unsafe store.reading(
-            frame.pointee.table, stream.pointee.asker(atMs: turn.wallMs))
+            frame.pointee.table, stream.pointee.credential.asker(atMs: turn.wallMs))
         return unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner)
     }
 

@@ -4,6 +4,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Monitoring
+import Pools
 import Storage
 import Wire
 
@@ -12,15 +13,33 @@ import Wire
 extension Shard {
     /// How long a publisher waits before it is refused.
     static var messageWaitMs: UInt64 { 1000 }
-    /// The most bytes of one key's waiting messages that are published in one turn.
+    /// The most bytes of one payer's waiting messages that are published in one turn.
     private static var resumedBytesMax: Int { 64 * 1024 }
+    /// A user's longer messages wait while the last eighth of client memory is in use.
+    private static var shortMessageBytesMax: Int { 4096 }
 
-    /// Whether the node can send one more message to a key's listeners.
-    mutating func hasRoomForMessage(
-        _ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
-    ) -> Bool {
-        unsafe store.hasRoomForMessage && maySpread
-            && !state.pointee.fullTopics.cover(table, hash, key)
+    /// Why a message can't be accepted now.
+    enum MessageDelay { case ownFlood, others }
+
+    /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
+    mutating func messageDelay(_ work: TableWork, by owner: RecordOwner, valueBytes: Int)
+        -> MessageDelay?
+    {
+        let fullTopics = unsafe state.pointee.fullTopics
+        if fullTopics.cover(work, of: owner) { return .ownFlood }
+        let isUser = WaitingMessages.payer(work.asker) != .backend
+        if !clientMemory.hasRoom(clientMemory.bytesMax / 8) {
+            // Each listener that has stopped reading can keep a long message, until it is closed.
+            replyMemory.callForRoom()
+            if isUser, valueBytes > Self.shortMessageBytesMax { return .others }
+        }
+        if isUser, fullTopics.cover(work, of: nil) { return .others }
+        return store.hasRoomForMessage && maySpread ? nil : .others
+    }
+
+    func countRefusedMessage(of asker: Asker, _ delay: MessageDelay) {
+        live.waitingMessages.countRefusal(
+            for: WaitingMessages.payer(asker), isFlood: delay == .ownFlood)
     }
 
     /// Publishes for a client that may write the key. The outcome is `later` if the message must
@@ -31,12 +50,14 @@ extension Shard {
             return .error(.contentTooLarge, "A published message must be at most 64 KiB")
         }
         guard store.hasRoomForMessage else { return .later }
+        let owner = isJSON ? work.asker.principal : work.asker.author
         if !hasWaited, !live.resumesMessage {
-            guard live.waitingMessages[work.hash] == nil,
-                unsafe hasRoomForMessage(work.table, work.hash, work.key)
+            let name = WaitingMessages.Name(
+                payer: WaitingMessages.payer(work.asker), hash: work.hash)
+            guard live.waitingMessages.queues[name] == nil,
+                unsafe messageDelay(work, by: owner, valueBytes: work.value.count) == nil
             else { return .later }
         }
-        let owner = isJSON ? work.asker.principal : work.asker.author
         let id = store.owners.identifier(of: owner.rawValue)
         let message = unsafe TopicMessage(
             table: Array(store.tableName(work.table)), key: Array(work.key),
@@ -48,25 +69,25 @@ extension Shard {
         return Outcome(status: .accepted, body: .text("{\"message\":\"Published\"}"))
     }
 
-    /// Keeps the work of a publisher until its topic has room, behind the key's earlier messages.
-    /// Those who wait get only a part of client memory, because all other topics need it too.
+    /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.
     @inline(never)
     mutating func delayMessage(_ work: UnsafeRawBufferPointer, from shard: Int) {
-        let waitingBytes = unsafe live.waitingMessageBytes + Self.heldBytes(of: work)
-        guard waitingBytes <= clientMemory.backlogBytesMax / store.shardCount,
-            clientMemory.hasRoom(work.count)
-        else { return unsafe refuseMessage(work, from: shard) }
-        live.waitingMessageBytes = waitingBytes
-        clientMemory.holdBuffer(work.count)
+        let head = unsafe work.load(as: Message.Work.self)
+        let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.asker), hash: head.hash)
+        guard unsafe live.waitingMessages.take(Self.heldBytes(of: work), for: name.payer) else {
+            return unsafe refuseMessage(work, from: shard)
+        }
+        clientMemory.hold(work.count, for: name.payer)
         let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: work.count, alignment: 8)
         unsafe copy.copyMemory(from: work)
-        let hash = unsafe work.load(as: Message.Work.self).hash
-        if live.waitingMessages[hash] == nil {
-            runLater(on: number) { $0.resumeMessages(of: hash) }
+        if live.waitingMessages.queues.isEmpty { runLater(on: number) { $0.resumeMessages() } }
+        if live.waitingMessages.queues[name] == nil {
+            let queue = WaitingMessages.Queue(name)
+            live.waitingMessages.queues[name] = queue
+            live.waitingMessages.turns.append(queue)
         }
-        live.waitingMessages[hash, default: []].append(
-            unsafe RoomWaiter(
-                message: copy, from: shard, payer: replyMemory.payer, sinceMs: turn.nowMs))
+        live.waitingMessages.queues[name]?.waiters.append(
+            unsafe RoomWaiter(message: copy, from: shard, payer: name.payer, sinceMs: turn.nowMs))
     }
 
     /// A long value lies outside its work.
@@ -75,32 +96,64 @@ extension Shard {
         return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
     }
 
-    private mutating func resumeMessages(of hash: UInt64) {
+    /// Gives each queue a turn, those of backends first. One that has sent goes to the back.
+    private mutating func resumeMessages() {
+        let turns = Swift.exchange(&live.waitingMessages.turns, with: [])
+        let ofBackends = turns.filter { $0.name.payer == .backend }
+        var sentBytes: [Payer: Int] = [:]
+        var served: [WaitingMessages.Queue] = []
+        for queue in ofBackends + turns.filter({ $0.name.payer != .backend }) {
+            let before = sentBytes[queue.name.payer, default: 0]
+            let bytes = resumeMessages(of: queue, bytesMax: Self.resumedBytesMax - before)
+            sentBytes[queue.name.payer] = before + bytes
+            if queue.waiters.isEmpty {
+                live.waitingMessages.queues[queue.name] = nil
+            } else if bytes > 0 {
+                served.append(queue)
+            } else {
+                live.waitingMessages.turns.append(queue)
+            }
+        }
+        live.waitingMessages.turns += served
+        if !live.waitingMessages.queues.isEmpty { runLater(on: number) { $0.resumeMessages() } }
+    }
+
+    /// Publishes what has room, and refuses what has waited too long. Returns the published bytes.
+    private mutating func resumeMessages(of queue: WaitingMessages.Queue, bytesMax: Int) -> Int {
         var bytes = 0
-        while let waiter = live.waitingMessages[hash]?.first {
+        while let waiter = queue.waiters.first {
             let work = unsafe UnsafeRawBufferPointer(waiter.message)
             let head = unsafe work.load(as: Message.Work.self)
             let key = unsafe UnsafeRawBufferPointer(
                 rebasing: work.dropFirst(MemoryLayout<Message.Work>.size).prefix(Int(head.keyCount))
             )
-            if bytes < Self.resumedBytesMax, unsafe hasRoomForMessage(head.table, hash, key),
-                !hasWaitingWrite(hash), !hasLocks || !mustWait(hash)
-            {
+            let target = unsafe TableWork(
+                kind: .publish, asker: head.asker, table: head.table, hash: head.hash, key: key)
+            var delay: MessageDelay? = .ownFlood
+            if bytes < bytesMax {
+                delay = messageDelay(
+                    target, by: head.asker.principal, valueBytes: Int(head.valueCount))
+            }
+            if delay == .ownFlood { queue.isFlood = true }
+            if delay == nil, !hasWaitingWrite(head.hash), !hasLocks || !mustWait(head.hash) {
                 bytes += Int(head.valueCount) + 256
                 live.resumesMessage = true
                 unsafe receive(work, from: waiter.from)
                 live.resumesMessage = false
             } else if turn.nowMs >= waiter.sinceMs + Self.messageWaitMs {
+                if let delay {
+                    countRefusedMessage(of: head.asker, queue.isFlood ? .ownFlood : delay)
+                }
                 unsafe refuseMessage(work, from: waiter.from)
             } else {
-                return runLater(on: number) { $0.resumeMessages(of: hash) }
+                break
             }
-            live.waitingMessages[hash]?.removeFirst()
-            live.waitingMessageBytes -= unsafe Self.heldBytes(of: work)
-            clientMemory.releaseBuffer(work.count)
+            queue.waiters.removeFirst()
+            unsafe live.waitingMessages.give(Self.heldBytes(of: work), from: queue.name.payer)
+            clientMemory.give(work.count, from: queue.name.payer)
             unsafe work.deallocate()
         }
-        live.waitingMessages[hash] = nil
+        return bytes
     }
 
     private mutating func refuseMessage(_ work: UnsafeRawBufferPointer, from shard: Int) {

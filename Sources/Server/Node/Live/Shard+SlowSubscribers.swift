@@ -17,6 +17,15 @@ extension Shard {
         unsafe requestLater(event.frame, to: listener, number)
     }
 
+    /// Tells a stream how many events it has missed since the last report.
+    @inline(never)
+    mutating func reportLag(_ number: UInt32) {
+        let stream = unsafe live.subscribers.slots.place(number)
+        unsafe sendLagged(number, UInt64(stream.pointee.skipped))
+        unsafe stream.pointee.skipped = 0
+        unsafe stream.pointee.flags.remove(.lagging)
+    }
+
     /// Makes the event's key stale: the stream asks for it when it has room.
     mutating func requestLater(
         _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32

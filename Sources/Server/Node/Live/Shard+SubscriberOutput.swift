@@ -13,7 +13,7 @@ import Wire
 /// system call.
 extension Shard {
     /// Parts up to `gatheredPieceMax` are combined until they reach `batchBytesMax`.
-    private static let gatheredPieceMax = 4 * 1024
+    static let gatheredPieceMax = 4 * 1024
     /// With its head, such a frame takes 32 KiB.
     static let batchBytesMax = 32 * 1024 - 256
     /// The most bytes of a long frame in one send, so that a slow client's progress is visible.
@@ -31,6 +31,12 @@ extension Shard {
     private static let emptyBytesMax: UInt32 = 32
     /// With the usual buffer this gives 4 MiB, which is more than a shard accepts in one turn.
     private static let burstBuffers = 16
+    /// With the usual buffer, a stream may fall 1 MiB behind on messages.
+    private static let messageBuffers = 4
+    /// A client whose send has waited for so long has stopped reading.
+    private static let stoppedMs: UInt64 = 1000
+    /// While memory is short, a stream may buffer this part of what is free.
+    private static let reservePart = 256
 
     private var isMemoryShort: Bool { !clientMemory.hasRoom(clientMemory.bytesMax / 4) }
 
@@ -48,22 +54,40 @@ extension Shard {
     /// length, unless client memory is used up. A stream whose token has expired may buffer none.
     mutating func canHold(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int) -> Bool {
         if unsafe hasExpired(stream) { return false }
-        let memory = clientMemory.hasRoom(0)
-        if unsafe stream.pointee.heldBytes <= Self.emptyBytesMax {
-            return memory || count <= Self.copiedDataMax
+        let heldBytes = unsafe stream.pointee.heldBytes
+        if heldBytes <= Self.emptyBytesMax {
+            return count <= Self.copiedDataMax || clientMemory.hasRoom(0)
         }
-        return unsafe Int(stream.pointee.heldBytes) + count <= settings.streamBufferBytes && memory
-            && live.subscribers.pieces.count < Subscribers.piecesMax / 2
+        guard Int(heldBytes) + count <= settings.streamBufferBytes else { return false }
+        if !isMemoryShort, live.subscribers.pieces.count < Subscribers.piecesMax / 2 { return true }
+        return unsafe mayUseReserve(stream, count)
     }
 
-    /// Whether a message may go beyond a stream's buffer. To keep their order, a stream gets the waiting
-    /// messages of all its topics at once, and at a drain all that are left. No client reads that fast.
+    /// The last quarter of client memory is not for backlogs, but for the streams that keep up.
     @inline(never)
-    mutating func canHoldBurst(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int) -> Bool {
-        guard unsafe stream.pointee.subscriptionCount > 1 || takesNoStreams,
-            unsafe !hasExpired(stream), unsafe !stream.pointee.flags.contains(.lagging)
-        else { return false }
-        let bytesMax = min(Self.burstBuffers * settings.streamBufferBytes, 1 << 30)
+    private mutating func mayUseReserve(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int)
+        -> Bool
+    {
+        let line = unsafe transport.line(stream.pointee.connection)
+        let hasStopped =
+            line.flags.contains(.sendInFlight)
+            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.stoppedMs
+        let bytes = unsafe Int(stream.pointee.heldBytes) + count
+        return !hasStopped && bytes <= 2 * Self.batchBytesMax
+            && clientMemory.hasRoom(Self.reservePart * bytes)
+            && live.subscribers.pieces.count < Subscribers.piecesMax / 4 * 3
+    }
+
+    /// Whether messages may go beyond a stream's buffer: unlike records, they can't be asked for later.
+    @inline(never)
+    mutating func canHoldMessages(_ stream: UnsafeMutablePointer<Subscriber>, _ count: Int) -> Bool
+    {
+        if unsafe hasExpired(stream) { return false }
+        // To keep their order, a stream gets the waiting messages of all its topics at once, and at
+        // a drain all that are left. No client reads that fast.
+        let isBurst = unsafe stream.pointee.subscriptionCount > 1 || takesNoStreams
+        let buffers = isBurst ? Self.burstBuffers : Self.messageBuffers
+        let bytesMax = min(buffers * settings.streamBufferBytes, 1 << 30)
         return unsafe Int(stream.pointee.heldBytes) + count <= bytesMax
             && clientMemory.hasRoom(clientMemory.bytesMax / 2)
             && live.subscribers.pieces.count < Subscribers.piecesMax / 4
@@ -483,9 +507,6 @@ extension Shard {
         let piece = unsafe live.subscribers.pieces.place(stream.pointee.firstPiece)
         unsafe piece.pointee.start += count
         unsafe stream.pointee.heldBytes -= count
-        if unsafe stream.pointee.heldBytes > settings.streamBufferBytes / 4 {
-            live.subscribers.slowSendMs = turn.nowMs
-        }
         metrics.counters.sentBytes &+= UInt64(count)
         metrics.counters.streamBytes &+= UInt64(count)
         if unsafe piece.pointee.start < piece.pointee.end {

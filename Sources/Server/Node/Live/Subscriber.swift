@@ -114,9 +114,6 @@ import Pools
             + UInt64(max(0, Int32(bitPattern: beatMs &- UInt32(truncatingIfNeeded: nowMs))))
     }
 
-    /// `credential.asker(atMs:)`, without a call into another module for each delivery.
-    func asker(atMs nowMs: Int64) -> Asker { nowMs < endsAtMs ? asker : .nobody }
-
     var credential: Credential {
         get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }
         set {

@@ -30,9 +30,6 @@ import Wire
     /// By the number of the topic.
     var queues: [UInt32: TopicQueue] = [:]
     var spareQueues: [TopicQueue] = []
-    /// When a send last completed for a stream with a backlog. A client that has stopped reading
-    /// never sets this.
-    var slowSendMs: UInt64 = 0
     /// The queues that wait for their turn.
     private var firstInTurn: TopicQueue?
     private var lastInTurn: TopicQueue?

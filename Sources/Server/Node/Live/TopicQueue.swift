@@ -37,18 +37,22 @@ import Storage
         let format: Subscriber.Format
         let frame: UnsafeMutablePointer<Frame>
         let byteCount: UInt32
+        let hasOnlyMessages: Bool
     }
 
     /// If events wait for this long, delivery is behind.
     private static let behindMs: UInt64 = 50
+    /// A publisher's share of waiting messages: one round under way, and one to follow.
+    static let shareBytes = 64 * 1024
 
     var topic = TopicIndex.none
     var isOfKey = false
     /// The topic has no subscribers left, or they have all restarted.
     var isAbandoned = false
     var nextInTurn: TopicQueue?
-    /// Set while publishers wait for this queue.
-    var fullTopic: FullTopics.Name?
+    var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
+    /// Set once a publisher has waited for this queue, which may outlive its topic.
+    var name: FullTopics.Name?
 
     private(set) var events: [Event] = []
     private var first = 0
@@ -64,12 +68,6 @@ import Storage
     /// The subscription that the round visits next; none between two rounds.
     var nextListener = TopicIndex.none
     var visitedCount = 0
-    /// How many of the visited streams had not yet sent their earlier events.
-    var backedUpCount = 0
-    /// One of those has filled half of its buffer.
-    var hasHalfFullStream = false
-    /// Until this time, rounds take no events, and only count the streams that are backed up.
-    var pausedUntilMs: UInt64 = 0
     var batches: [Batch] = []
 
     var count: Int { events.count - first }
@@ -97,16 +95,22 @@ import Storage
     func fillRound(bytesMax: Int, nowMs: UInt64) {
         let begins = visitedCount == 0
         defer { if begins { done = taken } }
-        guard nowMs >= pausedUntilMs else { return }
         guard begins || first < taken && nowMs &- events[first].queuedMs < Self.behindMs else {
             return
         }
         while taken < events.count {
             let bytes = events[taken].bytes
-            guard taken == first || takenBytes + bytes <= bytesMax else { return }
+            // A long message needs a send of its own, and so a round.
+            let fits =
+                takenBytes + bytes <= bytesMax
+                && events[taken].messageBytes <= Shard.gatheredPieceMax
+            guard taken == first || fits else { return }
             (takenBytes, laterBytes, taken) = (takenBytes + bytes, laterBytes - bytes, taken + 1)
         }
     }
+
+    /// What `endRound` will remove.
+    var endingEvents: ArraySlice<Event> { events[first..<(isAbandoned ? events.count : done)] }
 
     /// Removes the events that every subscriber has, or all if the queue is abandoned.
     func endRound(_ frames: inout FramePool, delivered: (Event) -> Void) {
@@ -119,7 +123,7 @@ import Storage
             unsafe frames.release(event.frame)
         }
         while let batch = batches.popLast() { unsafe frames.release(batch.frame) }
-        (first, visitedCount, backedUpCount, hasHalfFullStream) = (end, 0, 0, false)
+        (first, visitedCount) = (end, 0)
         guard 2 * first >= events.count else { return }
         events.removeFirst(first)
         (first, taken) = (0, max(0, taken - first))

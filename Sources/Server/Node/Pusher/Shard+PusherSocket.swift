@@ -130,7 +130,8 @@ extension Shard {
                 }
             }
         case .publish(let channel, let event):
-            submitToPusher(.publish, .events(channel), value: event.value) { shard, answer in
+            submitToPusher(.publish, .events(channel), value: event.value, as: .pusherClient) {
+                shard, answer in
                 guard answer?.status == .accepted else {
                     return shard.stepClient(connection) { [$0.refusalOfEvent] }
                 }

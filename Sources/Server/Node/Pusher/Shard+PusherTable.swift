@@ -18,13 +18,14 @@ extension Shard {
     /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
     mutating func submitToPusher(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
+        as asker: Asker = .node(.pusher),
         then: @escaping (inout Shard, Answer?) -> Void
     ) {
         guard let table = pusherTable() else { return then(&self, nil) }
         unsafe key.bytes.withUnsafeBytes { key in
             unsafe value.withUnsafeBytes { value in
                 let work = unsafe TableWork(
-                    kind: kind, asker: .node(.pusher), table: table,
+                    kind: kind, asker: asker, table: table,
                     hash: store.keyspace.hashing.hash(table, key), ttlMs: ttlMs, key: key,
                     value: value)
                 _ = submit(work, then: then)

@@ -215,12 +215,13 @@ extension Shard {
             line.turnRequests &-= 1
             let words = arriving.words
             unsafe resp.pointee.mustSend = true
-            if words.count > 0 { _ = unsafe command(line, session, words) }
+            let isDone = unsafe words.count == 0 || command(line, session, words)
             unsafe resp.pointee.mustSend = false
             beginNextCommand(line)
             flushReplies(line)
             let left = here.count - size
-            if line.flags.contains(.awaitsCluster) {
+            let awaitsTopic = unsafe !isDone && session.pointee.publishWaitsSinceMs != nil
+            if line.flags.contains(.awaitsCluster) || awaitsTopic {
                 // The command's last byte stays in the input, so that the retry completes it again.
                 arriving.count = size - 1
                 arriving.parser = RESPRequestParser()

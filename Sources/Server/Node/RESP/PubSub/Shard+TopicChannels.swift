@@ -26,9 +26,10 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let hasRoom = unsafe hasRoom(inChannel: words[1], session.pointee.context.asker)
+        let asker = unsafe session.pointee.context.asker
+        let delay = messageDelay(of: words, by: asker)
         let sinceMs = unsafe session.pointee.publishWaitsSinceMs.take() ?? turn.nowMs
-        if !hasRoom, turn.nowMs < sinceMs + Self.messageWaitMs, unsafe !resp.pointee.mustSend {
+        if delay != nil, turn.nowMs < sinceMs + Self.messageWaitMs {
             unsafe session.pointee.publishWaitsSinceMs = sinceMs
             if unsafe session.pointee.isPaused { return false }
             unsafe session.pointee.isPaused = true
@@ -42,7 +43,8 @@ extension Shard {
             }
             return false
         }
-        guard hasRoom else {
+        if let delay {
+            countRefusedMessage(of: asker, delay)
             unsafe resp.pointee.out.error(Self.topicIsFull)
             return true
         }
@@ -55,15 +57,17 @@ extension Shard {
         "TRYAGAIN too many messages are queued for this topic"
     }
 
-    private mutating func hasRoom(inChannel channel: UnsafeRawBufferPointer, _ asker: Asker) -> Bool
-    {
-        guard !isLoading, let path = unsafe Self.topic(ofChannel: channel),
+    private mutating func messageDelay(of words: RESPWords, by asker: Asker) -> MessageDelay? {
+        guard !isLoading, let path = unsafe Self.topic(ofChannel: words[1]),
             let table = unsafe path.table.withUnsafeBytes({
                 unsafe store.table($0, for: asker, writes: true)
             })
-        else { return true }
-        return unsafe path.key.withUnsafeBytes {
-            unsafe hasRoomForMessage(table, store.keyspace.hashing.hash(table, $0), $0)
+        else { return nil }
+        return unsafe path.key.withUnsafeBytes { key in
+            let work = unsafe TableWork(
+                kind: .publish, asker: asker, table: table,
+                hash: store.keyspace.hashing.hash(table, key), key: key)
+            return unsafe messageDelay(work, by: asker.author, valueBytes: words[2].count)
         }
     }
 

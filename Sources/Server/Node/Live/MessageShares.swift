@@ -1,0 +1,45 @@
+import Keyspace
+
+/// Each publisher's accepted messages that have not been handed to their streams.
+///
+/// A publisher above its share waits. Others wait only if many shares are in use, so one flood
+/// delays nobody else, however far it has got before it was stopped.
+struct MessageShares {
+    /// Somebody has to wait, or may go on.
+    struct Change {
+        /// nil: all users.
+        let publisher: Principal?
+        let isFull: Bool
+    }
+
+    private static let sharesMax = 8
+
+    private let shareBytes: Int
+    private var bytes: [Principal: Int] = [:]
+    /// The sum of `bytes`, with at most one share of each publisher.
+    private var commonBytes = 0
+
+    init(shareBytes: Int) { self.shareBytes = shareBytes }
+
+    var isEmpty: Bool { bytes.isEmpty }
+
+    func isFull(for publisher: Principal) -> Bool {
+        isCrowded || bytes[publisher, default: 0] > shareBytes
+    }
+
+    /// `count` is negative for messages that leave.
+    mutating func add(_ count: Int, of publisher: Principal) -> [Change] {
+        let (before, wasCrowded) = (bytes[publisher, default: 0], isCrowded)
+        let after = before + count
+        bytes[publisher] = after > 0 ? after : nil
+        commonBytes += min(after, shareBytes) - min(before, shareBytes)
+        var changes: [Change] = []
+        if (before > shareBytes) != (after > shareBytes) {
+            changes.append(Change(publisher: publisher, isFull: after > shareBytes))
+        }
+        if wasCrowded != isCrowded { changes.append(Change(publisher: nil, isFull: isCrowded)) }
+        return changes
+    }
+
+    private var isCrowded: Bool { commonBytes > Self.sharesMax * shareBytes }
+}
