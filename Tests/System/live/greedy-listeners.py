@@ -188,8 +188,10 @@ def subscribed_keys_that_become_logs_do_not_take_the_shares_of_others(home):
         count = until_refused(subscribes, 200)
         s.redis("mallory").pipeline(*[("XADD", key, "*", "f", "v") for key in keys])
         for socket in sockets[:count]:
-            for _ in keys:
-                until(lambda: socket.event()["event"] == "Appended", "an entry does not arrive", pause=0)
+            # A key whose subscription becomes live after the entry gets `following` instead.
+            unheard = set(keys)
+            while unheard:
+                unheard.discard(socket.event().get("key"))
         same(s.keep(Socket(s.node, s.token("alice")))("subscribe", table="t", key=long_key("alice")), 200)
 
 
