@@ -3,7 +3,8 @@ public struct Payer: Hashable, Sendable, BitwiseCopyable {
     /// A client's address never begins with 0xFF, which is for multicast. All other payers do.
     public let number: UInt64
 
-    @inlinable init(number: UInt64) { self.number = number }
+    /// For a `number` that was stored.
+    @inlinable public init(number: UInt64) { self.number = number }
 
     /// All backends and the admin. They have no share, and lose last.
     @inlinable public static var backend: Payer { Payer(number: .max) }
@@ -16,6 +17,12 @@ public struct Payer: Hashable, Sendable, BitwiseCopyable {
     /// A user whom the node knows only by a backend's signature, such as a member of a channel.
     public static func user(named name: some Hashable) -> Payer {
         Payer(number: 0xFF01 << 48 | UInt64(truncatingIfNeeded: name.hashValue) >> 16)
+    }
+
+    /// A user by some bits of their identifier. This payer is the same after a restart, and on
+    /// every node.
+    public static func user(identifiedBy bits: UInt64) -> Payer {
+        Payer(number: 0xFF02 << 48 | bits >> 16)
     }
 
     /// An anonymous client. `network` is its IPv4 address, or the /64 of its IPv6 address.

@@ -1,0 +1,50 @@
+/// A queue whose payers take turns. The elements of one payer keep their order.
+///
+/// An element holds its amount of `pool` until the queue's owner gives that back. So it still counts
+/// while it is worked on, or waits for a retry.
+public struct FairQueue<Element> {
+    public var pool: Pool
+    /// The payers that have elements. The first is served next.
+    private var turns: ArraySlice<Payer> = []
+    private var queues: [Payer: ArraySlice<Element>] = [:]
+
+    public init(_ name: PoolName, capacity: Int) { pool = Pool(name, capacity: capacity) }
+
+    public var isEmpty: Bool { turns.isEmpty }
+
+    /// False: the pool has refused the payer.
+    public mutating func add(_ element: Element, amount: Int, for payer: Payer) -> Bool {
+        guard pool.take(amount, for: payer) else { return false }
+        add(paid: element, for: payer)
+        return true
+    }
+
+    /// Adds an element whose amount is counted already.
+    public mutating func add(paid element: Element, for payer: Payer) {
+        if queues[payer] == nil { turns.append(payer) }
+        queues[payer, default: []].append(element)
+    }
+
+    public mutating func next() -> Element? {
+        guard let payer = turns.popFirst() else { return nil }
+        let element = queues[payer]?.popFirst()
+        if queues[payer]?.isEmpty == true { forget(payer) } else { turns.append(payer) }
+        return element
+    }
+
+    /// Takes elements out before their turn. It looks at all of the payer's.
+    public mutating func remove(of payer: Payer, where isRemoved: (Element) -> Bool) {
+        queues[payer]?.removeAll(where: isRemoved)
+        guard queues[payer]?.isEmpty == true else { return }
+        turns.removeAll { $0 == payer }
+        forget(payer)
+    }
+
+    private mutating func forget(_ payer: Payer) {
+        queues[payer] = nil
+        // This frees the memory that a burst has left.
+        if turns.isEmpty { (turns, queues) = ([], [:]) }
+    }
+}
+
+extension FairQueue: Sendable where Element: Sendable {}

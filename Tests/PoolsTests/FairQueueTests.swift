@@ -1,0 +1,47 @@
+import Pools
+import Testing
+
+@Suite("Fair queue") struct FairQueueTests {
+    private var queue = FairQueue<Int>(.hookQueue, capacity: 3200)
+
+    /// The tens of an element are its payer.
+    private mutating func add(_ elements: Int...) {
+        for element in elements {
+            _ = queue.add(element, amount: 1, for: .user(UInt32(element / 10)))
+        }
+    }
+
+    private mutating func takeAll() -> [Int] {
+        var all: [Int] = []
+        while let element = queue.next() { all.append(element) }
+        return all
+    }
+
+    @Test mutating func `payers take turns, and each keeps its order`() {
+        add(10, 11, 12, 20, 30, 31)
+        #expect(takeAll() == [10, 20, 30, 11, 31, 12])
+        #expect(queue.isEmpty)
+    }
+
+    @Test mutating func `a payer who fills the queue leaves room, and the second turn`() {
+        while queue.add(10, amount: 1, for: .user(1)) {}
+        add(20)
+        #expect(takeAll().prefix(3) == [10, 20, 10])
+    }
+
+    @Test mutating func `an element counts once until it is given back`() {
+        add(10)
+        _ = queue.next()
+        queue.add(paid: 10, for: .user(1))
+        #expect(takeAll() == [10])
+        #expect(queue.pool.held(by: .user(1)) == 1)
+    }
+
+    @Test mutating func `a payer whose elements are removed loses its turn`() {
+        add(10, 20, 21, 22)
+        queue.remove(of: .user(1)) { _ in true }
+        queue.remove(of: .user(2)) { $0 == 21 }
+        add(11, 12)
+        #expect(takeAll() == [20, 11, 22, 12])
+    }
+}
