@@ -1,5 +1,6 @@
 import Identity
 import Keyspace
+import Pools
 import Testing
 
 @testable import Hooks
@@ -17,9 +18,9 @@ func makeHook(isPush: Bool = false, url: String = "https://a.example/", waitMs: 
 
 func offset(_ number: Int) -> LogOffset { LogOffset(stamp: Stamp(rawValue: UInt64(number))) }
 
-func makeNote(_ key: String, _ event: HookEvent) -> HookNote {
+func makeNote(_ key: String, _ event: HookEvent, owner: UInt32 = 1) -> HookNote {
     HookNote(
-        Subject(bytes("t/\(key)")), event, owner: 1, stamp: Stamp(rawValue: event.revision),
+        Subject(bytes("t/\(key)")), event, owner: owner, stamp: Stamp(rawValue: event.revision),
         expiry: nil, isFound: false)
 }
 
@@ -34,17 +35,21 @@ private struct Host {
     init(_ hook: Hook = makeHook()) { hooks = [0: hook] }
 
     mutating func change(
-        _ key: String, _ revision: UInt64 = 1, _ kind: Change.Kind = .updated, hook: UInt64 = 0
+        _ key: String, _ revision: UInt64 = 1, _ kind: Change.Kind = .updated, hook: UInt64 = 0,
+        owner: UInt32 = 1
     ) {
-        let note = makeNote(key, HookEvent(kind, revision: revision, version: revision))
+        let note = makeNote(
+            key, HookEvent(kind, revision: revision, version: revision), owner: owner)
         queue.note(note, for: hook, id: bytes("\(hook)"), hooks[hook]!, atMs: nowMs)
     }
 
-    mutating func append(_ number: Int, closes: Bool = false) {
+    mutating func append(_ number: Int, closes: Bool = false, isRecovered: Bool = false) {
         let entries = HookEvent.Entries(
             after: offset(number - 1), end: offset(number), count: 1, closes: closes)
         let event = HookEvent(.updated, revision: UInt64(number), version: 1, entries: entries)
-        queue.note(makeNote("log", event), for: 0, id: bytes("0"), hooks[0]!, atMs: nowMs)
+        queue.note(
+            makeNote("log", event), for: 0, id: bytes("0"), hooks[0]!, isRecovered: isRecovered,
+            atMs: nowMs)
     }
 
     mutating func due() -> [DeliveryQueue.Attempt] {
@@ -154,6 +159,52 @@ private struct Host {
         #expect(host.due().count == 8)
         host.change("k", hook: 1)
         #expect(host.due().map(\.hook) == [1])
+    }
+
+    @Test(arguments: [false, true])
+    func `one owner's burst neither delays nor displaces another's change`(isPush: Bool) {
+        var host = Host(makeHook(isPush: isPush))
+        for key in 0..<50 { host.change("\(key)") }
+        host.change("other", owner: 2)
+        for key in 50..<300 { host.change("\(key)") }
+        #expect(host.due().prefix(2).map(\.pending.subject.text).contains(bytes("t/other")))
+    }
+
+    @Test func `a log waits for the scan that finds its missed entries, also over a crash`() throws
+    {
+        var host = Host()
+        let missed = MissedChanges(of: .user(1), sinceMs: 7)
+        host.queue.miss(missed, for: 0, id: bytes("0"), makeHook(), atMs: host.nowMs)
+        host.append(2)
+        #expect(host.due().isEmpty)
+        host.save()
+        host.crash()
+        #expect(host.due().isEmpty)
+        host.nowMs = try #require(host.queue.recoveryDueMs)
+        let next = host.queue.nextRecovery(atMs: host.nowMs)
+        host.append(1, isRecovered: true)
+        host.queue.finish(try #require(next), atMs: host.nowMs)
+        #expect(try host.one().event.entries?.after == offset(0))
+        host.save()
+        #expect(host.queue.missedSinceMs == 7)
+        host.save()
+        #expect(host.queue.missedSinceMs == nil)
+    }
+
+    @Test func `a webhook is late 30 s after a change was due, and says so until it is sent`()
+        throws
+    {
+        var host = Host(makeHook(waitMs: 60_000))
+        func isLate(afterMs: Int64) -> Bool {
+            host.nowMs += afterMs
+            return host.queue.checkWebhooks(lateMs: 30_000, atMs: host.nowMs).isAnyLate
+        }
+        host.change("k")
+        #expect([isLate(afterMs: 89_999), isLate(afterMs: 1)] == [false, true])
+        #expect(host.status.lastError == DeliveryQueue.lateError)
+        host.finish(try host.one())
+        #expect(isLate(afterMs: 0) == false)
+        #expect(host.status == HookStatus())
     }
 
     @Test func `a user with many silent endpoints holds back no other user`() {

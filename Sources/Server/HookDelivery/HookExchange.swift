@@ -5,6 +5,7 @@ public import Hooks
 import Keyspace
 public import Machine
 public import Options
+import Pools
 import Pusher
 public import Replication
 public import Storage
@@ -14,8 +15,6 @@ public import Synchronization
 struct HookBacklogs {
     var webhooks = Backlog()
     var pushes = Backlog()
-    /// A shard has dropped changes before they came here.
-    var hasMissed = false
     /// Counts the scans. A new one ends the one before.
     var scan = 0
 
@@ -24,8 +23,7 @@ struct HookBacklogs {
         _modify { if isPush { yield &pushes } else { yield &webhooks } }
     }
 
-    var needsWholeScan: Bool { hasMissed || !webhooks.dropped.isEmpty }
-    var needsScan: Bool { needsWholeScan || !pushes.dropped.isEmpty }
+    var hasMissed: Bool { !webhooks.missed.isEmpty || !pushes.missed.isEmpty }
 }
 
 /// What the shards, the `HookService` on shard 0 and the sender thread share.
@@ -70,6 +68,8 @@ public final class HookExchange: @unchecked Sendable {
     let isRunning = Atomic(false)
     /// Whether the node has hooks.
     let hasHooks = Atomic(false)
+    /// The time of the oldest change that a webhook has missed. Its scan needs the tombstones since.
+    let missedSinceMs = Atomic(Int64.max)
     public let isCalled = Atomic(false)
     private let waker = Guarded<Waker?>(nil)
     /// Only shard 0 uses it.
@@ -96,7 +96,7 @@ public final class HookExchange: @unchecked Sendable {
     public var isInUse: Bool { hasHooks.load(ordering: .relaxed) }
 
     public func needlessTombstonesMs(at nowMs: Int64) -> Int64 {
-        isInUse ? nowMs - Self.tombstoneLifeMs : .max
+        isInUse ? min(nowMs, missedSinceMs.load(ordering: .relaxed)) - Self.tombstoneLifeMs : .max
     }
 
     /// Makes shard 0 run `tendHooks`.
@@ -123,10 +123,13 @@ public final class HookExchange: @unchecked Sendable {
                 notes.append(store.note(of: change))
             }
         }
-        let hasOverflowed = store.hooked.hasOverflowed
-        store.hooked.hasOverflowed = false
-        guard !notes.isEmpty || hasOverflowed else { return ownKeys }
-        let (filter, bytesMax) = (store.hooked.filter, store.replyMemory.client.backlogBytesMax)
+        var missed = MissedChanges()
+        for (owner, sinceMs) in store.hooked.missed {
+            missed.add(MissedChanges(of: store.hookPayer(owner), sinceMs: sinceMs))
+        }
+        store.hooked.missed = [:]
+        guard !notes.isEmpty || !missed.isEmpty else { return ownKeys }
+        let (filter, bytesMax) = (store.hooked.filter, store.replyMemory.client.bytesMax / 4)
         backlogs.withLock { backlogs in
             for note in notes {
                 var (hasWebhook, hasPush) = (false, false)
@@ -140,7 +143,8 @@ public final class HookExchange: @unchecked Sendable {
                 if hasWebhook { backlogs.webhooks.add(note, bytesMax: bytesMax) }
                 if hasPush { backlogs.pushes.add(note, bytesMax: bytesMax / 2) }
             }
-            if hasOverflowed { backlogs.hasMissed = true }
+            backlogs.webhooks.missed.add(missed)
+            if !backlogs.pushes.topics.isEmpty { backlogs.pushes.missed.add(missed) }
         }
         call()
         return ownKeys

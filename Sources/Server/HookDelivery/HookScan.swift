@@ -11,7 +11,7 @@ public struct HookScan: Sendable {
     private static let memoryPart = 128
 
     let number: Int
-    /// False: it looks only for what the backlog of pushes has dropped.
+    /// False: it looks only for what the backlog of pushes has missed.
     let isWhole: Bool
     let filter: HookFilter
     let checkpoint: Checkpoint
@@ -31,10 +31,12 @@ public struct HookScan: Sendable {
         let bytesMax = store.replyMemory.client.bytesMax / Self.memoryPart
         guard backlogBytes + store.hooked.bytes < bytesMax else { return false }
         let (checkpoint, checkpointsOfGroups, sinceMs) = (checkpoint, checkpointsOfGroups, sinceMs)
-        isAtEnd = !store.findHooked(&cursor) { stamp, expiry, group in
+        var found: [HookedChange] = []
+        isAtEnd = !store.findHooked(&cursor, into: &found) { stamp, expiry, group in
             (expiry ?? stamp).milliseconds >= sinceMs && !checkpoint.covers(stamp, expiry: expiry)
                 && group.map { checkpointsOfGroups[$0].covers(stamp, expiry: expiry) } != true
         }
+        for change in found { store.noteHooked(change) }
         return true
     }
 }

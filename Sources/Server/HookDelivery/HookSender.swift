@@ -48,7 +48,10 @@ import Synchronization
         var waiting: ArraySlice<HookExchange.Post> = []
         while !exchange.isStopping.load(ordering: .sequentiallyConsistent) {
             exchange.posts.withLock {
-                waiting += $0
+                // A webhook does not wait until users' pushes are encrypted.
+                waiting.insert(
+                    contentsOf: $0.filter { !$0.delivery.hook.isPush }, at: waiting.startIndex)
+                waiting += $0.filter { $0.delivery.hook.isPush }
                 $0 = []
             }
             var answers: [HookExchange.Answer] = []

@@ -36,7 +36,8 @@ extension HookService {
             !store.isInCluster && !hasToSave && sweep == nil
             && endsSeen == exchange.credentials.ends.changes && hookCount > 0
         if case .idle = saving {} else { isQuiet = false }
-        let dueMs = queue.nextDueMs.map { max($0, pausedUntilMs) }
+        let times = [queue.nextDueMs, recovery == nil ? queue.recoveryDueMs : nil, lateMs]
+        let dueMs = times.compactMap { $0 }.min().map { max($0, pausedUntilMs) }
         return isQuiet ? dueMs : min(dueMs ?? .max, periodEndMs)
     }
 
@@ -82,17 +83,12 @@ extension HookService {
         return true
     }
 
-    /// Begins a scan if a backlog has dropped changes.
-    public func scanForDropped() -> HookScan? {
-        guard case .idle = saving else { return nil }
-        let (isNeeded, isWhole) = exchange.backlogs.withLock { ($0.needsScan, $0.needsWholeScan) }
-        if isWhole {
-            exchange.log.warn(
-                "hooks fall behind",
-                ("effect", "changes may be sent twice, and all but the newest deletions are lost"),
-                ("hint", "raise --client-memory"))
-        }
-        return isWhole || isNeeded && !isScanningForPushes ? beginScan(isWhole: isWhole) : nil
+    /// Begins a scan if the backlog of pushes has missed changes.
+    public func scanForPushes() -> HookScan? {
+        guard case .idle = saving, !isScanningForPushes,
+            exchange.backlogs.withLock({ !$0.pushes.missed.isEmpty })
+        else { return nil }
+        return beginScan(isWhole: false)
     }
 
     public func beginScan(isWhole: Bool) -> HookScan? {
@@ -100,10 +96,9 @@ extension HookService {
         if isWhole { phase = .scanning }
         (seenBefore, isScanningForPushes) = (checkpoint, !isWhole)
         let number = exchange.backlogs.withLock {
-            // Webhooks may have dropped changes since the caller looked. Those need another scan.
-            $0.hasMissed = !isWhole && $0.needsWholeScan
-            $0.webhooks.beginScan(isWhole: isWhole)
-            $0.pushes.beginScan(isWhole: isWhole)
+            let missed = $0.pushes.takeMissed()
+            $0.pushes.sought = isWhole ? nil : missed
+            $0.webhooks.sought = isWhole ? nil : MissedChanges()
             $0.scan += 1
             return $0.scan
         }

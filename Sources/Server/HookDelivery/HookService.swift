@@ -6,6 +6,7 @@ public import Identity
 import Keyspace
 import Machine
 public import Storage
+import Synchronization
 
 /// Keeps the `DeliveryQueue` in step with the records of hooks. It lives on shard 0, and is in use on the
 /// one node that sends or, under a map, on each node for its groups. See docs/internals/decisions/0034-hooks-owe-keys.md.
@@ -54,13 +55,17 @@ public final class HookService {
     var flights: [UInt64: Flight] = [:]
     var lastFlight: UInt64 = 0
     var dealing: [Dealing?] = [nil, nil]
-    /// A scan looks for changes that the backlog of pushes has dropped. Sending goes on meanwhile.
+    /// A scan looks for changes that the backlog of pushes has missed. Sending goes on meanwhile.
     var isScanningForPushes = false
+    /// The recovery for which a shard takes a step now.
+    var recovery: Recovery?
     /// No hook gets a change from before this time.
     var sinceMs = Int64.max
     /// The checkpoint as it is stored, and those of each group when this node began to send.
     var checkpoint = Checkpoint()
     var firstCheckpoints: [Checkpoint] = []
+    /// The stored checkpoint ends before this time, whatever `checkpoint` says.
+    private var checkpointLimitMs: Int64?
     var handover: HookHandover?
     /// What has been dealt out by now, and by the last period.
     var seen = Checkpoint()
@@ -79,7 +84,9 @@ public final class HookService {
     var metrics = HookMetrics()
     /// Whether `keepPusherHook` has made the stored hook agree with the environment.
     var isPusherHookSet = false
-    private var failingSinceMs: Int64?
+    /// When the next webhook will be late, unless it delivers.
+    private(set) var lateMs: Int64?
+    private var isAnyLate = false
 
     init(_ exchange: HookExchange) { self.exchange = exchange }
 
@@ -111,8 +118,9 @@ public final class HookService {
         (phase, saving, filter, indexes) = (.off, .idle, nil, [HookIndex(), HookIndex()])
         (flights, dealing, unsaved, sinceMs, endsSeen) = ([:], [nil, nil], [], .max, -1)
         (flyingBytes, handover, isScanningForPushes, browsers) = (0, nil, false, HookIndex())
+        (recovery, checkpointLimitMs) = (nil, nil)
         exchange.backlogs.withLock { $0 = HookBacklogs(scan: $0.scan + 1) }
-        reportFailing(atMs: store.wallMs)
+        reportLateWebhooks(atMs: store.wallMs)
         countMemory(&store)
     }
 
@@ -322,9 +330,11 @@ public final class HookService {
     public func deal(isPush: Bool, _ store: inout Store) -> Bool {
         let kind = isPush ? 1 : 0
         if dealing[kind] == nil {
-            guard let note = exchange.backlogs.withLock({ $0[isPush: isPush].next() }) else {
-                return false
+            let (note, missed) = exchange.backlogs.withLock {
+                ($0[isPush: isPush].next(), $0.webhooks.takeMissed())
             }
+            if !missed.isEmpty { tellWebhooks(of: missed, &store) }
+            guard let note else { return false }
             var hooks: [(topic: UInt64, rest: Set<UInt64>.Iterator)] = []
             // A start takes out again what had expired before it.
             if note.expiry == nil
@@ -353,7 +363,7 @@ public final class HookService {
         // Of a hook's topics that name the key, only the first counts.
         if let stored = store.hook(number: number),
             stored.hook.topics.first(where: { $0.covers(note.subject) }).map(self.number) == topic,
-            isOwed(note, by: stored.hook, &store), !dropsForPusher(note, stored, &store)
+            isOwed(note, by: stored.hook, &store)
         {
             let memory = store.replyMemory.client
             queue.note(
@@ -472,7 +482,7 @@ public final class HookService {
     public func save(_ store: inout Store) -> Bool {
         if case .dealing(let next) = saving {
             let (isDealt, needsScan) = exchange.backlogs.withLock {
-                ($0.webhooks.hasDealtEarlier && $0.pushes.hasDealtEarlier, $0.needsScan)
+                ($0.webhooks.hasDealtEarlier && $0.pushes.hasDealtEarlier, $0.hasMissed)
             }
             // The checkpoint must not pass a change that only a scan can find.
             let keepsCheckpoint = needsScan || isScanningForPushes
@@ -499,12 +509,17 @@ public final class HookService {
             unsaved.removeFirst()
             return true
         }
-        if next != checkpoint {
+        // Under a map, a node that takes a group over does not read this node's statuses.
+        let limitMs = groups != nil || handover != nil ? queue.missedSinceMs : nil
+        if next != checkpoint || limitMs != checkpointLimitMs {
             let name = groups == nil ? HookRecord.checkpoint : .assignment(store.outbox.origin)
+            let stored = limitMs.map(next.limited(beforeMs:)) ?? next
             let value =
-                groups.map { HookAssignment(groups: $0, checkpoint: next).encoded } ?? next.encoded
+                groups.map { HookAssignment(groups: $0, checkpoint: stored).encoded }
+                ?? stored.encoded
             guard store.write(name, value).isStored else { return false }
         }
+        checkpointLimitMs = limitMs
         (checkpoint, saving, unsaved) = (next, .idle, [])
         return false
     }
@@ -522,19 +537,27 @@ public final class HookService {
         metrics.stopped = queue.stoppedCount
         let metrics = metrics
         exchange.metrics.withLock { $0 = metrics }
-        reportFailing(atMs: store.wallMs)
+        reportLateWebhooks(atMs: store.wallMs)
         countMemory(&store)
     }
 
     /// A push hook is no problem, because any user can make one that fails.
-    private func reportFailing(atMs nowMs: Int64) {
-        let sinceMs = queue.webhookFailingSinceMs
-        guard sinceMs != failingSinceMs else { return }
-        failingSinceMs = sinceMs
-        guard let sinceMs else { return problems.end(.webhookStalled) }
+    private func reportLateWebhooks(atMs nowMs: Int64) {
+        let missedSinceMs = queue.missedSinceMs ?? .max
+        let wasBehind = exchange.missedSinceMs.exchange(missedSinceMs, ordering: .relaxed) != .max
+        if missedSinceMs != .max, !wasBehind {
+            exchange.log.warn(
+                "hooks fall behind",
+                ("effect", "changes may be sent twice, and all but the newest deletions are lost"),
+                ("hint", "make the receiver faster, or raise --client-memory"))
+        }
+        let wasAnyLate = isAnyLate
+        (isAnyLate, lateMs) = queue.checkWebhooks(lateMs: Int64(Problem.stallMs), atMs: nowMs)
+        guard isAnyLate != wasAnyLate else { return }
+        guard isAnyLate else { return problems.end(.webhookStalled) }
         problems.begin(
-            .webhookStalled, "A webhook has failed for over 30 s, or has stopped.",
-            afterMs: UInt64(clamping: sinceMs + Int64(Problem.stallMs) - nowMs))
+            .webhookStalled,
+            "A webhook has a change that has been due for over 30 s, or has stopped.")
     }
 
     private func countMemory(_ store: inout Store) {

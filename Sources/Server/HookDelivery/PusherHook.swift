@@ -1,8 +1,8 @@
-import Buffers
 import Hooks
 import Identity
 import Keyspace
 import Machine
+import Pools
 public import Pusher
 import Replication
 public import Storage
@@ -47,17 +47,17 @@ extension HookService {
         isPusherHookSet = store.write(name, hook.encoded).isStored
         adopt(name.key, &store)
     }
+}
 
-    /// Anybody can occupy channels. That must not fill the hook until it stops, and so drops the
-    /// events of members too.
-    func dropsForPusher(_ note: HookNote, _ stored: StoredHook, _ store: inout Store) -> Bool {
-        // A pending key takes at most 512 bytes.
-        let owedMax = min(DeliveryQueue.keysMax / 2, store.replyMemory.client.bytesMax / 8 / 512)
-        guard stored.hook.isForPusher, queue.status(of: stored.number).owed >= owedMax,
-            unsafe note.subject.withParts({ unsafe $1.starts(with: ChannelKey.occupiedPrefix) })
-        else { return false }
-        metrics.drops += 1
-        return true
+extension Payer {
+    /// Who pays for the webhook of a held record. A channel's record does not say who has joined. So
+    /// all public channels are one payer, and all signed channels another.
+    init(ofPusherKey key: [UInt8]) {
+        switch ChannelKey(key) {
+        case .member(_, let user): self = .user(named: user)
+        case .occupied(let channel) where channel.kind == .open: self = .address(0)
+        default: self = .user(named: ChannelKey.occupiedPrefix)
+        }
     }
 }
 

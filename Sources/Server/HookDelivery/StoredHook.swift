@@ -3,6 +3,7 @@ public import Hooks
 import Identity
 public import Keyspace
 import Machine
+import Pools
 public import Storage
 
 /// A hook as shard 0 has it.
@@ -106,6 +107,13 @@ extension Store {
         }
     }
 
+    /// Hooks store their payers, and the number of a name holds only in this process.
+    mutating func hookPayer(_ owner: RecordOwner) -> Payer {
+        if owner.rawValue < Principal.firstNamed || owner.isHidden { return .user(owner.rawValue) }
+        let identifier = owners.identifier(of: owner.rawValue)
+        return .user(identifiedBy: identifier.high ^ identifier.low)
+    }
+
     mutating func note(of change: HookedChange) -> HookNote {
         let subject = unsafe change.key.withUnsafeBytes {
             unsafe Subject(table: tableName(change.table), key: $0)
@@ -113,12 +121,16 @@ extension Store {
         let entries = change.entries.map {
             HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)
         }
-        return HookNote(
+        var note = HookNote(
             subject,
             HookEvent(
                 change.kind, revision: change.revision, version: change.version, entries: entries),
             owner: change.owner.rawValue, stamp: change.stamp, expiry: change.expiry,
             isFound: change.isFound)
+        note.sinceMs = change.sinceMs
+        note.payer =
+            change.owner == .pusher ? Payer(ofPusherKey: change.key) : hookPayer(change.owner)
+        return note
     }
 
     /// Makes the key for Web Push unless there is one. False: it could not be stored.

@@ -44,6 +44,14 @@ public struct Checkpoint: Equatable, Sendable {
         return limited
     }
 
+    /// Covers nothing from this time on.
+    public func limited(beforeMs: Int64) -> Checkpoint {
+        var limited = Checkpoint()
+        limited.advance(
+            to: self, upTo: Stamp(milliseconds: max(0, beforeMs - 1), counter: 0, origin: 0))
+        return limited
+    }
+
     public var encoded: [UInt8] {
         var packer = Packer()
         packer.add(stamps.count { $0 != 0 })

@@ -1,15 +1,19 @@
 public import Identity
 public import Keyspace
+import Pools
 
 /// The pending deliveries of all hooks: what is sent next, and when it is tried again.
 ///
 /// The host notes changes, takes attempts, and reports how each has ended. Now and then it stores
 /// what `takeUnsaved` gives. A delivery that succeeds before that is never stored.
 public struct DeliveryQueue {
-    /// A webhook stops when this many keys are pending, or has failed for this long.
-    public static let keysMax = 100_000
-    /// This many keys may be pending even if it has more than its share of the memory.
-    static let keysMin = 1000
+    /// The limits of one webhook's pool: about 1,000 and 100,000 short keys of one owner. Each
+    /// pending key is also a record of shard 0.
+    static let webhookBytesMin = 800 << 10
+    static let webhookBytesMax = 80 << 20
+    static let lateError =
+        "Changes have been due for over 30 s: they come faster than the receiver answers"
+    /// A hook stops when it has only failed for this long.
     static let failingMsMax: Int64 = 3 * 86_400_000
     static let retryMsMax: Int64 = 3_600_000
     public static let pushOwedMax = 100
@@ -63,14 +67,15 @@ public struct DeliveryQueue {
     }
 
     private var accounts: [UInt64: HookAccount] = [:]
-    /// The webhooks among them that have had an error.
-    private var failedWebhooks: [UInt64: HookAccount] = [:]
+    /// The webhooks among them.
+    private var webhooks: [UInt64: HookAccount] = [:]
     private var lanes: [[UInt8]: Lane] = [:]
     /// For webhooks, then for pushes: users cannot hold back the admin's hooks.
     private var schedules = [Schedule<Lane>(), Schedule<Lane>()]
     private var sendingCounts = [0, 0]
     private var pushCounts: [Identifier: Int] = [:]
-    private var pushBytesOfMaker: [Identifier: Int] = [:]
+    /// The memory of the deliveries of all push hooks. Their makers pay.
+    private var pushPool = Pool(.hookQueue, capacity: 0)
     private var unsaved: [Unsaved] = []
     /// How many deliveries were settled without being stored, since `unsaved` was last cleared of
     /// such.
@@ -80,7 +85,7 @@ public struct DeliveryQueue {
     public private(set) var owed = 0
     public private(set) var stoppedCount = 0
     /// The memory of the deliveries of push hooks, and of those of webhooks.
-    public private(set) var pushBytes = 0
+    public var pushBytes: Int { pushPool.count }
     public private(set) var webhookBytes = 0
     /// The hooks that have stopped since the host last emptied this list, and why.
     public var stops: [(id: [UInt8], reason: String)] = []
@@ -95,11 +100,27 @@ public struct DeliveryQueue {
 
     public func status(of hook: UInt64) -> HookStatus { accounts[hook]?.status ?? HookStatus() }
 
-    /// Since when a webhook has delivered nothing that is pending. 0: one has stopped.
-    public var webhookFailingSinceMs: Int64? {
-        failedWebhooks.values.lazy
-            .filter { $0.isStopped || $0.status.failingSinceMs != 0 && !$0.deliveries.isEmpty }
-            .map { $0.isStopped ? 0 : $0.status.failingSinceMs }.min()
+    /// Gives an error to each webhook with a change that has been due for `lateMs`. Returns whether
+    /// any is late or has stopped, and when the next will be late.
+    public mutating func checkWebhooks(lateMs: Int64, atMs nowMs: Int64) -> (
+        isAnyLate: Bool, nextMs: Int64?
+    ) {
+        var isAnyLate = false
+        var nextMs: Int64?
+        for account in webhooks.values {
+            let limitMs = account.dueSinceMs.map { $0 + lateMs }
+            if account.isStopped || limitMs ?? .max <= nowMs {
+                isAnyLate = true
+                if account.status.lastError == nil { report(Self.lateError, account, nowMs) }
+                continue
+            }
+            if let limitMs { nextMs = min(limitMs, nextMs ?? .max) }
+            if account.status.lastError == Self.lateError {
+                clearError(of: account)
+                schedule(account, nowMs)
+            }
+        }
+        return (isAnyLate, nextMs)
     }
 
     public var nextDueMs: Int64? {
@@ -113,6 +134,8 @@ public struct DeliveryQueue {
     public mutating func update(_ number: UInt64, to hook: Hook?, atMs nowMs: Int64) {
         guard let account = accounts[number] else { return }
         guard let hook, hook.createdMs == account.createdMs else {
+            // Otherwise each delivery would be searched for in the queue.
+            while account.takeDue() != nil {}
             for pending in account.deliveries.values { settle(pending, of: account) }
             if account.isStopped { stoppedCount -= 1 }
             account.status = HookStatus()
@@ -126,13 +149,12 @@ public struct DeliveryQueue {
         if account.isStopped {
             stoppedCount -= 1
             (account.status.stoppedPutMs, account.status.failingSinceMs) = (0, 0)
-            account.keysMax = account.deliveries.count + Self.keysMax
             touch(account)
         }
         // The receiver may have been mended.
         for pending in account.deliveries.values where pending.failures > 0 && !pending.isSending {
             pending.failures = 0
-            account.waiting.set(pending, dueMs: nowMs)
+            if !pending.isDue { account.waiting.set(pending, dueMs: nowMs) }
         }
         schedule(account, nowMs)
     }
@@ -148,12 +170,23 @@ public struct DeliveryQueue {
             guard var status = HookStatus(encoded: encoded, of: hook) else { return false }
             if status.stoppedPutMs != 0, !status.isStopped(hook) {
                 (status.stoppedPutMs, status.failingSinceMs) = (0, 0)
-                account.keysMax = status.owed + Self.keysMax
             }
             stoppedCount += (status.stoppedPutMs != 0 ? 1 : 0) - (account.isStopped ? 1 : 0)
             status.owed = account.status.owed
+            var missed = status.missed
+            status.missed = account.status.missed
             (account.status, account.isStored) = (status, true)
-            if !account.isPush { failedWebhooks[number] = account }
+            if missed.sinceMs < status.missed.sinceMs {
+                // The payers of Pusher's members differ from process to process.
+                if hook.isForPusher { missed = MissedChanges(of: nil, sinceMs: missed.sinceMs) }
+                let isFirst = account.recoveries.isEmpty
+                miss(missed, account, nowMs)
+                // Logs that were restored before the status must wait for the scan, too.
+                for pending in account.deliveries.values
+                where isFirst && !pending.isDue && !pending.isSending && pending.failures == 0 {
+                    account.enqueue(pending)
+                }
+            }
             touch(account)
             return true
         }
@@ -163,7 +196,7 @@ public struct DeliveryQueue {
         if let known = account.deliveries[pending.subject] {
             known.isStored = true
         } else {
-            add(pending, to: account)
+            add(pending, to: account, nowMs)
         }
         return true
     }
@@ -171,11 +204,10 @@ public struct DeliveryQueue {
     // MARK: Changes
 
     /// A hook's key has changed. `hasRoom`: whether there is memory for another delivery of a push
-    /// hook. The deliveries of each kind have `bytesMax`. A user, or a webhook that fails, gets as
-    /// much as stays free. Another webhook may take all, to outlast a burst of writes.
+    /// hook. The deliveries of each kind have `bytesMax`. `isRecovered`: a `Recovery` has found it.
     public mutating func note(
         _ note: HookNote, for number: UInt64, id: [UInt8], _ hook: Hook, hasRoom: Bool = true,
-        bytesMax: Int = .max, atMs nowMs: Int64
+        bytesMax: Int = .max, isRecovered: Bool = false, atMs nowMs: Int64
     ) {
         let account = open(number, id: id, hook)
         defer { schedule(account, nowMs) }
@@ -184,6 +216,11 @@ public struct DeliveryQueue {
         if hook.isPush { event.entries?.closes = false }
         let isNothing = hook.isPush && (event.kind != .updated || event.entries?.count == 0)
         if let pending = account.deliveries[note.subject] {
+            if isRecovered {
+                pending.isRestored = true
+                // It has not come through the backlog, so a later change may have overtaken it.
+                if event.entries == nil, event.revision < pending.event.revision { return }
+            }
             // A scan may find a change that was also noted as it happened.
             if event == pending.event { return }
             if isNothing, event.kind != .updated, !pending.isSending {
@@ -192,29 +229,25 @@ public struct DeliveryQueue {
             change(pending, of: account) { $0.merge(event) }
             if pending.isSending { pending.changedMs = pending.changedMs ?? nowMs }
         } else if !isNothing {
-            if hook.isPush,
-                !hasRoom || pushBytes + pushBytesOfMaker[account.maker, default: 0] >= bytesMax
-            {
+            let changedMs = isRecovered ? min(note.sinceMs, nowMs) : nowMs
+            let pending = PendingDelivery(note.subject, event, dueMs: changedMs + hook.waitMs)
+            pending.payer = note.payer
+            (pending.isRecovered, pending.isRestored) = (isRecovered, isRecovered)
+            if note.isFound, !isRecovered { pending.sinceMs = hook.sinceMs }
+            if hook.isPush, !hasRoom || !admits(pending, to: account, bytesMax: bytesMax) {
                 report("A change was dropped, because --client-memory is full", account, nowMs)
-                guard let oldest = oldest(of: account) else { return }
-                settle(oldest, of: account)
+                guard let dropped = account.firstToDrop else { return }
+                settle(dropped, of: account)
+            } else if !hook.isPush, !isRecovered, !admits(pending, to: account, bytesMax: bytesMax)
+            {
+                return miss(MissedChanges(of: note.payer, sinceMs: note.sinceMs), account, nowMs)
             }
-            let pending = PendingDelivery(note.subject, event, dueMs: nowMs + hook.waitMs)
-            if note.isFound { pending.sinceMs = hook.sinceMs }
-            add(pending, to: account)
+            add(pending, to: account, nowMs)
             touch(account, pending)
+            // A burst must not pile up in `waiting`, where owners take no turns.
+            if !hook.isPush { account.collectDue(atMs: nowMs) }
         }
-        let sparedBytes = account.status.failingSinceMs == 0 ? 0 : account.bytes
-        if !hook.isPush, account.deliveries.count >= account.keysMax {
-            stop(account, "\(account.deliveries.count) keys are pending", nowMs)
-        } else if !hook.isPush, webhookBytes + sparedBytes > bytesMax,
-            account.deliveries.count >= account.keysMax - Self.keysMax + Self.keysMin
-        {
-            stop(
-                account, "Its \(account.deliveries.count) keys fill its share of --client-memory",
-                nowMs)
-        }
-        while hook.isPush, account.status.owed > Self.pushOwedMax, let pending = oldest(of: account)
+        while hook.isPush, account.status.owed > Self.pushOwedMax, let pending = account.firstToDrop
         {
             let kept = pending.event.weight - (account.status.owed - Self.pushOwedMax)
             if kept > 0 {
@@ -236,6 +269,60 @@ public struct DeliveryQueue {
         schedule(account, nowMs)
     }
 
+    // MARK: Missed changes
+
+    /// The time of the oldest change that a running webhook has missed.
+    public var missedSinceMs: Int64? {
+        webhooks.values.lazy.filter { !$0.isStopped && !$0.status.missed.isEmpty }
+            .map(\.status.missed.sinceMs).min()
+    }
+
+    public var recoveryDueMs: Int64? {
+        webhooks.values.lazy.compactMap(\.readyRecovery?.dueMs).min()
+    }
+
+    /// Changes that may be a webhook's had no room on their way here.
+    public mutating func miss(
+        _ missed: MissedChanges, for number: UInt64, id: [UInt8], _ hook: Hook, atMs nowMs: Int64
+    ) {
+        let account = open(number, id: id, hook)
+        if !account.isStopped { miss(missed, account, nowMs) }
+    }
+
+    /// The recovery whose scan takes a step now. The host notes what that finds.
+    public mutating func nextRecovery(atMs nowMs: Int64) -> Recovery? {
+        let first = webhooks.values.lazy.compactMap(\.readyRecovery).min { $0.dueMs < $1.dueMs }
+        guard let first, first.dueMs <= nowMs else { return nil }
+        (first.hasBegun, first.dueMs) = (true, nowMs)
+        return first
+    }
+
+    /// False: its hook has stopped or was deleted.
+    public func needs(_ recovery: Recovery) -> Bool {
+        webhooks[recovery.hook]?.readyRecovery === recovery
+    }
+
+    /// The scan has seen all records.
+    public mutating func finish(_ recovery: Recovery, atMs nowMs: Int64) {
+        guard let account = webhooks[recovery.hook] else { return }
+        account.recoveries.removeAll { $0 === recovery }
+        account.hasUnsavedFinds = true
+        for pending in recovery.logs where !pending.isSettled {
+            account.waiting.set(pending, dueMs: pending.firstDueMs)
+        }
+        touch(account)
+        schedule(account, nowMs)
+    }
+
+    private mutating func miss(_ missed: MissedChanges, _ account: HookAccount, _ nowMs: Int64) {
+        if account.recoveries.last?.hasBegun != false {
+            account.recoveries.append(Recovery(of: account.number, atMs: nowMs))
+        }
+        account.recoveries.last?.add(missed, atMs: nowMs)
+        account.status.missed.add(missed)
+        touch(account)
+    }
+
     // MARK: Attempts
 
     public mutating func next(atMs nowMs: Int64) -> Attempt? {
@@ -247,12 +334,12 @@ public struct DeliveryQueue {
                 lane.accounts.set(account, dueMs: nil)
                 account.dueMs = nowMs
                 defer { schedule(account, nowMs) }
-                guard let pending = account.waiting.first, pending.dueMs <= nowMs else { continue }
+                account.collectDue(atMs: nowMs)
+                guard let pending = account.takeDue() else { continue }
                 if account.isPush, pushCounts[account.maker, default: 0] >= Self.ofMakerMax {
                     account.waiting.set(pending, dueMs: nowMs + Self.pushEveryMs)
                     continue
                 }
-                account.waiting.set(pending, dueMs: nil)
                 pending.isSending = true
                 account.sendingCount += 1
                 lane.sendingCount += 1
@@ -283,21 +370,22 @@ public struct DeliveryQueue {
         var dueMs: Int64?
         switch outcome {
         case .delivered(let part):
-            if !account.isStopped, account.status.lastError != nil {
-                (account.status.lastError, account.status.lastErrorMs) = (nil, 0)
-                account.status.failingSinceMs = 0
-                touch(account)
-            }
             dueMs = pay(part, attempt, nowMs)
+            guard !account.isStopped, let error = account.status.lastError else { break }
+            account.status.failingSinceMs = 0
+            if account.failing.isEmpty, error != Self.lateError { clearError(of: account) }
         case .dropped(let part):
             account.restedMs -= Self.pushEveryMs
             dueMs = pay(part, attempt, nowMs)
         case .postponed(let untilMs):
             account.restedMs -= Self.pushEveryMs
             dueMs = untilMs
+            // Only the `wait` of a log's next entry is this long. A lock or a lack of memory is not.
+            if untilMs > nowMs + Checkpoint.periodMs { account.renew(pending, dueSinceMs: untilMs) }
         case .failed(let reason, let retryAfterMs):
             let backoffMs = min(1000 << Int64(pending.failures), Self.retryMsMax)
             pending.failures = min(pending.failures + 1, 12)
+            account.failing.insert(pending.number)
             let jitterMs = Int64(random % UInt64(backoffMs / 5))
             dueMs = nowMs + min(retryAfterMs ?? backoffMs - jitterMs, Self.retryMsMax)
             if account.isStopped { break }
@@ -317,9 +405,11 @@ public struct DeliveryQueue {
     private mutating func pay(_ part: Part, _ attempt: Attempt, _ nowMs: Int64) -> Int64? {
         let (account, pending) = (attempt.account, attempt.pending)
         pending.failures = 0
+        account.failing.remove(pending.number)
         if pending.isSettled { return nil }
         if pending.event.entries != nil, let sent = attempt.event.entries {
             if case .entries(let offset) = part {
+                account.renew(pending, dueSinceMs: offset.stamp.milliseconds + account.waitMs)
                 return pass(offset, pending, of: account) ? nowMs : nil
             }
             if sent.closes { change(pending, of: account) { $0.entries?.closes = false } }
@@ -330,16 +420,26 @@ public struct DeliveryQueue {
             return nil
         }
         pending.firstDueMs = changedMs + account.waitMs
+        account.renew(pending, dueSinceMs: pending.firstDueMs)
         touch(account, pending)
         return pending.firstDueMs
     }
 
     // MARK: Storing
 
-    public var hasUnsaved: Bool { !unsaved.isEmpty }
+    public var hasUnsaved: Bool { !unsaved.isEmpty || missedSinceMs != nil }
 
     /// The host passes each of these to `save`, in this order.
     public mutating func takeUnsaved() -> [Unsaved] {
+        // The host has stored all that it took before, and so what finished scans had found by then.
+        for account in webhooks.values where !account.status.missed.isEmpty {
+            let missed = account.recoveries.reduce(into: MissedChanges()) { $0.add($1.missed) }
+            if !account.hasUnsavedFinds, missed != account.status.missed {
+                account.status.missed = missed
+                touch(account)
+            }
+            account.hasUnsavedFinds = false
+        }
         defer { unsaved = [] }
         return unsaved
     }
@@ -387,13 +487,45 @@ public struct DeliveryQueue {
 
     // MARK: Deliveries
 
-    private mutating func add(_ pending: PendingDelivery, to account: HookAccount) {
+    /// Calls `body` with the pool that has a delivery's memory, and with its payer there.
+    private mutating func withPool<Value>(
+        of pending: PendingDelivery, _ account: HookAccount, _ body: (inout Pool, Payer) -> Value
+    ) -> Value {
+        account.isPush
+            ? body(&pushPool, .user(named: account.maker)) : body(&account.due.pool, pending.payer)
+    }
+
+    private mutating func admits(_ pending: PendingDelivery, to account: HookAccount, bytesMax: Int)
+        -> Bool
+    {
+        var capacity = bytesMax
+        if !account.isPush {
+            let left = bytesMax - (webhookBytes - account.due.pool.count)
+            capacity = min(max(left, Self.webhookBytesMin), Self.webhookBytesMax)
+            // Anonymous clients can fill Pusher's hook.
+            if account.due.pool.name == .pusherWebhooks { capacity /= 2 }
+        }
+        return withPool(of: pending, account) { pool, payer in
+            pool.capacity = capacity
+            if pool.hasRoom(pending.bytes, for: payer) { return true }
+            pool.countRefusal(of: pending.bytes, for: payer)
+            return false
+        }
+    }
+
+    private mutating func add(_ pending: PendingDelivery, to account: HookAccount, _ nowMs: Int64) {
         addedCount += 1
         pending.number = addedCount
         account.deliveries[pending.subject] = pending
-        account.waiting.set(pending, dueMs: pending.firstDueMs)
+        account.enqueue(pending)
         count(pending.event.weight, account)
-        count(bytes: pending.bytes, account)
+        withPool(of: pending, account) { $0.hold(pending.bytes, for: $1) }
+        guard !account.isPush else { return }
+        webhookBytes += pending.bytes
+        if pending.isRecovered { account.recoveredCount += 1 }
+        let age = Scheduled()
+        pending.age = age
+        account.ages.set(age, dueMs: max(pending.firstDueMs, nowMs))
     }
 
     private mutating func change(
@@ -417,10 +549,10 @@ public struct DeliveryQueue {
     private mutating func settle(_ pending: PendingDelivery, of account: HookAccount) {
         guard !pending.isSettled else { return }
         pending.isSettled = true
-        account.deliveries[pending.subject] = nil
-        account.waiting.set(pending, dueMs: nil)
+        account.remove(pending)
         count(-pending.event.weight, account)
-        count(bytes: -pending.bytes, account)
+        withPool(of: pending, account) { $0.give(pending.bytes, from: $1) }
+        if !account.isPush { webhookBytes -= pending.bytes }
         touch(account, pending)
         // Nothing counts a settled delivery, so these must not pile up until the next save.
         if !pending.isStored { needlessCount += 1 }
@@ -429,23 +561,9 @@ public struct DeliveryQueue {
         needlessCount = 0
     }
 
-    private mutating func count(bytes: Int, _ account: HookAccount) {
-        if account.isPush {
-            let own = pushBytesOfMaker[account.maker, default: 0] + bytes
-            (pushBytes, pushBytesOfMaker[account.maker]) = (pushBytes + bytes, own > 0 ? own : nil)
-        } else {
-            (webhookBytes, account.bytes) = (webhookBytes + bytes, account.bytes + bytes)
-        }
-    }
-
     private mutating func count(_ weight: Int, _ account: HookAccount) {
         account.status.owed += weight
         owed += weight
-    }
-
-    /// A key's last request must end before it can be dropped, or its next could overtake it.
-    private func oldest(of account: HookAccount) -> PendingDelivery? {
-        account.deliveries.values.lazy.filter { !$0.isSending }.min { $0.number < $1.number }
     }
 
     // MARK: Accounts
@@ -455,19 +573,24 @@ public struct DeliveryQueue {
         let account = HookAccount(number, id: id, hook, lane: enterLane(of: hook, id: id))
         (account.putMs, account.waitMs) = (hook.putMs, hook.waitMs)
         accounts[number] = account
+        if !account.isPush { webhooks[number] = account }
         return account
     }
 
     private mutating func close(_ account: HookAccount) {
         account.isClosed = true
         accounts[account.number] = nil
-        failedWebhooks[account.number] = nil
+        webhooks[account.number] = nil
         leaveLane(account)
     }
 
     private mutating func report(_ error: String, _ account: HookAccount, _ nowMs: Int64) {
         (account.status.lastError, account.status.lastErrorMs) = (error, nowMs)
-        if !account.isPush { failedWebhooks[account.number] = account }
+        touch(account)
+    }
+
+    private mutating func clearError(of account: HookAccount) {
+        (account.status.lastError, account.status.lastErrorMs) = (nil, 0)
         touch(account)
     }
 
@@ -481,12 +604,14 @@ public struct DeliveryQueue {
     /// Gives an account its place in time. One with nothing to remember is closed.
     private mutating func schedule(_ account: HookAccount, _ nowMs: Int64) {
         var dueMs: Int64?
-        if let pending = account.waiting.first {
+        if let firstMs = account.due.isEmpty ? account.waiting.first?.dueMs : account.collectedMs {
             let allowedMs = account.restedMs - (Self.pushBurst - 1) * Self.pushEveryMs
             if !account.isStopped, account.sendingCount < Self.ofHookMax {
-                dueMs = max(pending.dueMs, allowedMs, min(nowMs, account.dueMs))
+                dueMs = max(firstMs, allowedMs, min(nowMs, account.dueMs))
             }
-        } else if account.sendingCount == 0, account.status.lastError == nil {
+        } else if account.sendingCount == 0, account.status.lastError == nil,
+            account.status.missed.isEmpty
+        {
             guard account.restedMs > nowMs else { return close(account) }
             dueMs = account.restedMs
         }

@@ -1,4 +1,5 @@
 public import Keyspace
+public import Pools
 
 /// What has happened to a key since a hook last sent it. It has no value: that is read when the
 /// event is sent.
@@ -57,6 +58,10 @@ public struct HookNote: Sendable {
     public var event: HookEvent
     /// The number of the record's owner.
     public var owner: UInt32
+    /// Whose turn it takes, and whose share it fills.
+    public var payer: Payer
+    /// A scan for the changes since this time finds all of this one.
+    public var sinceMs: Int64
     public var stamp: Stamp
     /// When the record expired, if it has.
     public var expiry: Stamp?
@@ -69,5 +74,7 @@ public struct HookNote: Sendable {
     ) {
         (self.subject, self.event, self.owner) = (subject, event, owner)
         (self.stamp, self.expiry, self.isFound) = (stamp, expiry, isFound)
+        payer = .user(owner)
+        sinceMs = (expiry ?? stamp).milliseconds
     }
 }

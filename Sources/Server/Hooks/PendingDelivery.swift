@@ -1,19 +1,28 @@
-import Identity
 import Keyspace
+import Pools
 
 /// What one hook has yet to deliver of one key.
 public final class PendingDelivery: Scheduled {
     public let subject: Subject
     public internal(set) var event: HookEvent
-    /// It dates from before a crash or a takeover, so the note of the key's end may never come.
+    /// It dates from before a crash or a takeover, or a `Recovery` has found it. So the note of the
+    /// key's end may never come.
     public internal(set) var isRestored = false
     /// Entries of a log from before this time are not delivered.
     public internal(set) var sinceMs: Int64 = 0
     /// When it was first due. Retries are not stored, so a restart tries again at once.
     var firstDueMs: Int64
+    /// Deliveries that were stored without a payer share this one.
+    var payer = Payer.user(.max)
+    /// A webhook's delivery has this place in `HookAccount.ages`.
+    var age: Scheduled?
     /// Orders the deliveries of a hook by age.
     var number: UInt64 = 0
     var failures: UInt8 = 0
+    /// It is in `HookAccount.due`.
+    var isDue = false
+    /// A `Recovery` has added it.
+    var isRecovered = false
     var isSending = false
     /// When the key changed again, while a request was under way.
     var changedMs: Int64?
@@ -26,7 +35,7 @@ public final class PendingDelivery: Scheduled {
     }
 
     /// Its memory, and that of its places in the queue.
-    var bytes: Int { 320 + subject.text.count }
+    var bytes: Int { 384 + subject.text.count }
 
     func encoded(createdMs: Int64) -> [UInt8] {
         var packer = Packer()
@@ -42,6 +51,7 @@ public final class PendingDelivery: Scheduled {
             packer.add(entries.count)
             packer.add(entries.closes)
         }
+        packer.add(payer.number)
         return packer.bytes
     }
 
@@ -63,9 +73,11 @@ public final class PendingDelivery: Scheduled {
             event.entries = HookEvent.Entries(
                 after: read.offset(), end: read.offset(), count: read.number(), closes: read.flag())
         }
+        let payer = read.isAtEnd ? nil : Payer(number: read.number())
         guard read.isValid else { return nil }
         self.init(subject, event, dueMs: dueMs)
         (self.sinceMs, isRestored, isStored) = (sinceMs, true, true)
+        if let payer { self.payer = payer }
     }
 }
 
@@ -78,6 +90,8 @@ public struct HookStatus: Equatable, Sendable {
     var failingSinceMs: Int64 = 0
     /// The `putMs` of the hook when it stopped, so that another PUT starts it again; 0: it runs.
     var stoppedPutMs: Int64 = 0
+    /// Changes that may be neither delivered nor pending.
+    var missed = MissedChanges()
 
     public init() {}
 
@@ -98,6 +112,7 @@ public struct HookStatus: Equatable, Sendable {
             packer.add(number)
         }
         packer.add(Array((lastError ?? "").utf8))
+        if !missed.isEmpty { missed.pack(into: &packer) }
         return packer.bytes
     }
 
@@ -108,49 +123,7 @@ public struct HookStatus: Equatable, Sendable {
         (failingSinceMs, stoppedPutMs) = (read.number(), read.number())
         let error = read.text()
         lastError = error.isEmpty ? nil : String(decoding: error, as: UTF8.self)
+        if !read.isAtEnd { missed = MissedChanges(from: &read) }
         guard read.isValid else { return nil }
     }
-}
-
-/// The deliveries of one hook. A hook with nothing pending and no error has no account.
-final class HookAccount: Scheduled {
-    let number: UInt64
-    let id: [UInt8]
-    let isPush: Bool
-    let maker: Identifier
-    let createdMs: Int64
-    var putMs: Int64 = 0
-    var waitMs: Int64 = 0
-    var lane: Lane
-    var deliveries: [Subject: PendingDelivery] = [:]
-    /// The deliveries that are not under way.
-    var waiting = Schedule<PendingDelivery>()
-    var sendingCount = 0
-    /// The memory of a webhook's deliveries.
-    var bytes = 0
-    var keysMax = DeliveryQueue.keysMax
-    /// When a push hook has its whole burst again.
-    var restedMs: Int64 = 0
-    var status = HookStatus()
-    var isClosed = false
-    var isStored = false
-    var isUnsaved = false
-
-    init(_ number: UInt64, id: [UInt8], _ hook: Hook, lane: Lane) {
-        (self.number, self.id, self.lane) = (number, id, lane)
-        (isPush, maker, createdMs) = (hook.isPush, hook.maker.user, hook.createdMs)
-    }
-
-    var isStopped: Bool { status.stoppedPutMs != 0 }
-}
-
-/// The hooks that share a receiver: all push hooks of one push service, or one webhook.
-final class Lane: Scheduled {
-    let name: [UInt8]
-    let isPush: Bool
-    var accounts = Schedule<HookAccount>()
-    var accountCount = 0
-    var sendingCount = 0
-
-    init(_ name: [UInt8], isPush: Bool) { (self.name, self.isPush) = (name, isPush) }
 }

@@ -324,8 +324,9 @@ def changes_that_wait_for_push_hooks_are_bounded_and_none_is_lost(home):
         same(s.push_hook("mallory", "h", ["default/x*"]), 201)
         same(s.push_hook("alice", "a", ["default/a"], receiver.url + "/push", "0s"), 201)
         writer = s.redis("mallory")
-        # The backlog of pushes has room for 300 of these, so only a scan finds the first key.
-        writer("MSET", "a", 1, "hooked", 1, *[word for n in range(400) for word in (long_key(f"x{n}"), "")])
+        # The backlog of pushes has room for fewer of these, so only a scan finds the last keys.
+        keys = [long_key(f"x{n}") for n in range(300)] + [f"x{n}" for n in range(10)] + ["a", "hooked"]
+        writer("MSET", *[word for key in keys for word in (key, 1)])
         receiver.wait("/push", 1)
         same((len(receiver.wait("/web", 1)), "hooks fall behind" in s.node.log()), (1, False))
         same(s.ask("mallory", "DELETE", "/hooks/h").status, 204)
@@ -355,33 +356,21 @@ def what_push_hooks_have_pending_counts_for_the_quota_and_holds_back_no_webhook(
 
 
 @case
-def a_webhook_that_does_not_fail_may_fill_half_of_the_memory(home):
+def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "8MiB", "--max-value", "64KiB") as s:
         s.webhook("http://127.0.0.1:9/", "default/*", wait="1h")
         writer = s.redis("alice")
 
-        def goes_on(step):
+        def fits(step):
             writer.pipeline(*[("SET", long_key(f"{step}.{n}"), "") for n in range(200)])
-            s.wait_hook("admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or hook["stopped"])
-            return not s.ask("admin", "GET", "/hooks/web").json["stopped"]
-        until_refused(goes_on, 20)
-        # A pending key takes 320 bytes and its topic.
-        pending = s.ask("admin", "GET", "/hooks/web").json["owed"] * 1330
-        between(0.48, pending / s.metrics()["client_memory"]["limit_bytes"], 0.52)
-
-
-@case
-def a_failing_webhook_that_fills_its_share_of_the_memory_stops_and_says_so(home):
-    with start(home, "--client-memory", "8MiB", "--max-value", "64KiB") as s:
-        s.webhook("http://127.0.0.1:9/", "default/*")
-        writer = s.redis("alice")
-        writer("SET", "first", "")
-        s.wait_hook("admin", "web", lambda hook: hook["last_error"])
-        for first in range(0, 2000, 250):
-            writer.pipeline(*[("SET", long_key(n), "") for n in range(first, first + 250)])
-        s.wait_hook("admin", "web", lambda hook: hook["stopped"] and "--client-memory" in hook["last_error"])
-        until(lambda: "hook stopped" in s.node.log(), "the log does not say so")
-        between(MIB * 3 // 2, s.used(), 4 * MIB)
+            s.wait_hook("admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or "hooks fall behind" in s.node.log())
+            return "hooks fall behind" not in s.node.log()
+        until_refused(fits, 20)
+        writer.pipeline(*[("SET", long_key(n), "") for n in range(1000)])
+        # A pending key takes 384 bytes and its topic. The scan adds a few hundred keys.
+        hook = s.ask("admin", "GET", "/hooks/web").json
+        between(0.23, hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"], 0.33)
+        same(hook["stopped"], False)
 
 
 @case

@@ -102,7 +102,7 @@ class Scene(ExitStack):
         """
         for _ in range(40):
             self.node.advance_clock(0.25)
-            self.ask(200, "GET", "/t/count")
+            self.ask(200, "GET", "/t/count?prefix=none")
 
     def events(self, name, count=0):
         return [(post.json["event"], post.json["key"]) for post in self.receiver.wait("/" + name, count, accepted=True)]
@@ -507,19 +507,72 @@ def mistakes_are_refused_and_the_push_key_is_kept(s):
     same((s.ask(200, "GET", "/push-key", token="").json, len(key["key"])), (key, 87))
 
 
-@case(added_by="long")
-def a_hook_that_owes_100000_keys_stops_until_it_is_put_again(s):
-    s.start()
-    s.webhook("w", "t/*", wait="1h")
-    s.put_many("t", [f"k{number}" for number in range(100_500)])
-    same(s.wait_hook("w", lambda hook: hook["stopped"])["owed"], 100_000)
-    assert "hook stopped" in s.node.log() and s.metric("hooks_stopped") == 1
-    time.sleep(15)
+def burst(s, count):
+    """Mallory writes more keys than a webhook has room for, between the entries of her log. Returns what must arrive."""
+    s.start("--client-memory", "4MiB", "--max-value", "64KiB")
+    s.webhook("w", "t/*")
+    s.webhook("dead", "t/*", url="http://127.0.0.1:9/")
+    mallory, keys = s.token("mallory"), [str(number).ljust(1000, "k") for number in range(count)]
+    for start in range(0, count, 50):
+        same(s.node.ask("POST", "/t/store", dict.fromkeys(keys[start:start + 50], 1), mallory).status // 100, 2)
+    for entry in range(5):
+        s.append("/t/append/" + "log".ljust(1010, "g"), entry, token=mallory)
+    s.ask(200, "DELETE", "/t/key/" + keys[-1], token=mallory)
+    until(lambda: "hooks fall behind" in s.node.log(), "the burst fits", s.node)
+    return dict.fromkeys(keys, 1) | {keys[-1]: None}, list(range(5))
+
+
+@case
+def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
+    permits = threading.Semaphore(0)
+    s.receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
+    states, entries = burst(s, 1500)
+    s.webhook("witness", "t/alice")
+    s.put("/t/key/alice", 1, token=s.token("alice"))
+    s.events("witness", 1)
+    permits.release(50)
+    until(lambda: any(post.json["key"] == "alice" for post in s.receiver.at("/w")), "alice waits behind the burst")
+    permits.release(100_000)
+    check_all_arrives(s, "w", states, entries)
+    same((s.paid("w")["stopped"], s.metric("hooks_stopped"), "pool_full" in s.node.log()), (False, 0, False))
+
+
+@case
+def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
+    s.receiver.answers["/w"] = s.receiver.never
+    states, entries = burst(s, 1500)
+    s.wait_checkpoint()
+    s.node.kill()
+    s.receiver.answers["/w"] = lambda post: (204 if post.json["key"] == "alice" else 500, {})
     s.restart()
-    s.wait_hook("w", lambda hook: hook["stopped"] and hook["owed"] == 100_000)
-    same(s.webhook("w", "t/*", status=200)["stopped"], False)
-    s.put("/t/key/new", 1)
-    until(lambda: ("Updated", "new") in s.events("w"), "the hook does not go on")
+    s.append("/t/append/alice", "hers", token=s.token("alice"))
+    same(s.events("w", 1), [("Appended", "alice")])
+    del s.receiver.answers["/w"]
+    s.webhook("w", "t/*", status=200)
+    check_all_arrives(s, "w", states, entries)
+
+
+@case
+def one_command_with_more_changes_than_its_shard_can_keep_arrives_whole(s):
+    s.start("--client-memory", "4MiB", "--max-value", "1MiB", shards=1)
+    s.webhook("w", "default/*")
+    keys = [str(number).ljust(500, "k") for number in range(1200)]
+    with closing(Redis(s.node)) as redis:
+        redis("AUTH", ADMIN)
+        redis("MSET", *[word for key in keys for word in (key, "x")])
+    until(lambda: {key for _, key in s.events("w")} == set(keys), "a change is lost", s.node, pause=0.2)
+    assert "hooks fall behind" in s.node.log()
+
+
+@case(added_by="long")
+def a_burst_of_120000_keys_arrives_whole(s):
+    s.start("--client-memory", "106MiB")
+    s.webhook("w", "t/*")
+    keys = [f"k{number}" for number in range(120_000)]
+    s.put_many("t", keys)
+    until(lambda: len(s.receiver.posts) >= len(keys), "the hook does not go on", s.node, seconds=600, pause=0.5)
+    check_all_arrives(s, "w", dict.fromkeys(keys, 1), [])
+    same(len(s.receiver.posts) < 2 * len(keys), True)
 
 
 def sender(s, nodes):

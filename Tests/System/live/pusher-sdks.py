@@ -336,15 +336,14 @@ def clients_cannot_fill_the_node_with_webhooks(app):
     # A hundred fit into 1 MiB.
     dropped = metric("hook_drops_total")
     same((dropped, 40 <= dropped < 60), (dropped, True))
-    # An eighth of the memory is 4,096 keys.
-    for turn in range(43):
+    # An eighth of the memory is about 5,000 keys.
+    for turn in range(60):
         with closing(Socket(node, path=f"/app/{KEY}?protocol=7")) as socket:
             socket.send(b"".join(frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": f"{turn}.{n}"}}).encode())
                                  for n in range(100)))
             same([socket.receive()["event"] for _ in range(101)][1:], ["pusher_internal:subscription_succeeded"] * 100)
-        until(lambda: metric("hooks_owed") + metric("hook_drops_total") >= 150 + 100 * turn, "the hook does not keep up")
-    until(lambda: metric("hook_drops_total") >= dropped + 200, "no channel_occupied is dropped")
-    same((metric("hooks_owed") < 4096 + 110, metric("hooks_stopped")), (True, 0))
+    until(lambda: "hooks fall behind" in node.log(), "the hook takes every channel_occupied")
+    same((metric("hooks_owed") < 5700, metric("hooks_stopped"), metric("hook_drops_total")), (True, 0, dropped))
 
 
 @case(shared=lambda home: alone(home, "--rate", "1/s,5"))

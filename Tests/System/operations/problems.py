@@ -274,6 +274,25 @@ def few_connections_are_a_problem_only_when_a_client_within_its_share_is_refused
 
 
 @case
+def a_webhook_that_fails_for_one_key_is_a_problem_while_it_delivers_others(home):
+    with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
+        token = log_in(node)
+        receiver.answers["/w"] = lambda post: (500, {"Retry-After": "3600"}) if post.json["key"] == "bad" else (204, {})
+
+        def state():
+            hook = node.ask("GET", "/hooks/w", token=token).json
+            return hook["owed"], hook["last_error"]
+        http.expect(201, "PUT", "/hooks/w", {"topics": ["t/*"], "url": receiver.url + "/w"}, token)
+        http.expect(201, "POST", "/t/append/bad", {"value": 1}, token)
+        until(lambda: state()[1], "the hook does not fail")
+        http.expect(201, "PUT", "/t/key/good", {"value": 1}, token)
+        receiver.wait("/w", 2)
+        until(lambda: state()[0] == 1, "the other key is not delivered")
+        same(state()[1], "The receiver answered 500")
+        hurry(lambda: "webhook_stalled" in logged(node), "the webhook is no problem", node)
+
+
+@case
 def a_webhook_that_fails_is_a_problem_until_it_delivers(home):
     with Receiver() as receiver, start(home).wait_ready() as node, closing(Connection(node)) as http:
         token, hook = log_in(node), {"topics": ["t/*"], "url": receiver.url + "/orders"}

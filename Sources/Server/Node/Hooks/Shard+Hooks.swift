@@ -130,7 +130,8 @@ extension Shard {
         case .off, .indexing, .restoring: break
         case .scanning: isBusy = dealChanges()
         case .sending:
-            runScan(service.scanForDropped())
+            runScan(service.scanForPushes())
+            recoverMissed()
             isBusy = dealChanges()
             if isPeriodOver { beginHookPeriod() }
             if inSlice({ service.save(&$0.store) }) { isBusy = true }
@@ -176,6 +177,15 @@ extension Shard {
     private mutating func runScan(_ scan: HookScan?) {
         guard let scan else { return }
         runOnAllShards(scan) { shard, _ in shard.hooks.service.endScan(scan) }
+    }
+
+    private mutating func recoverMissed() {
+        guard let step = hooks.service.beginRecoveryStep(&store) else { return }
+        runLater(on: step.shard) { shard in
+            var step = step
+            _ = shard.inSlice { step.advance(&$0.store) }
+            shard.run(on: 0) { [step] in $0.hooks.service.finish(step, &$0.store) }
+        }
     }
 
     private mutating func beginHookPeriod() {

@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 public import Keyspace
+import Pools
 
 /// A change of a key that may have a hook. The value is not kept.
 public struct HookedChange {
@@ -10,6 +11,8 @@ public struct HookedChange {
         public var end: LogOffset
         public var count: Int
         public var closes: Bool
+        /// When the first of them was written.
+        var firstMs = Int64.max
     }
 
     public let kind: Change.Kind
@@ -33,6 +36,12 @@ public struct HookedChange {
         expiry = change.record.expiry
         self.position = position
     }
+
+    /// A record does not say whether its owner is a backend, so every owner has a user's share.
+    var payer: Payer { .user(owner.rawValue) }
+
+    /// A scan for the changes since this time finds all of this one.
+    public var sinceMs: Int64 { min((expiry ?? stamp).milliseconds, entries?.firstMs ?? .max) }
 }
 
 /// The store's outlet for hooks. It is in use only on a node that sends them.
@@ -43,20 +52,29 @@ public struct HookedChanges {
     public internal(set) var filter: HookFilter?
     public private(set) var changes: ArraySlice<HookedChange> = []
     /// The memory of the changes. The node counts it as client memory.
-    public private(set) var bytes = 0
-    public var hasOverflowed = false
+    public var bytes: Int { pool.count }
+    var pool = Pool(.hookQueue, capacity: 0)
+    /// The owners whose changes had no room, and since when. A scan must find those.
+    public var missed: [RecordOwner: Int64] = [:]
     /// The node has been told that there are changes, and has not taken them all.
     public var isAnnounced = false
 
-    /// A long transaction holds changes back. Beyond `bytesMax`, a scan has to find them again.
+    /// Changes pile up in a burst, and behind a long transaction.
     mutating func append(_ change: HookedChange, bytesMax: Int) {
-        if bytes > bytesMax, !change.isFound { (changes, bytes, hasOverflowed) = ([], 0, true) }
+        let bytes = Self.changeBytes + change.key.count
+        pool.capacity = bytesMax
+        if change.isFound || change.table == ReservedTable.hooks {
+            pool.hold(bytes, for: change.payer)
+        } else if !pool.take(bytes, for: change.payer) {
+            missed[change.owner] = min(change.sinceMs, missed[change.owner] ?? .max)
+            return
+        }
         changes.append(change)
-        bytes += Self.changeBytes + change.key.count
     }
 
     public mutating func removeFirst() {
-        bytes -= Self.changeBytes + changes.removeFirst().key.count
+        let change = changes.removeFirst()
+        pool.give(Self.changeBytes + change.key.count, from: change.payer)
         if changes.isEmpty { changes = [] }
     }
 }
@@ -87,13 +105,14 @@ extension Store {
             }
             if noted.entries == nil { return }
         }
-        append(noted)
+        noteHooked(noted)
     }
 
-    /// Goes on with a scan of this shard's records and tombstones, and notes those that `isOwed`.
+    /// Goes on with a scan of this shard's records and tombstones, and collects those that `isOwed`.
     /// That is asked first without the record's group. False: the scan is at its end.
     public mutating func findHooked(
-        _ cursor: inout UInt64, isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
+        _ cursor: inout UInt64, into changes: inout [HookedChange],
+        isOwed: (_ stamp: Stamp, _ expiry: Stamp?, _ group: Int?) -> Bool
     ) -> Bool {
         var found: [Record] = []
         let isMore = keyspace.walk(&cursor) { record in
@@ -117,7 +136,7 @@ extension Store {
                 }
                 if noted.entries == nil { continue }
             }
-            append(noted)
+            changes.append(noted)
         }
         return isMore
     }
@@ -128,7 +147,7 @@ extension Store {
         if let dueMs = keyspace.nextTendMs {
             floor = min(floor, Stamp(milliseconds: dueMs - 1, counter: 0, origin: 0))
         }
-        if hooked.hasOverflowed { return Stamp(rawValue: 0) }
+        if !hooked.missed.isEmpty { return Stamp(rawValue: 0) }
         return hooked.changes.reduce(floor) {
             min($0, Stamp(rawValue: max(1, ($1.expiry ?? $1.stamp).rawValue) - 1))
         }
@@ -163,14 +182,18 @@ extension Store {
                 break
             }
             found.count += 1
+            found.firstMs = entry.offset.stamp.milliseconds
         }
-        if cursor.state == .missing, isNew(log.end) { found.count += 1 }
+        if cursor.state == .missing, isNew(log.end) {
+            found.count += 1
+            found.firstMs = after.stamp.milliseconds
+        }
         if found.count == 0 { found.after = log.end }
         return found.count > 0 || found.closes ? found : nil
     }
 
-    private mutating func append(_ change: HookedChange) {
-        let bytesMax = replyMemory.client.backlogBytesMax
+    public mutating func noteHooked(_ change: HookedChange) {
+        let bytesMax = replyMemory.client.bytesMax / 2 / max(2, shardCount)
         hooked.append(change, bytesMax: bytesMax)
         guard !hooked.isAnnounced else { return }
         hooked.isAnnounced = true

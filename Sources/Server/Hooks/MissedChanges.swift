@@ -1,0 +1,73 @@
+public import Pools
+
+/// Changes for which a queue had no room. Their records still have them, so a scan can find them.
+public struct MissedChanges: Equatable, Sendable {
+    /// With more payers than this, the scan looks for the changes of all.
+    private static let payersMax = 1024
+
+    public private(set) var sinceMs = Int64.max
+    /// nil: all.
+    private var payers: Set<Payer>? = []
+
+    public init() {}
+
+    /// `payer` is nil for the changes of all.
+    public init(of payer: Payer?, sinceMs: Int64) {
+        payers = payer.map { [$0] }
+        self.sinceMs = sinceMs
+    }
+
+    init(from read: inout Unpacker) {
+        sinceMs = read.number()
+        let stored = (0..<read.count()).map { _ in Payer(number: read.number()) }
+        payers = stored.isEmpty ? nil : Set(stored)
+    }
+
+    func pack(into packer: inout Packer) {
+        packer.add(sinceMs)
+        packer.add(payers?.count ?? 0)
+        for payer in payers ?? [] { packer.add(payer.number) }
+    }
+
+    public var isEmpty: Bool { sinceMs == .max }
+
+    /// Whether changes of the note's payer are missing. A shard counts all of Pusher's records as
+    /// their one owner's.
+    public func includes(_ note: HookNote) -> Bool {
+        includes(note.payer) || includes(.user(note.owner))
+    }
+
+    func includes(_ payer: Payer) -> Bool { payers?.contains(payer) ?? true }
+
+    public mutating func add(_ other: MissedChanges) {
+        sinceMs = min(sinceMs, other.sinceMs)
+        payers?.formUnion(other.payers ?? [])
+        if other.payers == nil || payers?.count ?? 0 > Self.payersMax { payers = nil }
+    }
+}
+
+/// What one webhook has missed, and how far the scan for it has come.
+public final class Recovery {
+    /// The scan begins when the burst has paused, or else after `delayMsMax`. What is missed during
+    /// a scan needs another, and may be sent twice.
+    private static let pauseMs: Int64 = 500
+    private static let delayMsMax: Int64 = 5000
+
+    public let hook: UInt64
+    public private(set) var missed = MissedChanges()
+    public var shard = 0
+    public var cursor: UInt64 = 0
+    let openedMs: Int64
+    /// When the scan takes its next step.
+    var dueMs: Int64
+    var hasBegun = false
+    /// Deliveries of logs that wait for the scan's end, because it may find earlier entries.
+    var logs: [PendingDelivery] = []
+
+    init(of hook: UInt64, atMs nowMs: Int64) { (self.hook, openedMs, dueMs) = (hook, nowMs, nowMs) }
+
+    func add(_ more: MissedChanges, atMs nowMs: Int64) {
+        missed.add(more)
+        dueMs = min(nowMs + Self.pauseMs, openedMs + Self.delayMsMax)
+    }
+}
