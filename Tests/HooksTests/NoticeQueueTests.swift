@@ -1,3 +1,4 @@
+import Pools
 import Testing
 
 @testable import Hooks
@@ -5,7 +6,7 @@ import Testing
 @Suite struct NoticeQueueTests {
     @Test func `a notice that always fails is given up after four minutes`() {
         var queue = NoticeQueue()
-        _ = queue.add([1], isOfStranger: false, atMs: 0)
+        _ = queue.add([1], for: .user(1), merges: false)
         var timesS: [Int64] = []
         while let dueMs = queue.nextDueMs, let attempt = queue.next(atMs: dueMs) {
             timesS.append(dueMs / 1000)
@@ -16,17 +17,16 @@ import Testing
         #expect(queue.metrics.owed == 0)
     }
 
-    @Test func `strangers' notices merge, and leave room for the others`() {
+    @Test func `equal notices merge, and a flood leaves room and a turn for the others`() {
         var queue = NoticeQueue()
-        func add(_ byte: UInt8, isOfStranger: Bool) -> Bool {
-            let message = [UInt8](repeating: byte, count: NoticeQueue.bytesMax / 3)
-            return queue.add(message, isOfStranger: isOfStranger, atMs: 0)
+        func add(_ byte: UInt8, for payer: Payer) -> Bool {
+            let message = [UInt8](repeating: byte, count: NoticeQueue.bytesMax / 5)
+            return queue.add(message, for: payer, merges: true)
         }
-        let added = [
-            add(1, isOfStranger: true), add(1, isOfStranger: true), add(2, isOfStranger: true),
-            add(3, isOfStranger: false), add(4, isOfStranger: false),
-        ]
-        #expect(added == [true, false, false, true, false])
-        #expect(queue.metrics.drops == 2)
+        let added = [1, 1, 2, 3].map { add($0, for: .address(1)) } + [add(4, for: .address(2))]
+        #expect(added == [true, false, true, false, true])
+        #expect(queue.metrics.drops == 1)
+        let sent = (0..<3).map { _ in queue.next(atMs: 0)?.message.first }
+        #expect(sent == [1, 4, 2])
     }
 }

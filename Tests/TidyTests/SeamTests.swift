@@ -55,7 +55,7 @@ private let allowedFolders: [String: [String]] = [
 
     // A buffer for text that lives no longer than one request.
     "http.scratch": ["Accounts", "Pusher", "WebSocket"], "http.aheadHashes": ["RESP"],
-    "http.socketSerial": ["WebSocket"],
+    "http.socketSerial": ["WebSocket"], "http.rosters": ["Pusher"],
 
     "resp.continues": ["Transactions"], "resp.stalled": ["Mail"], "resp.called": ["Member"],
     "resp.channels": ["Transport"],

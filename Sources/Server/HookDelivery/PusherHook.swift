@@ -2,7 +2,7 @@ import Hooks
 import Identity
 import Keyspace
 import Machine
-import Pools
+public import Pools
 public import Pusher
 import Replication
 public import Storage
@@ -63,11 +63,11 @@ extension Payer {
 
 extension HookExchange {
     /// Sends one of Pusher's webhooks from this node. Any shard may call it.
-    public func post(_ event: WebhookEvent) {
+    public func post(_ event: WebhookEvent, for payer: Payer) {
         guard pusherURL != nil else { return }
-        let (message, nowMs) = (Webhook.text(of: event), Int64(Clock.monotonicMs()))
-        let isOfStranger = if case .cacheMiss = event { true } else { false }
-        if notices.withLock({ $0.add(message, isOfStranger: isOfStranger, atMs: nowMs) }) {
+        let message = Webhook.text(of: event)
+        let merges = if case .cacheMiss = event { true } else { false }
+        if notices.withLock({ $0.add(message, for: payer, merges: merges) }) {
             wakeSender()
         }
     }

@@ -1,27 +1,30 @@
+public import Pools
+
 /// Webhooks about events that no record keeps. They wait in memory only, and clients can cause
-/// them, so the queue is small and drops what does not fit.
+/// them, so the queue is small and refuses what does not fit. The clients take turns.
 public struct NoticeQueue {
     private final class Notice: Scheduled {
         let message: [UInt8]
+        let payer: Payer
         var failures = 0
 
-        init(_ message: [UInt8]) { self.message = message }
+        init(_ message: [UInt8], _ payer: Payer) { (self.message, self.payer) = (message, payer) }
 
         var bytes: Int { message.count + 128 }
     }
 
-    /// A hundred of the longest client events, or about 4,000 short ones.
-    static let bytesMax = 1 << 20
+    /// One payer gets half: a hundred of the longest client events, or about 4,000 short ones.
+    static let bytesMax = 2 << 20
     /// The pauses between this many attempts add up to four minutes.
     static let attemptsMax = 9
     /// Tells the number of a notice's request from that of a hook's.
     private static let firstNumber: UInt64 = 1 << 63
 
-    private var waiting = Schedule<Notice>()
+    private var due = FairQueue<Notice>(.pusherWebhooks, capacity: bytesMax)
+    private var retries = Schedule<Notice>()
     private var sending: [UInt64: Notice] = [:]
     private var merged: Set<[UInt8]> = []
     private var nextNumber = firstNumber
-    private var bytes = 0
 
     public private(set) var metrics = HookMetrics()
 
@@ -30,28 +33,29 @@ public struct NoticeQueue {
     public static func isNotice(_ number: UInt64) -> Bool { number >= firstNumber }
 
     public var nextDueMs: Int64? {
-        sending.count < DeliveryQueue.ofHookMax ? waiting.first?.dueMs : nil
+        guard sending.count < DeliveryQueue.ofHookMax else { return nil }
+        return due.isEmpty ? retries.first?.dueMs : 0
     }
 
-    /// A stranger's notice merges with an equal one that is pending, and leaves half of the queue
-    /// to the others. False: it adds nothing to send.
-    public mutating func add(_ message: [UInt8], isOfStranger: Bool, atMs nowMs: Int64) -> Bool {
-        if isOfStranger, merged.contains(message) { return false }
-        let notice = Notice(message)
-        guard bytes + notice.bytes <= (isOfStranger ? Self.bytesMax / 2 : Self.bytesMax) else {
+    /// `merges`: an equal notice that is pending stands for this one. False: it adds nothing to send.
+    public mutating func add(_ message: [UInt8], for payer: Payer, merges: Bool) -> Bool {
+        if merges, merged.contains(message) { return false }
+        let notice = Notice(message, payer)
+        guard due.add(notice, amount: notice.bytes, for: payer) else {
             metrics.drops += 1
             return false
         }
-        if isOfStranger { merged.insert(message) }
-        bytes += notice.bytes
+        if merges { merged.insert(message) }
         metrics.owed += 1
-        waiting.set(notice, dueMs: nowMs)
         return true
     }
 
     public mutating func next(atMs nowMs: Int64) -> (number: UInt64, message: [UInt8])? {
-        guard let dueMs = nextDueMs, dueMs <= nowMs, let notice = waiting.first else { return nil }
-        waiting.set(notice, dueMs: nil)
+        while let notice = retries.first, notice.dueMs <= nowMs {
+            retries.set(notice, dueMs: nil)
+            due.add(paid: notice, for: notice.payer)
+        }
+        guard sending.count < DeliveryQueue.ofHookMax, let notice = due.next() else { return nil }
         nextNumber += 1
         sending[nextNumber] = notice
         return (nextNumber, notice.message)
@@ -65,12 +69,12 @@ public struct NoticeQueue {
             metrics.failures += 1
             notice.failures += 1
             if notice.failures < Self.attemptsMax {
-                return waiting.set(notice, dueMs: nowMs + 500 << Int64(notice.failures))
+                return retries.set(notice, dueMs: nowMs + 500 << Int64(notice.failures))
             }
             metrics.drops += 1
         }
         merged.remove(notice.message)
-        bytes -= notice.bytes
+        due.pool.give(notice.bytes, from: notice.payer)
         metrics.owed -= 1
     }
 }

@@ -56,8 +56,9 @@ extension PusherClient {
             guard me.info.bytes.count <= PusherLimits.memberBytes else {
                 return Self.refuse(name, "user_info must be at most 1 KiB", 413)
             }
-            subscription.roster = Roster(me: me)
+            subscription.roster = RosterView(of: channel, in: rosters, me: me)
         }
+        if channel.kind != .open { noteSignature(of: subscription.roster?.me.id) }
         subscriptions.append(subscription)
         return [.listen(.messages(.events(channel)))]
     }
@@ -93,6 +94,7 @@ extension PusherClient {
             return Self.error("user_data needs an id of 1 to 128 bytes", code: 4009)
         }
         guard let user else {
+            noteSignature(of: member.id)
             user = User(member: member, pendingData: text)
             return [.listen(.messages(.user(member.id)))]
         }

@@ -1,3 +1,5 @@
+public import Pools
+
 /// The state of one connection. Each input returns what the node must do, in order.
 ///
 /// A subscription listens to the channel's messages first. On a presence channel it then lists the
@@ -32,7 +34,7 @@ public struct PusherClient {
 
         let channel: ChannelName
         var stage = Stage.listening
-        var roster: Roster?
+        var roster: RosterView?
 
         var hasSucceeded: Bool { stage == .readingCache || stage == .joined }
     }
@@ -45,6 +47,10 @@ public struct PusherClient {
 
     public let socket: SocketID
     let app: PusherApp
+    let rosters: Rosters
+    /// The client's address, until it shows a signature.
+    public private(set) var payer: Payer
+    private var paysByUserID = false
     var subscriptions: [Subscription] = [] {
         didSet { isSettled = subscriptions.allSatisfy { $0.stage == .joined } }
     }
@@ -54,7 +60,10 @@ public struct PusherClient {
     /// Whether the client gets the same frame of each event as all others, unless it is left out.
     public private(set) var isSettled = true
 
-    public init(_ app: PusherApp, socket: SocketID) { (self.app, self.socket) = (app, socket) }
+    public init(_ app: PusherApp, socket: SocketID, network: UInt64, rosters: Rosters) {
+        (self.app, self.socket, self.rosters) = (app, socket, rosters)
+        payer = .address(network)
+    }
 
     public var greeting: Action { .send(PusherFrame.established(socket)) }
 
@@ -163,7 +172,7 @@ public struct PusherClient {
                 return wasKnown && isTold ? [.send(PusherFrame.removed(id, from: channel))] : []
             }
             let info = Self.value(of: text)?["user_info"] ?? .null
-            let isNew = subscriptions[at].roster?.add(id, isTold ? .null : info) == true
+            let isNew = subscriptions[at].roster?.add(id, info) == true
             return isNew && isTold ? [.send(PusherFrame.added(id, info, to: channel))] : []
         default: return []
         }
@@ -175,6 +184,18 @@ public struct PusherClient {
     }
 
     // MARK: Steps
+
+    /// The first user that the backend names pays from then on. The signature of a private channel
+    /// names nobody, so all such clients of an address are one user. More channels or sockets
+    /// therefore give no further share.
+    mutating func noteSignature(of userID: [UInt8]?) {
+        if let userID, !paysByUserID {
+            payer = .user(named: userID)
+            paysByUserID = true
+        } else if payer.isAddress {
+            payer = .user(named: payer)
+        }
+    }
 
     func place(of channel: ChannelName) -> Int? {
         subscriptions.firstIndex { $0.channel == channel }

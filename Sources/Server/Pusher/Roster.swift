@@ -18,69 +18,65 @@ struct Member: Equatable {
     var value: JSONText { JSONText(["user_id": JSONText(string: id), "user_info": info]) }
 }
 
-/// The members of a presence channel as one client knows them. Records may be written twice, be
-/// conflated or be listed again, but the client hears of each arrival and departure once.
-struct Roster {
-    /// The memory of an entry besides its bytes.
-    private static let entryBytes = 128
+/// The rosters of one shard's presence channels.
+public final class Rosters {
+    var all: [ChannelName: Roster] = [:]
 
-    let me: Member
-    /// The other members. Their `user_info` is kept only until the client has got the list.
-    private var others: [[UInt8]: JSONText] = [:]
-    /// While the members are listed again: those that have not appeared yet.
-    private var unconfirmed: Set<[UInt8]> = []
-    private var hasMe = false
-    private(set) var byteCount: Int
+    public init() {}
+}
 
-    init(me: Member) {
-        self.me = me
-        byteCount = Self.bytes(me.id, me.info)
+/// The members of a presence channel, once for all of a shard's clients. Each member has a seat, a
+/// small number, for as long as any `RosterView` has the member.
+final class Roster {
+    struct Seat {
+        var id: [UInt8] = []
+        var viewCount = 0
     }
 
-    /// A second tab of a member always finds room.
-    var hasRoom: Bool { hasMe || others.count < PusherLimits.members }
+    /// The memory of a roster, and of a seat or a `user_info` besides its bytes.
+    private static let ownBytes = 256
+    private static let entryBytes = 112
 
-    /// True: the member is new.
-    mutating func add(_ id: [UInt8], _ info: JSONText) -> Bool {
-        guard id != me.id else {
-            hasMe = true
-            return false
+    private(set) var seats: [Seat] = []
+    private(set) var seatOfID: [[UInt8]: Int] = [:]
+    private var freeSeats: [Int] = []
+    private(set) var seatBytes = ownBytes
+    /// The `user_info` of each seat. It is kept only while a client waits for its list.
+    private(set) var infos: [Int: JSONText] = [:]
+    private(set) var infoBytes = 0
+    var viewCount = 0
+    /// How many of the views wait for their list.
+    var joiningCount = 0 {
+        didSet { if joiningCount == 0 { (infos, infoBytes) = ([:], 0) } }
+    }
+
+    /// One more view has the member. Returns the seat.
+    func retain(_ id: [UInt8]) -> Int {
+        if let seat = seatOfID[id] {
+            seats[seat].viewCount += 1
+            return seat
         }
-        let isNew = !remove(id)
-        others[id] = info
-        byteCount += Self.bytes(id, info)
-        return isNew
+        let seat = freeSeats.popLast() ?? seats.count
+        if seat == seats.count { seats.append(Seat()) }
+        seats[seat] = Seat(id: id, viewCount: 1)
+        seatOfID[id] = seat
+        seatBytes += Self.entryBytes + id.count
+        return seat
     }
 
-    /// True: the client knew the member. The client itself stays: its record comes back.
-    mutating func remove(_ id: [UInt8]) -> Bool {
-        unconfirmed.remove(id)
-        guard let info = others.removeValue(forKey: id) else { return false }
-        byteCount -= Self.bytes(id, info)
-        return true
+    func release(_ seat: Int) {
+        seats[seat].viewCount -= 1
+        guard seats[seat].viewCount == 0 else { return }
+        setInfo(nil, of: seat)
+        seatBytes -= Self.entryBytes + seats[seat].id.count
+        seatOfID[seats[seat].id] = nil
+        seats[seat] = Seat()
+        freeSeats.append(seat)
     }
 
-    mutating func beginListing() { unconfirmed = Set(others.keys) }
-
-    /// Removes and returns the members that the listing did not have.
-    mutating func endListing() -> [[UInt8]] {
-        unconfirmed.sorted { $0.lexicographicallyPrecedes($1) }.filter { remove($0) }
-    }
-
-    /// The data of `subscription_succeeded`.
-    mutating func takeList() -> JSONText {
-        let all = (others.map { (name: $0.key, value: $0.value) } + [(me.id, me.info)])
-            .sorted { $0.name.lexicographicallyPrecedes($1.name) }
-        others = others.mapValues { _ in .null }
-        byteCount = others.reduce(Self.bytes(me.id, me.info)) { $0 + Self.bytes($1.key, $1.value) }
-        let presence = JSONText([
-            "ids": JSONText(array: all.map { JSONText(string: $0.name) }),
-            "hash": JSONText(fields: all), "count": JSONText(all.count),
-        ])
-        return JSONText(["presence": presence])
-    }
-
-    private static func bytes(_ id: [UInt8], _ info: JSONText) -> Int {
-        entryBytes + id.count + info.bytes.count
+    func setInfo(_ info: JSONText?, of seat: Int) {
+        if let old = infos[seat] { infoBytes -= Self.entryBytes + old.bytes.count }
+        if let info { infoBytes += Self.entryBytes + info.bytes.count }
+        infos[seat] = info
     }
 }

@@ -26,7 +26,7 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     }
     while !run.client.subscriptions.isEmpty { run.carryOut(run.client.leave(0)) }
     demand(run.topics.isEmpty && run.holds.isEmpty, "a topic or a hold is left")
-    demand(run.client.byteCount == 0, "memory is left")
+    demand(run.client.byteCount == 0 && run.client.rosters.all.isEmpty, "memory is left")
     return 0
 }
 
@@ -42,7 +42,7 @@ let app: PusherApp = {
 let auth = Array("key:".utf8) + app.signature(of: Array(#"0.1:presence-a:{"user_id":"a"}"#.utf8))
 
 struct Run {
-    var client = PusherClient(app, socket: SocketID(rawValue: 1))
+    var client = PusherClient(app, socket: SocketID(rawValue: 1), network: 1, rosters: Rosters())
     var topics: [PusherClient.Topic] = []
     var holds: [ChannelKey] = []
     var nowMs: UInt64 = 0

@@ -9,15 +9,19 @@ import random
 import re
 import resource
 import select
+import ssl
 import subprocess
 import sys
+import threading
 import time
 from contextlib import ExitStack, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import SEED, Failure, until
+from harness import MEASURING, SEED, TIMEOUT_S, Failure, until
 from harness.channels import APP, KEY, PATH, SUCCEEDED, Client, call, message, signin, subscription, trigger
+from harness.http1 import Origin
+from harness.limits import limited
 from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import ADMIN, PATIENCE_S, Member
 from harness.node import Node
@@ -37,10 +41,14 @@ class Scene(ExitStack):
         super().__init__()
         self.home = home
 
-    def start(self, *flags, env=ENVIRONMENT, name="data"):
-        self.node = self.enter_context(Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2)).wait_ready()
+    def start(self, *flags, env=ENVIRONMENT, name="data", **more):
+        self.node = self.enter_context(Node(binary(), f"{self.home}/{name}", *flags, env=env, shards=2, **more)).wait_ready()
         self.admin = self.node.ask("POST", "/auth/admin", {"secret": ADMIN}).json["token"]
         return self.node
+
+    def metric(self, name):
+        text = self.node.ask("GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body.decode()
+        return sum(map(int, re.findall(rf"^needletail_{name}\b\S* (\d+)", text, re.M)))
 
     def cluster(self, count, replicas):
         return self.enter_context(Spread(binary(), self.home, count, "--pusher-client-events", "--ttl", "4000",
@@ -253,11 +261,7 @@ def a_connection_has_100_channels_and_a_channel_100_members(scene):
 @case
 def subscriptions_count_as_client_memory_and_write_nothing(scene):
     node = scene.start("--client-memory", "4MiB", "--max-value", "64KiB")
-
-    def metric(name):
-        text = node.ask("GET", "/metrics", token=scene.admin, headers=["Accept: text/plain"]).body.decode()
-        return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)", text, re.M)))
-    first, greedy, written = Client(node).join("news"), [], metric("log_written_bytes_total")
+    first, greedy, written = Client(node).join("news"), [], scene.metric("log_written_bytes_total")
     while len(greedy) < 200:
         greedy.append(client := Client(node))
         client.send(b"".join(message("pusher:subscribe", {"channel": f"{len(greedy)}-{n:0150}"}) for n in range(100)))
@@ -265,7 +269,7 @@ def subscriptions_count_as_client_memory_and_write_nothing(scene):
             break
     else:
         raise Failure("4 MiB hold 20,000 subscriptions")
-    same(metric("log_written_bytes_total"), written)
+    same(scene.metric("log_written_bytes_total"), written)
     trigger(node, "news")
     same(first.next()[0], "news")
     for client in [first, *greedy]:
@@ -284,6 +288,97 @@ def a_slow_client_is_told_to_reconnect_and_misses_nothing_before(scene):
     heard = [event[0] for event in iter(slow.next, 4100)]
     same(heard, [str(number) for number in range(len(heard))])
     same(0 < len(heard) < count, True)
+
+
+@case(measures="too")
+def signed_members_in_rooms_of_100_join_and_stay(scene):
+    """Measured: 8,000 over TLS, with the production guide's settings for 512 MiB. The control group needs root."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    if MEASURING:
+        subprocess.run([binary(), "cert"], cwd=scene.home, check=True, capture_output=True)
+        count, tls = 8000, ssl.create_default_context(cafile=f"{scene.home}/tls/ca.pem")
+        node = scene.start(
+            "--max-memory", "300MiB", "--client-memory", "106MiB", "--quota-bytes", "16MiB", "--rate", "100/s,200",
+            "--table-read", "granted", "--table-write", "granted",
+            "--tls-cert", f"{scene.home}/tls/cert.pem", "--tls-key", f"{scene.home}/tls/key.pem",
+            launcher=scene.enter_context(limited("members", 2))[0] if os.geteuid() == 0 else ())
+    else:
+        count, tls, node = 200, None, scene.start("--client-memory", "2MiB", "--max-value", "64KiB")
+    members = []
+
+    def beat(number):
+        """These clients answer no ping, so they must show that they live."""
+        if number % 200 == 0:
+            for one in members:
+                one.say("pusher:pong")
+    for number in range(count):
+        origin = Origin(node, f"127.1.{number // 250}.{number % 250 + 1}", tls)
+        members.append(Client(origin).join(f"presence-{number // 100}", f"user{number}", {"name": f"User {number}"}))
+        beat(number)
+    for number, member in enumerate(members):
+        room, first = member.members[f"presence-{number // 100}"], number - number % 100
+        while len(room) < 100:
+            same(member.next()[0], ADDED)
+        same(room, {f"user{n}": {"name": f"User {n}"} for n in range(first, first + 100)})
+        room.clear()
+        beat(number)
+    same((scene.metric("streams_open"), node.ask("GET", "/admin/problems", token=scene.admin).json["problems"]), (count, []))
+
+
+@case
+def a_signed_user_has_one_share_on_all_sockets_and_leaves_that_of_the_address(scene):
+    node = scene.start("--client-memory", "2MiB", "--max-value", "64KiB")
+    kept = []
+
+    def fill(connect):
+        """How many sockets get 50 channels."""
+        for count in range(100):
+            kept.append(client := connect(count))
+            client.send(b"".join(message("pusher:subscribe", {"channel": f"{n:0150}"}) for n in range(50)))
+            if any(client.next() == 4100 for _ in range(50)):
+                return count
+        raise Failure("the share has no end")
+    # A socket takes about 50 KB, and one user gets a quarter of the memory.
+    count = fill(lambda number: Client(Origin(node, f"127.1.0.{number + 1}")).join(f"presence-{number}", "mallory"))
+    same((count, 5 <= count <= 14), (count, True))
+    fill(lambda _: Client(node))
+    same(fill(lambda _: Client(node).join("private-a")) > 0, True)
+
+
+@case
+def a_flood_of_public_channels_does_not_delay_the_webhook_of_a_member(scene):
+    receiver, permits = scene.enter_context(Receiver()), threading.Semaphore(0)
+    receiver.answers["/w"] = lambda _: (permits.acquire(timeout=TIMEOUT_S), (204, {}))[1]
+    node = scene.start(env=ENVIRONMENT | {"PUSHER_WEBHOOK_URL": receiver.url + "/w"})
+    strangers = [Client(node) for _ in range(4)]
+    for client in strangers:
+        client.send(b"".join(message("pusher:subscribe", {"channel": f"{client.id}-{n}"}) for n in range(100)))
+    until(lambda: scene.metric("hooks_owed") == 400, "the channels are not occupied")
+    member = Client(node).join(ROOM, "alice")
+    until(lambda: scene.metric("hooks_owed") == 402, "the member is not noted")
+    permits.release(50)
+    until(lambda: sum(ROOM.encode() in post.body for post in receiver.at("/w")) >= 2, "the member waits behind the flood")
+    permits.release(1000)
+    until(lambda: len({str(post.json["events"]) for post in receiver.at("/w")}) == 402, "a webhook is lost", pause=0.05)
+    member.close()
+
+
+@case
+def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(scene):
+    node = scene.start()
+    slow = Origin(node, "127.0.0.2", is_slow=True)
+    pings = [(Client, message("pusher:ping"), {"event": "pusher:pong", "data": "{}"}),
+             (Socket, frame(b'{"id":1,"op":"ping"}'), {"id": 1, "status": 200})]
+    for connect, ping, pong in pings:
+        client, sent = connect(slow), 0
+        while select.select([], [client.socket], [], 0.5)[1]:
+            client.send(ping * 100)
+            sent += 100
+            same(sent < 2_000_000, True)
+        used = scene.metric("client_memory_used_bytes")
+        same((used, used < 1200 << 10), (used, True))
+        for _ in range(sent):
+            same(client.receive(), pong)
 
 
 # One world

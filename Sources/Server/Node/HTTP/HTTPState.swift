@@ -1,4 +1,5 @@
 import HTTPAPI
+import Pusher
 import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.
@@ -25,6 +26,8 @@ import Wire
     /// connection slot.
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
+    /// The members of the presence channels that Pusher's sockets have joined.
+    let rosters = Rosters()
     /// Requests that wait for a snapshot, and how many snapshots had ended when they asked.
     var snapshotWaiters: [UInt64] = []
     var snapshotsEnded: UInt64 = 0

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import HookDelivery
 import Keyspace
+import Pools
 import Storage
 
 /// Counts what a stream keeps as client memory, in the share of its user or address.
@@ -40,6 +41,13 @@ extension Shard {
         }
         live.topicMemory[UInt64(number)] = held
         return true
+    }
+
+    /// Charges a stream's topics to its new payer, if that one has room for them.
+    mutating func moveTopicMemory(of number: UInt32) {
+        guard let old = live.topicMemory[UInt64(number)] else { return }
+        let held = memory(for: number)
+        if held.grow(by: old.count) { live.topicMemory[UInt64(number)] = held }
     }
 
     mutating func release(_ topic: Topic, of number: UInt32, isLast: Bool) {

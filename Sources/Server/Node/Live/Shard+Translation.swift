@@ -4,6 +4,7 @@ import Wire
 /// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and
 /// no event as it is. Its keys carry messages, and its prefixes records.
 protocol StreamTranslator: AnyObject {
+
     /// Not nil while the client may get what `translate` returns, unless that is `except` this.
     var sharingID: UInt64? { get }
 
@@ -42,13 +43,15 @@ extension Shard {
         return unsafe transport.line(stream.pointee.connection).webSocket?.pointee.translator
     }
 
-    /// Sends a translator's own message. False: the client has not read the earlier ones.
-    mutating func sendTranslated(_ text: [UInt8], to number: UInt32) -> Bool {
-        guard unsafe canHold(live.subscribers.slots.place(number), 0) else { return false }
+    /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
+    /// not read the earlier ones.
+    mutating func sendTranslated(_ text: [UInt8], to number: UInt32) -> Int? {
+        guard unsafe canHold(live.subscribers.slots.place(number), 0) else { return nil }
+        let before = live.subscribers.frames.bytesInUse
         sendMessage(number, capacity: text.count) { writer in
             unsafe text.withUnsafeBytes { unsafe writer.write($0) }
         }
-        return true
+        return live.subscribers.frames.bytesInUse - before
     }
 
     /// A message is translated once for all clients of the shard.

@@ -1,4 +1,5 @@
 import Buffers
+import Pools
 import Pusher
 import Wire
 
@@ -6,16 +7,20 @@ import Wire
 final class PusherConnection: StreamTranslator {
     /// So much of a client's state is part of what every connection costs.
     private static let freeBytes = 384
+    /// The frames of 64 short answers.
+    static let unsentBytesMax = 16 << 10
 
     let line: Line
     var client: PusherClient
     /// Nothing more is sent or read. The Close follows when the present delivery is over.
     var isClosing = false
+    /// The memory of the frames that were made for this client since its output was last empty.
+    var unsentBytes = 0
     private var held: HeldBytes?
 
     init(_ line: Line, _ client: PusherClient) { (self.line, self.client) = (line, client) }
 
-    /// Counts the client's state as client memory. False: that, or its address's share, is used up.
+    /// Counts the client's state as client memory. False: that, or its payer's share, is used up.
     func countMemory(_ reservation: () -> HeldBytes) -> Bool {
         let more = max(0, client.byteCount - Self.freeBytes) - (held?.count ?? 0)
         guard more > 0 else {
@@ -26,6 +31,9 @@ final class PusherConnection: StreamTranslator {
         held = memory
         return memory.grow(by: more)
     }
+
+    /// The next `countMemory` makes a new reservation.
+    func releaseMemory() { held = nil }
 
     var sharingID: UInt64? { client.isSettled && !isClosing ? client.socket.rawValue : nil }
 

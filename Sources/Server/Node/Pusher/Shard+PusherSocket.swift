@@ -1,8 +1,10 @@
 import Accounts
 import HTTPAPI
+import HookDelivery
 import Identity
 import Keyspace
 import Machine
+import Pools
 import Pusher
 import Storage
 import Wire
@@ -28,7 +30,9 @@ extension Shard {
             let session = unsafe line.webSocket, unsafe session.pointee.ending.stage == .open
         else { return true }
         // 0 stands for no socket.
-        let client = PusherClient(app, socket: SocketID(rawValue: max(1, Randomness.word())))
+        let client = PusherClient(
+            app, socket: SocketID(rawValue: max(1, Randomness.word())),
+            network: unsafe session.pointee.address.network, rosters: http.rosters)
         let connection = PusherConnection(line, client)
         unsafe session.pointee.translator = connection
         var listener = Listener()
@@ -55,6 +59,13 @@ extension Shard {
         return true
     }
 
+    /// Whether the client must read its answers before the node reads on. `outputLeft` resumes it.
+    @inline(never)
+    mutating func hasUnreadAnswers(_ line: Line) -> Bool {
+        holdsEvents(line)
+            && line.pusherConnection?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
+    }
+
     mutating func receivePusherMessage(
         _ line: Line, _ message: UnsafeRawBufferPointer, from address: IPAddress
     ) {
@@ -74,13 +85,22 @@ extension Shard {
         _ connection: PusherConnection, _ input: (inout PusherClient) -> [PusherClient.Action]
     ) {
         guard let stream = stream(of: connection) else { return }
+        let payer = connection.client.payer
         let actions = input(&connection.client)
+        if connection.client.payer != payer { changePayer(of: connection, stream) }
         guard connection.countMemory({ memory(for: stream) }) else {
             return close(connection, .overCapacity, stream)
         }
         for action in actions where self.stream(of: connection) != nil {
             carryOut(action, connection, stream)
         }
+    }
+
+    /// The client has shown a signature.
+    private mutating func changePayer(of connection: PusherConnection, _ stream: UInt32) {
+        setPayer(connection.client.payer, of: connection.line)
+        connection.releaseMemory()
+        moveTopicMemory(of: stream)
     }
 
     private func stream(of connection: PusherConnection) -> UInt32? {
@@ -98,7 +118,11 @@ extension Shard {
         guard let table = pusherTable() else { return close(connection, .overCapacity, stream) }
         switch action {
         case .send(let text):
-            if !sendTranslated(text, to: stream) { close(connection, .missedEvents, stream) }
+            if !holdsEvents(connection.line) { connection.unsentBytes = 0 }
+            guard let bytes = sendTranslated(text, to: stream) else {
+                return close(connection, .missedEvents, stream)
+            }
+            connection.unsentBytes += bytes
         case .listen(let topic):
             let wanted = Wanted(topic, in: table)
             guard listen(stream, wanted, nil, skipsInitial: wanted.isKey) else {
@@ -135,9 +159,9 @@ extension Shard {
                 guard answer?.status == .accepted else {
                     return shard.stepClient(connection) { [$0.refusalOfEvent] }
                 }
-                shard.notifyPusherWebhook(.clientEvent(channel, event))
+                shard.hooks.post(.clientEvent(channel, event), for: connection.client.payer)
             }
-        case .notify(let event): notifyPusherWebhook(event)
+        case .notify(let event): hooks.post(event, for: connection.client.payer)
         case .close(let why): close(connection, why, stream)
         }
     }

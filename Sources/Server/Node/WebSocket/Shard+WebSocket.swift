@@ -144,6 +144,7 @@ extension Shard {
         {
             return 0
         }
+        if unsafe session.pointee.purpose == .pusher, hasUnreadAnswers(line) { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
         let all = unsafe UnsafeMutableRawBufferPointer(
