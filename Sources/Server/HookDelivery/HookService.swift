@@ -5,6 +5,7 @@ import Hooks
 public import Identity
 import Keyspace
 import Machine
+import Pools
 public import Storage
 import Synchronization
 
@@ -563,7 +564,8 @@ public final class HookService {
     private func countMemory(_ store: inout Store) {
         let backlogBytes = exchange.backlogs.withLock { $0.webhooks.bytes + $0.pushes.bytes }
         let bytes = indexBytes + backlogBytes + queue.pushBytes + queue.webhookBytes + flyingBytes
-        store.replyMemory.client.holdBuffer(bytes - heldBytes)
+        // The queues have pools of their own, and nobody is disconnected for them.
+        store.replyMemory.client.hold(bytes - heldBytes, for: .backend)
         heldBytes = bytes
     }
 

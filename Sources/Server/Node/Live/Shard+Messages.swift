@@ -15,8 +15,6 @@ extension Shard {
     static var messageWaitMs: UInt64 { 1000 }
     /// The most bytes of one payer's waiting messages that are published in one turn.
     private static var resumedBytesMax: Int { 64 * 1024 }
-    /// A user's longer messages wait while the last eighth of client memory is in use.
-    private static var shortMessageBytesMax: Int { 4096 }
 
     /// Why a message can't be accepted now.
     enum MessageDelay { case ownFlood, others }
@@ -27,13 +25,13 @@ extension Shard {
     {
         let fullTopics = unsafe state.pointee.fullTopics
         if fullTopics.cover(work, of: owner) { return .ownFlood }
-        let isUser = WaitingMessages.payer(work.asker) != .backend
-        if !clientMemory.hasRoom(clientMemory.bytesMax / 8) {
-            // Each listener that has stopped reading can keep a long message, until it is closed.
+        let payer = WaitingMessages.payer(work.asker)
+        // Each listener that has stopped reading can keep a long message, until it has to give way.
+        guard clientMemory.admits(valueBytes, for: payer) else {
             replyMemory.callForRoom()
-            if isUser, valueBytes > Self.shortMessageBytesMax { return .others }
+            return .others
         }
-        if isUser, fullTopics.cover(work, of: nil) { return .others }
+        if payer != .backend, fullTopics.cover(work, of: nil) { return .others }
         return store.hasRoomForMessage && maySpread ? nil : .others
     }
 

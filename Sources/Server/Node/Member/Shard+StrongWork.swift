@@ -33,9 +33,7 @@ extension Shard {
     /// Whether client memory has room for a copy of a request. Short requests always pass, because
     /// the reply slots limit their number.
     mutating func mayPropose(bytes: Int) -> Bool {
-        if bytes <= Key.bytesMax || clientMemory.hasRoom(bytes) { return true }
-        replyMemory.callForRoom()
-        return false
+        bytes <= Key.bytesMax || replyMemory.admits(bytes)
     }
 
     /// Proposes a connection's work. The outcome is delivered to the ticket.

@@ -139,7 +139,7 @@ extension Shard {
                 ("peer", PeerAddress.of(transport.fd(of: line)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
-        close(line)
+        abort(line)
     }
 
     // MARK: Sessions
