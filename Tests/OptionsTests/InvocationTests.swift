@@ -249,7 +249,8 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(
             complaint(["--shards", "x"])
                 == "needletail: --shards: \"x\" is not a whole number from 1 to 256; "
-                + "leave it out for the default: the number of available CPU cores")
+                + "leave it out for the default: the number of available CPU cores, "
+                + "or fewer if memory is small")
         #expect(
             complaint([], ["NEEDLETAIL_MAX_VALUE": "8 MB"])
                 == "needletail: NEEDLETAIL_MAX_VALUE: \"8 MB\" is not a size from 1 to 512MiB, "

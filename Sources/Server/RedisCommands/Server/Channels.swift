@@ -90,8 +90,8 @@ public import Pools
     /// Subscribers whose connections are closed.
     @usableFromInline var leaving: [UInt32] = []
     /// The work of comparing a channel with all patterns of users: a unit takes up to about ten
-    /// microseconds.
-    private var comparing = Pool(.patterns, capacity: 4096)
+    /// microseconds. One user gets 2,048 units.
+    private var comparing = Pool(.patterns, capacity: 4096 * 32 / 31)
     public var excessOfPatterns: Pool.Excess? { comparing.excess }
 
     public init(hashing: KeyHash) { self.hashing = hashing }
