@@ -343,6 +343,19 @@ def five_users_in_turn(s):
 
 
 @fills("client_memory", *LITTLE_MEMORY)
+def five_addresses_that_sign_in_after_they_have_subscribed(s):
+    def subscribe(client):
+        socket = s.keep(Socket(client))
+        same(socket("subscribe", table="t", keys=new_names(16, 1000)), 200)
+        same(socket("auth", token=s.mallory.token), 200)
+    for _ in range(5):
+        client = Client(s)
+        s.fill(lambda: subscribe(client), 300)
+    for _ in range(10):
+        subscribe_to_long_keys(Client(s))
+
+
+@fills("client_memory", *LITTLE_MEMORY)
 def unread_replies_of_http(s):
     keys = store_long_values(s)
     s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)

@@ -8,11 +8,9 @@ import Storage
 /// Pieces grow with the bytes that have moved: a fast transfer needs few system calls, and a stalled
 /// one holds little.
 final class TransferMemory {
-    private static let allTransfers = Payer.user(.max)
-
     private let memory: ClientMemory
     fileprivate let own: HeldBytes
-    /// No transfer needs larger pieces, so all of them together have one share for that.
+    /// No transfer needs larger pieces, so they grow only while most client memory is free.
     private let growth: HeldBytes
     fileprivate var pieceBytes: Int
     /// Reserved bytes that have become pieces. `SharedBytes` counts those itself.
@@ -21,7 +19,7 @@ final class TransferMemory {
     fileprivate init(size: Int?, for payer: Payer, in memory: ClientMemory) {
         (self.memory, pieceBytes) = (memory, max(1, min(size ?? .max, 64 << 10)))
         own = HeldBytes(countedIn: memory, keptBy: payer)
-        growth = HeldBytes(countedIn: memory, keptBy: Self.allTransfers)
+        growth = HeldBytes(countedIn: memory, for: payer)
     }
 
     deinit { memory.holdBuffer(madeBytes) }
@@ -35,7 +33,9 @@ final class TransferMemory {
 
     func pieceSize(after moved: Int) -> Int {
         let size = moved < 1 << 20 ? 0 : moved < 16 << 20 ? 128 << 10 : 1 << 20
-        guard size > pieceBytes, memory.hasRoom(16 * size) else { return pieceBytes }
+        guard size > pieceBytes, memory.hasRoom(max(16 * size, memory.bytesMax / 4 * 3)) else {
+            return pieceBytes
+        }
         if growth.grow(by: 2 * (size - pieceBytes)) { pieceBytes = size }
         return pieceBytes
     }

@@ -29,6 +29,12 @@ extension Shard {
             countedIn: clientMemory, keptBy: payer(of: transport.line(stream.connection)))
     }
 
+    /// Whether a payer pays for the topics of a stream.
+    mutating func isStreamCharged(_ number: UInt32, to payer: Payer) -> Bool {
+        unsafe live.subscribers.slots.place(number).pointee.payer == payer
+            || live.topicMemory[UInt64(number)]?.payer == payer
+    }
+
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
     mutating func reserve(_ topic: Topic, for number: UInt32, isFirst: Bool) -> Bool {
         let count = bytes(of: topic, isOnly: isFirst)

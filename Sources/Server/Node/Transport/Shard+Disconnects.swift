@@ -103,6 +103,18 @@ extension Shard {
         return unsafe Int(live.subscribers.slots.place(number).pointee.subscriptionCount)
     }
 
+    /// What a client took before its last login is still charged to the payer of that time.
+    private mutating func isCharged(_ line: Line, to payer: Payer, in name: PoolName) -> Bool {
+        if self.payer(of: line) == payer { return true }
+        if name == .connections || name == .http2Streams || name == .sessions { return false }
+        if case .events(let number) = line.stream { return isStreamCharged(number, to: payer) }
+        if let session = unsafe line.resp {
+            return unsafe session.pointee.subscriptionMemory?.payer == payer
+                || session.pointee.watchedBytes?.payer == payer
+        }
+        return transport.carrierMemory[line.number]?.payer == payer
+    }
+
     /// Closes as large a part of the payer's lines as it must give back. Each shard does that for its own.
     private mutating func disconnect(
         _ excess: Pool.Excess?, in name: PoolName, weight: (inout Shard, Line) -> Int
@@ -113,7 +125,7 @@ extension Shard {
         // Neighbours in the slots are neighbours in the heap, so whole pages become free.
         for number in transport.lineNumbers.reversed() {
             let line = transport.line(number)
-            guard line.state != .free, payer(of: line) == excess.payer,
+            guard line.state != .free, isCharged(line, to: excess.payer, in: name),
                 case let own = weight(&self, line), own > 0
             else { continue }
             total += own
