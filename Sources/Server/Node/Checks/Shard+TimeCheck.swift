@@ -35,6 +35,7 @@ extension Shard {
         metrics.checks.waiting.removeAll()
         problems.checkSoon()
         closeSessionsOverLimit()
+        recountBuffers()
         let (dueMs, isUrgent) = checkMemory()
         (metrics.checks.dueMs, metrics.checks.wakeMs) = (dueMs, isUrgent ? dueMs : nil)
     }

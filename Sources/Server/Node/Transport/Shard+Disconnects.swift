@@ -16,8 +16,9 @@ struct PoolClaims {
     var seen: [PoolName: UInt64] = [:]
     /// A look visits every line, so the next one waits until this time.
     var nextMs: UInt64 = 0
-    /// Whether client memory still charges this shard's buffers to their payers.
-    var hasCountedBuffers = false
+    /// What client memory still charges to users and addresses for this shard's buffers.
+    var countedBytes = 0
+    var isRecountDue = false
     /// Sessions were closed, and the next check returns their memory to the kernel.
     var hasClosedSessions = false
 
@@ -49,8 +50,12 @@ extension Shard {
                 makeRoom(in: name)
             }
         }
-        let pauseNs = Self.claimsTimePart * (Clock.processorNs() - startNs)
-        transport.claims.nextMs = turn.nowMs + 1 + pauseNs / 1_000_000
+        transport.claims.nextMs = turn.nowMs + 1 + Self.pauseMs(afterLookSince: startNs)
+    }
+
+    /// How long to wait after a look at all lines, which began at this processor time.
+    static func pauseMs(afterLookSince startNs: UInt64) -> UInt64 {
+        claimsTimePart * (Clock.processorNs() - startNs) / 1_000_000
     }
 
     /// Says for each pool who holds too much, and how much of that each line holds.
@@ -205,20 +210,25 @@ extension Shard {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
         }
         clientMemory.setBuffers(ofPayers, ofShard: number)
-        let isMuch = ofPayers.contains {
-            $0.key != .backend && $0.value > ReplyMemory.copiedBytesMax
-        }
-        if isMuch, !transport.claims.hasCountedBuffers {
-            transport.claims.hasCountedBuffers = true
-            after(ms: Self.backedUpMs) { $0.recountBuffers() }
+        ofPayers[.backend] = nil
+        let before = Swift.exchange(
+            &transport.claims.countedBytes, with: ofPayers.values.reduce(0, +))
+        // Once nothing changes, the shard may sleep.
+        if before != transport.claims.countedBytes, !transport.claims.isRecountDue {
+            transport.claims.isRecountDue = true
+            after(ms: MemoryCheck.periodMs) { shard in
+                shard.transport.claims.isRecountDue = false
+                shard.recountBuffers()
+            }
         }
         return ofLines
     }
 
     /// Nobody may lose for buffers that are long gone.
-    private mutating func recountBuffers() {
-        transport.claims.hasCountedBuffers = false
-        if clientMemory.hasRoom(clientMemory.bytesMax / 4) {
+    mutating func recountBuffers() {
+        guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
+        if clientMemory.hasRoom(2 * clientMemory.reserveBytes) {
+            transport.claims.countedBytes = 0
             clientMemory.setBuffers([:], ofShard: number)
         } else {
             countBuffers()

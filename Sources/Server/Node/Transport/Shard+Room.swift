@@ -176,7 +176,11 @@ extension Shard {
     /// every few milliseconds. It is that of the payer with the most such connections.
     mutating func closeMostStalled() {
         guard turn.nowMs >= transport.stalledCheckMs else { return }
-        transport.stalledCheckMs = turn.nowMs + Self.exhaustedRetryMs
+        let startNs = Clock.processorNs()
+        defer {
+            let pauseMs = max(Self.exhaustedRetryMs, Self.pauseMs(afterLookSince: startNs))
+            transport.stalledCheckMs = turn.nowMs + pauseMs
+        }
         let wantsMemory = replyMemory.isWanted
         if wantsMemory { countBuffers() }
         replyMemory.answerCall()
