@@ -2,16 +2,20 @@
 /// of the machine. A fixed part would be too small beside few records, or too large beside many.
 public struct SessionMemory: Sendable {
     private let machineBytes: Int
+    /// For the kernel, the journal, snapshots and the shards themselves.
+    private let spareBytes: Int
 
     /// nil: the machine's memory is not known, so there is no limit.
-    public init(machineBytes: Int?) { self.machineBytes = machineBytes ?? 1 << 50 }
+    public init(machineBytes: Int?, shardBytes: Int) {
+        self.machineBytes = machineBytes ?? 1 << 50
+        spareBytes = self.machineBytes / 16 + max(self.machineBytes / 16, shardBytes)
+    }
 
     /// The part that listeners leave for requests.
     public var reserveBytes: Int { machineBytes / 32 }
 
-    /// Listeners leave an eighth of the machine for the kernel, the journal and snapshots. But they
-    /// always get a little, so that a node with full records still serves HTTPS.
+    /// Listeners always get a little, so that a node with full records still serves HTTPS.
     public func bytesMax(beside others: Int) -> Int {
-        max(machineBytes - machineBytes / 8 - others, machineBytes / 24) + reserveBytes
+        max(machineBytes - spareBytes - others, machineBytes / 24) + reserveBytes
     }
 }

@@ -124,7 +124,8 @@ import Synchronization
         unsafe loaded = .allocate(capacity: shardCount)
         clientMemory = ClientMemory(bytesMax: clientBytesMax)
         bodies = Guarded(Pool(.requestBodies, capacity: min(bodyBytesMax, clientBytesMax)))
-        let sessionMemory = SessionMemory(machineBytes: Memory.available())
+        let sessionMemory = SessionMemory(
+            machineBytes: Memory.available(), shardBytes: ShardMemory.bytes(shards: shardCount))
         self.sessionMemory = sessionMemory
         sessions = Guarded(
             ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
