@@ -381,6 +381,20 @@ def a_client_that_does_not_read_is_not_read_from_and_later_gets_every_answer(sce
             same(client.receive(), pong)
 
 
+@case
+def a_client_that_is_half_a_mebibyte_behind_still_hears_of_a_new_member(scene):
+    node = scene.start()
+    client = Client(Origin(node, "127.0.0.2", is_slow=True)).join(ROOM, "alice")
+    witness = Client(node).join(ROOM, "alice")
+    for _ in range(60):
+        trigger(node, ROOM, data="x" * 9000)
+        witness.next()
+    bob = Client(node).join(ROOM, "bob")
+    added = witness.next()
+    same([client.next() for _ in range(61)][-1], added)
+    bob.close()
+
+
 # One world
 
 @case

@@ -46,7 +46,8 @@ extension Shard {
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
     /// not read the earlier ones.
     mutating func sendTranslated(_ text: [UInt8], to number: UInt32) -> Int? {
-        guard unsafe canHold(live.subscribers.slots.place(number), 0) else { return nil }
+        let stream = unsafe live.subscribers.slots.place(number)
+        guard unsafe canHold(stream, 0) || canHoldMessages(stream, text.count) else { return nil }
         let before = live.subscribers.frames.bytesInUse
         sendMessage(number, capacity: text.count) { writer in
             unsafe text.withUnsafeBytes { unsafe writer.write($0) }
