@@ -12,7 +12,10 @@ struct MessageShares {
         let isFull: Bool
     }
 
+    /// The events of Pusher's clients have the same owner as the backend's, but a share of their own.
+    static let pusherClients = Principal(rawValue: .max)
     private static let sharesMax = 8
+    private static let clientEventStart = Array(#"{"event":"client-"#.utf8)
 
     private let shareBytes: Int
     private var bytes: [Principal: Int] = [:]
@@ -20,6 +23,21 @@ struct MessageShares {
     private var commonBytes = 0
 
     init(shareBytes: Int) { self.shareBytes = shareBytes }
+
+    /// Whose share a message takes. The third brace of its text opens the published value.
+    static func publisher(of bytes: Span<UInt8>, owner: Principal) -> Principal {
+        guard owner == .pusher else { return owner }
+        var braces = 0
+        for start in 0..<max(0, bytes.count - clientEventStart.count)
+        where bytes[start] == UInt8(ascii: "{") {
+            braces += 1
+            guard braces == 3 else { continue }
+            for (offset, byte) in clientEventStart.enumerated() where bytes[start + offset] != byte
+            { return owner }
+            return pusherClients
+        }
+        return owner
+    }
 
     var isEmpty: Bool { bytes.isEmpty }
 

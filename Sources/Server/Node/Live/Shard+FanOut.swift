@@ -167,7 +167,7 @@ extension Shard {
                 queuedMs: turn.nowMs, isShared: count > 1, isLost: isLost)
             queue.append(event)
             if event.messageBytes > 0 {
-                unsafe countMessages(event.messageBytes, of: frame.pointee.owner, in: queue)
+                unsafe countMessages(event.messageBytes, of: publisher(of: frame), in: queue)
             }
             // Among thousands of topics, a turn comes too late to bound the memory.
             if queue.isBehind(roundBytes: 0, nowMs: turn.nowMs), isCrowded { shorten(queue) }
@@ -191,7 +191,12 @@ extension Shard {
     private func mustDrop(_ message: UnsafeMutablePointer<Frame>, from queue: TopicQueue) -> Bool {
         if unsafe FramePool.text(message).isEmpty { return true }
         return unsafe queue.messageBytes > Self.messageBytesMax
-            && queue.shares.isFull(for: message.pointee.owner)
+            && queue.shares.isFull(for: publisher(of: message))
+    }
+
+    private func publisher(of message: UnsafeMutablePointer<Frame>) -> Principal {
+        let text = unsafe FramePool.text(message).assumingMemoryBound(to: UInt8.self)
+        return unsafe MessageShares.publisher(of: text.span, owner: message.pointee.owner)
     }
 
     /// Counts bytes that enter or leave a queue. A publisher waits while it has its share.
@@ -245,7 +250,7 @@ extension Shard {
     private mutating func endRound(of queue: TopicQueue) {
         if queue.messageBytes > 0 {
             for event in queue.endingEvents where event.messageBytes > 0 {
-                unsafe countMessages(-event.messageBytes, of: event.frame.pointee.owner, in: queue)
+                unsafe countMessages(-event.messageBytes, of: publisher(of: event.frame), in: queue)
             }
         }
         let nowNs = Clock.monotonicNs()

@@ -24,7 +24,8 @@ extension Shard {
         -> MessageDelay?
     {
         let fullTopics = unsafe state.pointee.fullTopics
-        if fullTopics.cover(work, of: owner) { return .ownFlood }
+        let publisher = work.asker == .pusherClient ? MessageShares.pusherClients : owner
+        if fullTopics.cover(work, of: publisher) { return .ownFlood }
         let payer = WaitingMessages.payer(work.asker)
         // Each listener that has stopped reading can keep a long message, until it has to give way.
         guard clientMemory.admits(valueBytes, for: payer) else {

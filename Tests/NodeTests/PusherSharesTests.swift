@@ -1,0 +1,22 @@
+import Cluster
+import Keyspace
+import Pusher
+import Testing
+
+@testable import Node
+@testable import Storage
+
+@Suite("Shares of a Pusher channel") struct PusherSharesTests {
+    @Test(arguments: [("client-typing", MessageShares.pusherClients), ("order", Principal.pusher)])
+    func `a flood of client events does not fill the share of triggers`(
+        name: String, publisher: Principal
+    ) {
+        let event = ChannelEvent(name: Array(name.utf8), data: Array(#"{"event":"client-x"}"#.utf8))
+        let text = PublishedText.make(
+            TopicMessage(
+                table: Array("pusher".utf8), key: Array("private-a".utf8), value: event.value,
+                isJSON: true, timeMs: 0, ownerHigh: 0, ownerLow: 0, ownerName: []))
+        let found = MessageShares.publisher(of: text.span, owner: .pusher)
+        #expect(found == publisher)
+    }
+}
