@@ -384,6 +384,17 @@ def what_a_user_appends_to_anothers_logs_counts_against_that_users_quota(s):
 
 
 @case
+def a_user_cannot_make_another_pay_for_her_entries(s):
+    node = s.start(*CLOSED, "--quota-bytes", "1MiB")
+    mallory, bob = (granted(name, write=["chat/7"]) for name in ["mallory", "bob"])
+    ask(node, 201, "POST", "/chat/append/7", {"value": "welcome"})
+    for _ in range(100):
+        last = node.ask("POST", "/chat/append/7", {"value": "x" * 15_800}, mallory)
+        ask(node, 201, "POST", "/chat/append/7", {"value": "x" * 600}, bob)
+    same(last.status, 507)
+
+
+@case
 def the_producers_that_a_user_adds_to_a_backends_log_end_at_the_quota(s):
     node, ann = s.start(*CLOSED, "--quota-bytes", "16KiB"), granted("ann", write=["chat/7"])
     ask(node, 201, "POST", "/chat/append/7?keep_bytes=100", {"value": 1})

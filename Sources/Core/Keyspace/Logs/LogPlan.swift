@@ -114,6 +114,7 @@
     /// A user writes to another's log.
     var isByGuest = false
 
+    var isPaidByGuest: Bool { isByGuest && !state.hasOwnersByteLimit }
     var tailBytes: Int { unsafe stored.count + fresh.count }
     var adds: Bool { unsafe !fresh.isEmpty }
 
@@ -183,7 +184,7 @@ extension Keyspace {
         if !trim(&planned, write.trim, hole: hole?.offset, at: now), !adds, write.trim != nil {
             return LogReply(.missingPage, live)
         }
-        let isSealed = adds && planned.tailBytes - planned.cut > pageBytes
+        let isSealed = adds && completesPage(planned, of: write.key)
         if planned.state.parts.id.rawValue == 0,
             isSealed || write.needsParts || planned.state.retention.ageMs > 0
         {
@@ -226,6 +227,18 @@ extension Keyspace {
     private mutating func isGuest(_ principal: Principal, of head: Record) -> Bool {
         principal != head.owner && principal == writer.principal && writer.isSignedIn
             && !writer.isPrivileged
+    }
+
+    /// The guest who completes a page pays for it. So for guests each page ends at a secret length.
+    /// Otherwise one could fill it nearly, and let the next one pay.
+    private mutating func completesPage(_ planned: Planned, of key: Key) -> Bool {
+        let bytes = planned.tailBytes - planned.cut
+        if bytes > pageBytes { return true }
+        guard planned.isPaidByGuest else { return false }
+        var secret = (key.hash ^ planned.state.lastPageStamp.rawValue) &* 0x9E37_79B9_7F4A_7C15
+        secret = (secret ^ secret >> 32) &* (key.hash | 1)
+        let length = Int(secret >> 32) % pageBytes
+        return unsafe bytes > length && bytes - planned.fresh.count <= length
     }
 
     private var pageBytes: Int {
@@ -394,7 +407,9 @@ extension Keyspace {
         if planned.state.firstPage == firstNew {
             (planned.state.firstPageStamp, planned.state.firstPlace) = (stamp, 0)
         }
-        while planned.tailBytes - planned.cut > pageBytes {
+        // A guest leaves nothing for the next one to pay.
+        let keptBytesMax = planned.isPaidByGuest ? 0 : pageBytes
+        while planned.tailBytes - planned.cut > keptBytesMax {
             let (start, number) = (planned.cut, planned.state.tailPage)
             var end = storedBytes - start <= pageBytes ? max(start, storedBytes) : start
             repeat {
@@ -474,7 +489,7 @@ extension Keyspace {
         plan.head = command
         plan.owner = live?.owner ?? command.principal
         plan.pageOwner =
-            planned.isByGuest && !planned.state.hasOwnersByteLimit ? command.principal : plan.owner
+            planned.isPaidByGuest ? command.principal : plan.owner
         plan.writtenBytes = bytes.count + plan.pages.count
         // An append that retention makes room for is allowed at the quota, too.
         plan.growthBytes =
