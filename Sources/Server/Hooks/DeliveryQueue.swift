@@ -294,12 +294,14 @@ public struct DeliveryQueue {
         let first = webhooks.values.lazy.compactMap(\.readyRecovery).min { $0.dueMs < $1.dueMs }
         guard let first, first.dueMs <= nowMs else { return nil }
         (first.hasBegun, first.dueMs) = (true, nowMs)
+        webhooks[first.hook]?.scannedPayer = first.payer
         return first
     }
 
     /// False: its hook has stopped or was deleted.
     public func needs(_ recovery: Recovery) -> Bool {
-        webhooks[recovery.hook]?.readyRecovery === recovery
+        guard let account = webhooks[recovery.hook], !account.isStopped else { return false }
+        return account.recoveries.contains { $0 === recovery }
     }
 
     /// The scan has seen all records.
@@ -315,10 +317,7 @@ public struct DeliveryQueue {
     }
 
     private mutating func miss(_ missed: MissedChanges, _ account: HookAccount, _ nowMs: Int64) {
-        if account.recoveries.last?.hasBegun != false {
-            account.recoveries.append(Recovery(of: account.number, atMs: nowMs))
-        }
-        account.recoveries.last?.add(missed, atMs: nowMs)
+        account.recover(missed, atMs: nowMs)
         account.status.missed.add(missed)
         touch(account)
     }
@@ -522,7 +521,10 @@ public struct DeliveryQueue {
         withPool(of: pending, account) { $0.hold(pending.bytes, for: $1) }
         guard !account.isPush else { return }
         webhookBytes += pending.bytes
-        if pending.isRecovered { account.recoveredCount += 1 }
+        if pending.isRecovered {
+            pending.scannedPayer = account.scannedPayer
+            account.recoveredCounts[pending.scannedPayer, default: 0] += 1
+        }
         let age = Scheduled()
         pending.age = age
         account.ages.set(age, dueMs: max(pending.firstDueMs, nowMs))

@@ -5,6 +5,8 @@ import Pools
 final class HookAccount: Scheduled {
     /// A scan waits while this many of the deliveries that it has added are pending.
     private static let recoveredMax = 256
+    /// So many scans may each be for one payer. Then keys of one that always fail hold up no other.
+    private static let recoveriesMax = 16
     /// So many deliveries become due in one step, which keeps a shard's turn short.
     private static let dueAtOnceMax = 1024
 
@@ -27,9 +29,12 @@ final class HookAccount: Scheduled {
     var ages = Schedule<Scheduled>()
     /// The numbers of the deliveries whose last attempt has failed.
     var failing: Set<UInt64> = []
-    /// At most two: one whose scan has begun, and one for what was missed since.
+    /// At most two for a payer: one whose scan has begun, and one for what was missed since.
     var recoveries: [Recovery] = []
-    var recoveredCount = 0
+    /// The payer of the scan that takes a step now.
+    var scannedPayer: Payer?
+    /// The pending deliveries that scans have added, by the scan's payer.
+    var recoveredCounts: [Payer?: Int] = [:]
     /// A scan has finished. The status must ask for it until what it has found is stored.
     var hasUnsavedFinds = false
     var sendingCount = 0
@@ -56,7 +61,26 @@ final class HookAccount: Scheduled {
 
     /// The recovery whose scan has room to go on.
     var readyRecovery: Recovery? {
-        isStopped || recoveredCount >= Self.recoveredMax ? nil : recoveries.first
+        let total = recoveredCounts.values.reduce(0, +)
+        guard !isStopped, total < Self.recoveriesMax * Self.recoveredMax else { return nil }
+        let ready = recoveries.enumerated().filter { place, recovery in
+            recoveredCounts[recovery.payer, default: 0] < Self.recoveredMax
+                && !recoveries[..<place].contains { $0.missed.overlaps(recovery.missed) }
+        }
+        return ready.map(\.element).min { $0.dueMs < $1.dueMs }
+    }
+
+    /// Adds missed changes to scans that have not begun.
+    func recover(_ missed: MissedChanges, atMs nowMs: Int64) {
+        for payer in missed.eachPayer {
+            let part = MissedChanges(of: payer, sinceMs: missed.sinceMs)
+            let planned = recoveries.filter { !$0.hasBegun }
+            let owner = recoveries.count < Self.recoveriesMax ? payer : nil
+            let known = planned.last { $0.payer == payer } ?? planned.last { $0.payer == owner }
+            let recovery = known ?? Recovery(of: number, for: owner, atMs: nowMs)
+            if known == nil { recoveries.append(recovery) }
+            recovery.add(part, atMs: nowMs)
+        }
     }
 
     /// Gives a new delivery its place.
@@ -100,7 +124,9 @@ final class HookAccount: Scheduled {
         failing.remove(pending.number)
         if pending.isDue { due.remove(of: pending.payer) { $0 === pending } }
         if let age = pending.age { ages.set(age, dueMs: nil) }
-        if pending.isRecovered { recoveredCount -= 1 }
+        if pending.isRecovered, let count = recoveredCounts[pending.scannedPayer] {
+            recoveredCounts[pending.scannedPayer] = count > 1 ? count - 1 : nil
+        }
     }
 
     /// What a full push hook drops: the oldest delivery of the owner who has most. A key's last

@@ -39,6 +39,14 @@ public struct MissedChanges: Equatable, Sendable {
 
     func includes(_ payer: Payer) -> Bool { payers?.contains(payer) ?? true }
 
+    func overlaps(_ other: MissedChanges) -> Bool {
+        guard let payers, let others = other.payers else { return true }
+        return !payers.isDisjoint(with: others)
+    }
+
+    /// Each of its payers; nil stands for all.
+    var eachPayer: [Payer?] { payers?.map { $0 } ?? [nil] }
+
     public mutating func add(_ other: MissedChanges) {
         sinceMs = min(sinceMs, other.sinceMs)
         payers?.formUnion(other.payers ?? [])
@@ -54,6 +62,8 @@ public final class Recovery {
     private static let delayMsMax: Int64 = 5000
 
     public let hook: UInt64
+    /// The one payer that it is for; nil: it is for several.
+    let payer: Payer?
     public private(set) var missed = MissedChanges()
     public var shard = 0
     public var cursor: UInt64 = 0
@@ -64,7 +74,12 @@ public final class Recovery {
     /// Deliveries of logs that wait for the scan's end, because it may find earlier entries.
     var logs: [PendingDelivery] = []
 
-    init(of hook: UInt64, atMs nowMs: Int64) { (self.hook, openedMs, dueMs) = (hook, nowMs, nowMs) }
+    init(of hook: UInt64, for payer: Payer?, atMs nowMs: Int64) {
+        self.hook = hook
+        self.payer = payer
+        openedMs = nowMs
+        dueMs = nowMs
+    }
 
     func add(_ more: MissedChanges, atMs nowMs: Int64) {
         missed.add(more)

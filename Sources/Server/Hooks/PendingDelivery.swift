@@ -23,6 +23,8 @@ public final class PendingDelivery: Scheduled {
     var isDue = false
     /// A `Recovery` has added it.
     var isRecovered = false
+    /// The payer of that scan.
+    var scannedPayer: Payer?
     var isSending = false
     /// When the key changed again, while a request was under way.
     var changedMs: Int64?

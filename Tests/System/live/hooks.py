@@ -538,6 +538,19 @@ def a_burst_stops_no_webhook_and_the_owners_of_the_keys_take_turns(s):
 
 
 @case
+def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
+    is_open = threading.Event()
+    s.receiver.answers["/w"] = lambda post: (400 if is_open.wait(TIMEOUT_S) and post.json["key"][0].isdigit() else 204, {})
+    burst(s, 2500)
+    keys = [f"a{number}".ljust(1000, "k") for number in range(1000)]
+    for start in range(0, len(keys), 50):
+        s.put_many("t", keys[start:start + 50])
+    s.append("/t/append/orders", "order")
+    is_open.set()
+    check_all_arrives(s, "w", dict.fromkeys(keys, 1), ["order"])
+
+
+@case
 def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
     s.receiver.answers["/w"] = s.receiver.never
     states, entries = burst(s, 1500)
