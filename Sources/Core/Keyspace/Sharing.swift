@@ -16,7 +16,7 @@ extension Keyspace {
     /// `dropTombstones` removes it, not its age.
     public mutating func share(as origin: UInt8, after stamp: Stamp) {
         clock = HybridClock(origin: origin, last: max(clock.last, stamp))
-        tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.sharedTombstonesMax)
+        keepManyTombstones()
         tombstoneLifeMs = Keyspace.sharedTombstoneLifeMs
         writtenBytesMax = Keyspace.sharedValueBytesMax
     }

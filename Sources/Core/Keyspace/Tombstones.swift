@@ -33,6 +33,8 @@ struct Tombstones: ~Copyable {
     private var capacity = 64
     private var first = 0
     private(set) var count = 0
+    /// The time of the newest one that was dropped.
+    private(set) var droppedMs = Int64.min
 
     init(entriesMax: Int, bytesMax: Int) {
         bytesLeft = max(1, bytesMax)
@@ -59,6 +61,7 @@ struct Tombstones: ~Copyable {
     }
 
     mutating func dropOldest() {
+        droppedMs = unsafe entries[first].sinceMs
         bytesLeft += unsafe entries[first].bytes
         first = (first + 1) & (capacity - 1)
         count -= 1
@@ -74,4 +77,13 @@ struct Tombstones: ~Copyable {
         capacity *= 2
         first = 0
     }
+}
+
+extension Keyspace {
+    /// From now on, mostly their memory limits the tombstones.
+    public mutating func keepManyTombstones() {
+        tombstones.entriesMax = max(tombstones.entriesMax, Keyspace.sharedTombstonesMax)
+    }
+
+    public mutating func hasAllTombstones(sinceMs: Int64) -> Bool { tombstones.droppedMs < sinceMs }
 }

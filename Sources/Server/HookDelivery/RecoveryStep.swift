@@ -28,6 +28,12 @@ public struct RecoveryStep: Sendable {
             let note = store.note(of: change)
             if missed.includes(note), hook.covers(note.subject) { notes.append(note) }
         }
+        if isAtEnd, !store.isInCluster, !store.keyspace.hasAllTombstones(sinceMs: sinceMs) {
+            problems.begin(
+                .webhookStalled,
+                "A webhook has fallen so far behind that it may have missed deletions.", source: 1,
+                forMs: Problem.recentMs)
+        }
         return !isAtEnd && notes.count < Self.notesMax
     }
 }

@@ -551,6 +551,33 @@ def a_burst_of_keys_that_the_receiver_rejects_holds_up_no_other_owners_burst(s):
 
 
 @case
+def deletions_that_had_no_room_outlast_many_later_ones(s):
+    keys = delete_in_a_burst(s, "256MiB")
+    check_all_arrives(s, "w", dict.fromkeys(keys), [])
+    same("missed deletions" in s.node.log(), False)
+
+
+@case
+def deletions_that_a_webhook_may_have_missed_are_a_problem(s):
+    delete_in_a_burst(s, "16MiB")
+    until(lambda: b"missed deletions" in s.ask(200, "GET", "/admin/problems").body, "no problem says so", s.node, pause=0.1)
+
+
+def delete_in_a_burst(s, memory):
+    is_open = threading.Event()
+    s.receiver.answers["/w"] = lambda _: (204 if is_open.wait(TIMEOUT_S) else 500, {})
+    s.start("--client-memory", "4MiB", "--max-value", "1MiB", "--max-memory", memory, shards=1)
+    keys = [str(number).ljust(900, "k") for number in range(2000)]
+    s.put_many("t", keys)
+    s.put_many("other", [str(number) for number in range(17_000)])
+    s.webhook("w", "t/*")
+    for table in "t", "other":
+        s.ask(200, "DELETE", f"/{table}/keys?prefix=")
+    is_open.set()
+    return keys
+
+
+@case
 def what_a_full_webhook_has_missed_arrives_after_a_kill(s):
     s.receiver.answers["/w"] = s.receiver.never
     states, entries = burst(s, 1500)

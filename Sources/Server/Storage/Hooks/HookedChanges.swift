@@ -95,6 +95,8 @@ extension Store {
         } else if unsafe change.endsPresence || !mayHaveHook(change.table, change.record.key) {
             return
         }
+        // If a webhook has no room for a deletion, a scan must find it later.
+        if change.kind != .updated { keyspace.keepManyTombstones() }
         var noted = HookedChange(change, position: keyspace.position)
         if change.kind == .updated, change.record.kind == .log {
             let before = keyspace.log(before: change)
