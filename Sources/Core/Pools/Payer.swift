@@ -31,5 +31,10 @@ public struct Payer: Hashable, Sendable, BitwiseCopyable {
         Payer(number: min(network, 0xFF << 56 - 1))
     }
 
+    /// The number that `user(_:)` was given; nil for other payers.
+    public var principal: UInt32? {
+        number >> 48 == 0xFF00 ? UInt32(truncatingIfNeeded: number) : nil
+    }
+
     @inlinable public var isAddress: Bool { number >> 56 != 0xFF }
 }

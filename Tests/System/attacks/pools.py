@@ -219,7 +219,9 @@ def silent_sockets(s):
 @fills("connections", *FEW_CONNECTIONS)
 def the_listeners_of_one_user_at_many_addresses(s):
     s.fill(lambda: listen(Client(s), s.mallory.token), 500, batch=10)
-    listen(s.alice)
+    for _ in range(30):
+        listen(Client(s))
+    until(lambda: f"pool=connections client={s.mallory.name} " in s.node.log(), "the log does not name her", s.node)
 
 
 @fills("connections", *FEW_CONNECTIONS)

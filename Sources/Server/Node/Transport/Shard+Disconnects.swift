@@ -153,10 +153,19 @@ extension Shard {
         if name.counters.isWarningDue(atMs: turn.nowMs) {
             log.warn(
                 "clients disconnected", ("pool", name.rawValue),
+                ("client", self.name(of: payer(of: line))),
                 ("peer", PeerAddress.of(transport.fd(of: line)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
         abort(line)
+    }
+
+    /// For the log.
+    private mutating func name(of payer: Payer) -> String {
+        if let number = payer.principal { return principalName(Asker(Principal(rawValue: number))) }
+        guard payer.isAddress else { return "-" }
+        let v4 = IPAddress(high: 0, low: payer.number)
+        return v4.isV4 ? v4.text : IPAddress(high: payer.number, low: 0).text + "/64"
     }
 
     // MARK: Sessions
