@@ -38,7 +38,7 @@ extension Option {
             default: .automatic("the open file limit minus a reserve"),
             doc: "The maximum number of open sockets. Further connections get 503 with "
                 + "Retry-After and are closed. The last 5 % are reserved for clients that do not "
-                + "subscribe, and one IP address gets at most half of that reserve."),
+                + "subscribe. Near the limit, the user or address with the most loses some."),
         Option(
             "resp", .node, .address(ports: 0...65535) { $0.respListen = $1 },
             default: .automatic("none: the main port serves RESP"),
@@ -157,7 +157,7 @@ extension Option {
         Option(
             "trusted-proxy", .node, .networks { $0.trustedProxies = $1 }, default: .none,
             doc: "The reverse proxies in front of this node. For their requests, login and rate "
-                + "limits use the client address in X-Forwarded-For or Forwarded."),
+                + "limits and fair shares use the client address in X-Forwarded-For or Forwarded."),
         Option(
             "rate", .node, .rate { $0.rate = $1 }, default: .none,
             doc: "The rate limit for HTTP requests and /ws messages: N per period, with bursts of "
