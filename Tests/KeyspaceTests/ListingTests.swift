@@ -84,6 +84,21 @@ struct ListingTests {
 
 @Suite("Walking a shard")
 struct WalkTests {
+    @Test func `a step over long values ends early, and each is still visited once`() throws {
+        let shard = try Shard()
+        for number in 0..<2000 { shard.put("k\(number)", String(repeating: "1", count: 1000)) }
+        var seen: [String] = []
+        var (cursor, isMore) = (UInt64(0), true)
+        while isMore {
+            let before = seen.count
+            isMore = shard.space.walk(&cursor, bytesMax: 5000) {
+                seen.append(String(decoding: Array($0.key), as: UTF8.self))
+            }
+            #expect(seen.count - before <= 5)
+        }
+        #expect((seen.count, Set(seen).count) == (2000, 2000))
+    }
+
     @Test func `what is there all the time is visited, whatever else comes and goes`() throws {
         let shard = try Shard()
         for number in 0..<20_000 { shard.put("stay:\(number)", "1") }

@@ -198,8 +198,8 @@ struct Index: ~Copyable {
     /// hash after that page. Returns false after the last page.
     ///
     /// Pages that split or join between two steps never hide a record from a walk; joined ones
-    /// may be visited twice.
-    func walk(_ cursor: inout UInt64, _ visit: (Ref) -> Void) -> Bool {
+    /// may be visited twice. With `bytesMax`, a step ends within its page once its values have so many.
+    func walk(_ cursor: inout UInt64, bytesMax: Int? = nil, _ visit: (Ref) -> Void) -> Bool {
         let page = unsafe page(of: cursor)
         var refs = InlineArray<768, Ref>(repeating: 0)
         var count = 0
@@ -207,16 +207,36 @@ struct Index: ~Copyable {
             refs[count] = $0
             count += 1
         }
-        // The records are scattered: without prefetching, each would be a cache miss.
-        for place in 0..<count {
-            if place + Index.fetchedAhead < count { fetch(refs[place + Index.fetchedAhead]) }
-            visit(refs[place])
+        if let bytesMax, valueBytes(of: refs.span.extracting(0..<count)) > bytesMax {
+            let left = (0..<count).map { (hash: hash(records[refs[$0]]), ref: refs[$0]) }
+                .filter { $0.hash >= cursor }.sorted { $0.hash < $1.hash }
+            var bytes = 0
+            for (hash, ref) in left {
+                // Records with one hash belong to one step.
+                let isOver = bytes >= bytesMax && hash > cursor
+                cursor = hash
+                if isOver { return true }
+                bytes += records[ref].valueCount
+                visit(ref)
+            }
+        } else {
+            // The records are scattered: without prefetching, each would be a cache miss.
+            for place in 0..<count {
+                if place + Index.fetchedAhead < count { fetch(refs[place + Index.fetchedAhead]) }
+                visit(refs[place])
+            }
         }
         if unsafe Index.depth(page) == 0 { return false }
         let span = UInt64(1) << UInt64(64 - (unsafe Index.depth(page)))
         let end = (cursor & ~(span - 1)).addingReportingOverflow(span)
         cursor = end.partialValue
         return !end.overflow
+    }
+
+    private func valueBytes(of refs: Span<Ref>) -> Int {
+        var bytes = 0
+        for place in refs.indices { bytes += records[refs[place]].valueCount }
+        return bytes
     }
 
     /// Checks each page's counts against its contents and returns the number of pages. For the

@@ -75,14 +75,19 @@ extension Keyspace {
     /// Between two steps anything may change. A record that is there during the whole walk is
     /// visited at least once; order and duplicates do not matter, because the highest stamp wins
     /// when the journal is replayed on top. `withCleared` includes the records that a clearing has
-    /// still to remove.
-    public func walk(_ cursor: inout UInt64, withCleared: Bool = false, _ visit: (Record) -> Void)
+    /// still to remove. A step ends early once its values have `bytesMax`.
+    public func walk(
+        _ cursor: inout UInt64, withCleared: Bool = false, bytesMax: Int? = nil,
+        _ visit: (Record) -> Void
+    )
         -> Bool
     {
         let records = records
-        guard isClearing, !withCleared else { return index.walk(&cursor) { visit(records[$0]) } }
+        guard isClearing, !withCleared else {
+            return index.walk(&cursor, bytesMax: bytesMax) { visit(records[$0]) }
+        }
         let clearings = clearings
-        return index.walk(&cursor) { ref in
+        return index.walk(&cursor, bytesMax: bytesMax) { ref in
             let record = records[ref]
             if record.isTombstone || clearings.place(of: record) == nil { visit(record) }
         }

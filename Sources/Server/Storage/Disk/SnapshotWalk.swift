@@ -54,6 +54,8 @@ import Synchronization
 
     /// Two row buffers keep both the shard and the worker busy.
     static let rowsPerShard = 2
+    /// One page of the index may have hundreds of long values, and the rows are a copy of them.
+    static let stepBytesMax = 1 << 20
     /// The time per turn for scanning records. That is enough for some hundreds of records; then
     /// requests are served again.
     static let sliceNsMax: UInt64 = 100_000
@@ -218,7 +220,9 @@ extension Store {
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         // After a restart, other nodes must learn which keys an unfinished clearing has deleted.
         let withCleared = isInCluster
-        let isMore = keyspace.walk(&cursor, withCleared: withCleared) { record in
+        let isMore = keyspace.walk(
+            &cursor, withCleared: withCleared, bytesMax: SnapshotWalk.stepBytesMax
+        ) { record in
             // As `learn` does, which cannot be called while the keyspace is borrowed.
             if Int(record.table) >= tables.count { registry.update(&tables) }
             let info = tables[record.table]
