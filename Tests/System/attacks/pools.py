@@ -389,6 +389,12 @@ def unread_replies_of_five_addresses_in_turn(s):
     use_long_values(s.alice)
 
 
+@fills("client_memory", *LITTLE_MEMORY, "--trusted-proxy", "127.2.0.1")
+def unfinished_heads_through_a_proxy(s):
+    s.fill(lambda: s.mallory.say(b"GET / HTTP/1.1\r\nX: " + b"x" * 15_000), 1000, batch=10, further=200)
+    subscribe_to_long_keys(s.alice)
+
+
 @fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
 def bodies_that_never_end(s):
     unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, s.mallory.token)[:-1]

@@ -5,6 +5,7 @@ import Identity
 import Keyspace
 import Machine
 import Monitoring
+import Pools
 import Synchronization
 import Wire
 
@@ -13,6 +14,8 @@ extension Shard {
     /// False: there is no memory for the session.
     mutating func beginHTTP2(_ line: Line) -> Bool {
         guard mayBeginSession(line, bytes: MemoryCheck.Allowance.http2Session) else { return false }
+        // A proxy's connection carries many clients, so it loses last.
+        if isProxied(line) { setPayer(.backend, of: line) }
         var limits = settings.http2
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.

@@ -22,7 +22,7 @@ extension Shard {
         } else if fd >= 0 {
             let peer = PeerAddress.of(fd)
             bill.isProxied = isTrustedProxy(peer)
-            if !bill.isProxied { bill.payer = .address(peer.network) }
+            bill.payer = .address(peer.network)
         }
         while transport.bills.count <= line.number { transport.bills.append(Bill()) }
         transport.bills[Int(line.number)] = bill
