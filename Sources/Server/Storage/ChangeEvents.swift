@@ -155,7 +155,8 @@ extension Store {
     private mutating func mayCopy(_ count: Int, to shards: ShardSet, _ mayWait: Bool) -> Bool {
         let bytes = count * (1 + 2 * shards.count)
         replyMemory.dropUnusedTexts(for: bytes)
-        guard bytes <= Self.copiedBytesMax, replyMemory.client.hasRoom(bytes),
+        guard bytes <= Self.copiedBytesMax,
+            replyMemory.client.hasRoom(bytes + replyMemory.client.reserveBytes),
             events.recent.bytes <= LateEvents.backlogBytesMax,
             !mayWait || !replyMemory.hasMadeEnoughText()
         else { return false }

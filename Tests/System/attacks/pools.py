@@ -372,6 +372,13 @@ def unread_replies_of_redis(s):
 
 
 @fills("client_memory", *LITTLE_MEMORY)
+def unread_first_records(s):
+    keys = store_long_values(s)
+    s.fill(lambda: s.mallory.say(request("GET", f"/default/subscribe/{next(keys)}")), 300, further=100)
+    use_long_values(s.alice)
+
+
+@fills("client_memory", *LITTLE_MEMORY)
 def readers_that_trickle(s):
     keys = store_long_values(s)
     with trickling() as links:

@@ -31,6 +31,7 @@ extension Shard {
     private static var claimsTimePart: UInt64 { 10 }
     /// Closing more would make a turn slow.
     private static var closedAtOnceMax: Int { 2000 }
+    private static var countedPiecesMax: Int { 32 }
     /// A client that has taken no bytes for this long does not keep up with its replies.
     private static var backedUpMs: UInt64 { 100 }
 
@@ -266,8 +267,18 @@ extension Shard {
         }
         count.add(ownBytes: own, to: line.number)
         if case .events(let number) = line.stream {
-            let unsent = unsafe live.subscribers.slots.place(number).pointee.heldBytes
-            count.add(eventBytes: Int(unsent), to: line.number)
+            let stream = unsafe live.subscribers.slots.place(number).pointee
+            var (unsent, next) = (Int(stream.heldBytes), stream.firstPiece)
+            // Only a stream with little to send takes a long event, so that is among the first.
+            for _ in 0..<Self.countedPiecesMax where next != Slab<Piece>.none {
+                let piece = unsafe live.subscribers.pieces.place(next).pointee
+                if let long = unsafe piece.frame.pointee.outside {
+                    count.add(unsafe SharedBytes.at(long), to: line.number)
+                    unsent -= Int(piece.end - piece.start)
+                }
+                next = piece.next
+            }
+            count.add(eventBytes: unsent, to: line.number)
         }
     }
 
