@@ -95,8 +95,8 @@ import Testing
             try client.send((0..<20).flatMap { _ in request })
             return client
         }
-        // One address gets all but the reserve of 1.5 MiB, less a part of a value.
-        #expect(try becomes { try used(server) > 9 << 20 })
+        // One address gets all but the reserve of 3 MiB, less a part of a value.
+        #expect(try becomes { try used(server) > 8 << 20 })
         let reader = try server.connect()
         try reader.send(Client.request("GET", "/t/key/k13"))
         let listener = try server.connect()

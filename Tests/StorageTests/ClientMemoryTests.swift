@@ -44,6 +44,12 @@ import Wire
         #expect(memory.excess?.payer == .address(1))
     }
 
+    @Test func `has room for a backend's longest value beside any number of large holders`() {
+        let memory = ClientMemory(bytesMax: 800, valueBytesMax: 80)
+        for user: UInt32 in 0..<20 { while memory.take(30, for: .user(user)) {} }
+        #expect(memory.take(80, for: .backend))
+    }
+
     @Test func `readers of one text pay equal parts of it`() {
         let text = SharedBytes(4, countedIn: ClientMemory(bytesMax: 800)) { $0.write("text") }
         var count = BufferCount()

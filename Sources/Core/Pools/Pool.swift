@@ -23,6 +23,9 @@ public struct Pool: Sendable {
     /// It may change, even to less than `count`.
     public var capacity: Int
     public private(set) var count = 0
+    /// The largest single thing that a payer may need, such as the longest value. As far as the pool
+    /// allows, that is within every share, and there is room for a few.
+    private let itemMax: Int
     private let marginMax: Int?
     private var holders: [Payer: Int] = [:]
     /// The largest holder when the pool last grew. Finding the true one takes a look at all.
@@ -32,7 +35,8 @@ public struct Pool: Sendable {
 
     /// With `marginMax`, one payer may take all but that much, and no part is kept for backends. That
     /// suits connections: a proxy needs nearly all, and a new one does not say whose it is.
-    public init(_ name: PoolName, capacity: Int, marginMax: Int? = nil) {
+    public init(_ name: PoolName, capacity: Int, itemMax: Int = 0, marginMax: Int? = nil) {
+        self.itemMax = itemMax
         self.name = name
         self.capacity = capacity
         self.marginMax = marginMax
@@ -97,7 +101,15 @@ public struct Pool: Sendable {
     }
 
     /// So much is within a payer's share beside any others.
-    public var smallestShare: Int { capacity / Self.smallestSharePart }
+    public var smallestShare: Int {
+        max(capacity / Self.smallestSharePart, min(itemMax, capacity / 8))
+    }
+
+    /// With less free than this, the largest holder gives way.
+    public var lowMark: Int {
+        if let marginMax { return marginMax - marginMax / 4 }
+        return max(capacity / 8, min(3 * itemMax, capacity / 4))
+    }
 
     /// The user or address that holds most. It looks at every payer.
     public var largestHolder: Payer? {
@@ -118,15 +130,11 @@ public struct Pool: Sendable {
         capacity - count - (marginMax == nil ? capacity / Self.backendsPart : 0)
     }
 
-    /// With less free than this, the largest holder gives way.
-    private var lowMark: Int { marginMax.map { $0 - $0 / 4 } ?? capacity / 8 }
-
     private var heldByLeader: Int { leader.map(held(by:)) ?? 0 }
 
     /// Half of the pool, divided among the holders and one who has yet to come. But no payer is above
     /// its share while another holds four times as much.
     private var fairShare: Int {
-        let parts = min(Self.smallestSharePart, 2 * (holders.count + 1))
-        return max(1, capacity / parts, min(heldByLeader, capacity) / 4)
+        max(1, smallestShare, capacity / 2 / (holders.count + 1), min(heldByLeader, capacity) / 4)
     }
 }

@@ -17,12 +17,14 @@ import Synchronization
 /// - A **buffer** carries bytes to or from connections, and many may share it. While memory is short,
 ///   each shard charges its buffers to the lines that refer to them (`setBuffers`).
 ///
-/// The last eighth is a reserve for backends, and for payers within their share.
+/// The last part is a reserve for backends, and for payers within their share. It has room for three
+/// of the longest values, but lies between an eighth and a quarter.
 ///
 /// This is a handle: its copies share the counts, which live as long as the process.
 @safe public struct ClientMemory: @unchecked Sendable {
     struct Shared: ~Copyable {
         let bytesMax: Int
+        let reserveBytes: Int
         let held = Atomic<Int>(0)
         /// When memory was last refused; 0: never.
         let wantedMs = Atomic<UInt64>(0)
@@ -33,10 +35,11 @@ import Synchronization
 
     let shared: UnsafeMutablePointer<Shared>
 
-    public init(bytesMax: Int) {
+    public init(bytesMax: Int, valueBytesMax: Int = 0) {
+        let pools = MemoryPools(bytesMax: bytesMax, valueBytesMax: valueBytesMax)
         unsafe shared = .allocate(capacity: 1)
         unsafe shared.initialize(
-            to: Shared(bytesMax: bytesMax, pools: Guarded(MemoryPools(bytesMax: bytesMax))))
+            to: Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowMark, pools: Guarded(pools)))
     }
 
     public var bytesMax: Int { unsafe shared.pointee.bytesMax }
@@ -46,7 +49,7 @@ import Synchronization
     /// Negative if more was released than counted, which is a bug.
     public var balanceBytes: Int { unsafe shared.pointee.held.load(ordering: .relaxed) }
 
-    public var reserveBytes: Int { bytesMax / 8 }
+    public var reserveBytes: Int { unsafe shared.pointee.reserveBytes }
 
     /// Whether there is room for further bytes now, with the reserve. Counts nothing.
     public func hasRoom(_ bytes: Int) -> Bool { balanceBytes + bytes <= bytesMax }
@@ -65,8 +68,15 @@ import Synchronization
         if admits(bytes, for: payer) { return true }
         guard bytes <= Self.shortInputBytesMax else { return false }
         let holdsLittle =
-            payer == .backend || withPools { $0.all.held(by: payer) <= $0.all.smallestShare }
-        return hasRoom(holdsLittle ? bytes - reserveBytes / 2 : bytes + reserveBytes / 2)
+            payer == .backend || withPools { $0.all.held(by: payer) <= $0.littleBytes }
+        return hasRoom(holdsLittle ? bytes - bytesMax / 16 : bytes + reserveBytes - bytesMax / 16)
+    }
+
+    /// The same for the reply to a long write. The request and its copy are about to be freed, so they
+    /// don't count against its payer.
+    public func admitsReply(to bytes: Int, for payer: Payer) -> Bool {
+        let isOnlyRequest = payer != .backend && withPools { $0.all.held(by: payer) } < 3 * bytes
+        return isOnlyRequest && hasRoom(bytes) || admits(bytes, for: payer)
     }
 
     // MARK: A payer's own memory

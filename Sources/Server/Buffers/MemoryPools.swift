@@ -13,8 +13,8 @@ struct MemoryPools {
     /// The buffers that were taken from the reserve since a shard last counted.
     private var newBuffers: [Payer: Int] = [:]
 
-    init(bytesMax: Int) {
-        all = Pool(.clientMemory, capacity: bytesMax)
+    init(bytesMax: Int, valueBytesMax: Int) {
+        all = Pool(.clientMemory, capacity: bytesMax, itemMax: valueBytesMax)
         kept = Pool(.clientMemory, capacity: bytesMax / 2)
         keptByAddresses = Pool(.clientMemory, capacity: bytesMax / 4)
     }
@@ -44,20 +44,29 @@ struct MemoryPools {
     /// Whether a payer gets bytes of the reserve, of which `freeBytes` are left. If it is within its
     /// share, the largest holder has to give way.
     mutating func admitToReserve(_ bytes: Int, for payer: Payer, freeBytes: Int) -> Bool {
-        // A burst may have filled memory before any shard has counted its buffers.
-        let isBurst = payer != .backend && newBuffers[payer] ?? 0 > all.smallestShare
-        guard !isBurst, all.isWithinShare(0, for: payer) else {
+        guard isWithinShare(payer) else {
             all.name.counters.countRefusal(isUnfair: false)
             return false
         }
-        let margin = payer == .backend ? 0 : max(0, all.held(by: payer) - all.smallestShare) / 4
-        let isAdmitted = bytes + margin <= freeBytes
+        let wanted = all.held(by: payer) + bytes
+        // Several large holders, each within its share, must not use up the reserve together.
+        let usersHoldMost = all.count - all.held(by: .backend) > all.capacity / 2
+        let leavesHalf = payer != .backend && wanted > littleBytes && usersHoldMost
+        let isAdmitted = bytes + (leavesHalf ? all.lowMark / 2 : 0) <= freeBytes
         if !isAdmitted {
             all.name.counters.countRefusal(
-                isUnfair: margin == 0 && all.isWithinShare(bytes, for: payer))
+                isUnfair: payer == .backend || wanted <= all.smallestShare)
         }
         all.claimRoom(isAdmitted ? 0 : bytes, for: payer)
         return isAdmitted
+    }
+
+    var littleBytes: Int { all.capacity / 32 }
+
+    /// A burst may have filled memory before any shard has counted its buffers.
+    func isWithinShare(_ payer: Payer) -> Bool {
+        payer == .backend
+            || newBuffers[payer] ?? 0 <= littleBytes && all.isWithinShare(0, for: payer)
     }
 
     mutating func noteNewBuffer(_ bytes: Int, for payer: Payer) {

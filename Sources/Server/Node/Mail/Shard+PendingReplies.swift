@@ -62,7 +62,7 @@ extension Shard {
         let count = line.pendingCount
         return count < ShardSettings.uncountedAnswers
             || (count < settings.pipelineDepthMax && mail.pending.hasPlenty
-                && clientMemory.hasRoom(2 * clientMemory.reserveBytes))
+                && clientMemory.hasRoom(clientMemory.reserveBytes + clientMemory.bytesMax / 8))
     }
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready

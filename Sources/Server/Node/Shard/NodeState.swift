@@ -79,7 +79,8 @@ import Synchronization
     let loaded: UnsafeMutablePointer<LoadedShard.Place>
 
     static func make(
-        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int, facts: NodeFacts,
+        shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int,
+        valueBytesMax: Int, facts: NodeFacts,
         files: FileStore, limitBytes: Int
     ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
         let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
@@ -101,6 +102,7 @@ import Synchronization
                 wakeFlags: flags, wakers: wakers, facts: facts,
                 files: FileService(files, wakers: (0..<shardCount).map { unsafe wakers[$0] }),
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
+                valueBytesMax: valueBytesMax,
                 limitBytes: limitBytes))
         return unsafe place
     }
@@ -110,7 +112,7 @@ import Synchronization
         mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
         wakers: UnsafeMutablePointer<Waker>,
         facts: NodeFacts, files: FileService, socketsMax: Int, clientBytesMax: Int,
-        bodyBytesMax: Int, limitBytes: Int
+        bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
         unsafe self.shardConnections = unsafe shardConnections
         self.shardCount = shardCount
@@ -122,15 +124,18 @@ import Synchronization
         self.files = files
         checks = NodeChecks(limitBytes: limitBytes)
         unsafe loaded = .allocate(capacity: shardCount)
-        clientMemory = ClientMemory(bytesMax: clientBytesMax)
-        bodies = Guarded(Pool(.requestBodies, capacity: min(bodyBytesMax, clientBytesMax)))
+        clientMemory = ClientMemory(bytesMax: clientBytesMax, valueBytesMax: valueBytesMax)
+        bodies = Guarded(
+            Pool(
+                .requestBodies, capacity: min(bodyBytesMax, clientBytesMax), itemMax: valueBytesMax)
+        )
         let sessionMemory = SessionMemory(
             machineBytes: Memory.available(), shardBytes: ShardMemory.bytes(shards: shardCount))
         self.sessionMemory = sessionMemory
         sessions = Guarded(
             ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
         sockets = Guarded(ConnectionLimit(.connections, capacity: socketsMax))
-        // Streams leave the reserve of client memory.
+        // Streams leave an eighth of client memory.
         let streamsMax = min(
             clientBytesMax / 8 * 7 / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax)
         http2StreamsMax = streamsMax

@@ -57,7 +57,8 @@ import Synchronization
         let state = unsafe try NodeState.make(
             shardCount: shardCount, socketsMax: setup.connectionsMax,
             clientBytesMax: setup.clientBytes - settings.blockPoolBytes * shardCount,
-            bodyBytesMax: settings.bodyBudgetBytes, facts: setup.facts, files: files,
+            bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
+            facts: setup.facts, files: files,
             limitBytes: limits.memoryBytesMax + setup.clientBytes)
         setup.logDecisions()
 

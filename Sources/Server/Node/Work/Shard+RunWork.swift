@@ -51,7 +51,7 @@ extension Shard {
 
         // The reply contains the record, so there must be memory for it before anything is written.
         if unsafe work.value.count > ReplyMemory.inlineBytesMax,
-            unsafe !clientMemory.admits(work.value.count, for: Payer(work.asker))
+            unsafe !clientMemory.admitsReply(to: work.value.count, for: Payer(work.asker))
         {
             replyMemory.callForRoom()
             return .error(.serviceUnavailable, Outcome.tooMuchHeld)
