@@ -117,6 +117,21 @@ import Synchronization
         return true
     }
 
+    /// Whether a listener may keep more messages. Above half of the memory, only a payer within its
+    /// share may. The claim makes the shards count who holds it.
+    public func admitsBacklog(_ bytes: Int, for payer: Payer) -> Bool {
+        withPools { pools in
+            guard pools.isWithinShare(payer) else { return false }
+            pools.all.claimRoom(0, for: payer)
+            guard hasRoom(bytes + reserveBytes / 4) else {
+                pools.all.countRefusal(of: bytes, for: payer)
+                return false
+            }
+            pools.noteNewBuffer(bytes, for: payer)
+            return true
+        }
+    }
+
     /// Counts a buffer of work that was admitted before. `PayerTests` lists the files that may call this.
     public func holdBuffer(_ bytes: Int) {
         unsafe shared.pointee.held.add(bytes, ordering: .relaxed)

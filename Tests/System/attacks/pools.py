@@ -402,6 +402,17 @@ def unfinished_heads_through_a_proxy(s):
     subscribe_to_long_keys(s.alice)
 
 
+@fills("client_memory", *LITTLE_MEMORY, "--stream-buffer", "16KiB")
+def a_listener_gets_a_burst_of_messages_beside_unread_replies(s):
+    keys, rooms = store_long_values(s), new_names(8)
+    socket = s.keep(channels.Client(s.alice))
+    for room in rooms:
+        socket.join(room)
+    s.fill(lambda: ask_in_http(s.mallory, keys), 300, further=100)
+    same(channels.call(s.admin, "events", {"channels": rooms, "name": "news", "data": "d" * 9000}).status, 200)
+    same({socket.next() for _ in rooms}, {("news", room, "d" * 9000) for room in rooms})
+
+
 @fills("request_bodies", "--body-budget", "4MiB", "--max-value", "256KiB")
 def bodies_that_never_end(s):
     unfinished = request("PUT", "/t/key/mallory", {"value": LONG_VALUE}, s.mallory.token)[:-1]

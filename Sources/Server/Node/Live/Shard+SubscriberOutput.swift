@@ -69,11 +69,8 @@ extension Shard {
         -> Bool
     {
         let line = unsafe transport.line(stream.pointee.connection)
-        let hasStopped =
-            line.flags.contains(.sendInFlight)
-            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.stoppedMs
         let bytes = unsafe Int(stream.pointee.heldBytes) + count
-        return !hasStopped && bytes <= 2 * Self.batchBytesMax
+        return !hasStopped(line) && bytes <= 2 * Self.batchBytesMax
             && clientMemory.hasRoom(Self.reservePart * bytes)
             && live.subscribers.pieces.count < Subscribers.piecesMax / 4 * 3
     }
@@ -88,9 +85,17 @@ extension Shard {
         let isBurst = unsafe stream.pointee.subscriptionCount > 1 || takesNoStreams
         let buffers = isBurst ? Self.burstBuffers : Self.messageBuffers
         let bytesMax = min(buffers * settings.streamBufferBytes, 1 << 30)
-        return unsafe Int(stream.pointee.heldBytes) + count <= bytesMax
-            && clientMemory.hasRoom(clientMemory.bytesMax / 2)
-            && live.subscribers.pieces.count < Subscribers.piecesMax / 4
+        guard unsafe Int(stream.pointee.heldBytes) + count <= bytesMax,
+            live.subscribers.pieces.count < Subscribers.piecesMax / 4
+        else { return false }
+        if clientMemory.hasRoom(clientMemory.bytesMax / 2) { return true }
+        let line = unsafe transport.line(stream.pointee.connection)
+        return !hasStopped(line) && clientMemory.admitsBacklog(count, for: payer(of: line))
+    }
+
+    private mutating func hasStopped(_ line: Line) -> Bool {
+        line.flags.contains(.sendInFlight)
+            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.stoppedMs
     }
 
     // MARK: Adding

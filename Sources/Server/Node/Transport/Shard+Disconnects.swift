@@ -237,7 +237,7 @@ extension Shard {
     /// Nobody may lose for buffers that are long gone.
     mutating func recountBuffers() {
         guard transport.claims.countedBytes > 0, !transport.claims.isRecountDue else { return }
-        if clientMemory.hasRoom(2 * clientMemory.reserveBytes) {
+        if clientMemory.hasRoom(clientMemory.bytesMax / 2) {
             transport.claims.countedBytes = 0
             clientMemory.setBuffers([:], ofShard: number)
         } else {
