@@ -125,6 +125,14 @@ public struct Pool: Sendable {
         return amount > 0 ? Excess(payer: payer, amount: amount, held: held(by: payer)) : nil
     }
 
+    /// What must be taken back at once, because a payer within its share would be refused.
+    public func excess(inWayOf amount: Int, for payer: Payer) -> Excess? {
+        guard !hasRoom(amount, for: payer), isWithinShare(amount, for: payer),
+            heldByLeader > fairShare
+        else { return nil }
+        return excess
+    }
+
     /// What users and addresses can still take.
     private var free: Int {
         capacity - count - (marginMax == nil ? capacity / Self.backendsPart : 0)

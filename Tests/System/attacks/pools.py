@@ -225,6 +225,16 @@ def the_listeners_of_one_user_at_many_addresses(s):
 
 
 @fills("connections", *FEW_CONNECTIONS)
+def a_hundred_listeners_come_at_once_after_one_address(s):
+    s.fill(lambda: listen(s.mallory), 500, batch=10)
+    with s.bystander.pause:
+        s.node.process.send_signal(signal.SIGSTOP)
+        links = [Client(s).say(request("GET", "/t/subscribe/k")) for _ in range(100)]
+        s.node.process.send_signal(signal.SIGCONT)
+    same({(answer.status, answer.headers.get("connection")) for answer in (link.head() for link in links)}, {(200, None)})
+
+
+@fills("connections", *FEW_CONNECTIONS)
 def five_addresses_in_turn(s):
     for _ in range(5):
         client = Client(s)

@@ -33,10 +33,8 @@ struct ConnectionLimit {
         listeners.capacity = capacity - reserve
     }
 
-    mutating func open(_ amount: Int, for payer: Payer) -> Bool { all.take(amount, for: payer) }
-
-    mutating func listen(_ amount: Int, for payer: Payer) -> Bool {
-        listeners.take(amount, for: payer)
+    mutating func take(_ amount: Int, for payer: Payer, toListen: Bool) -> Bool {
+        toListen ? listeners.take(amount, for: payer) : all.take(amount, for: payer)
     }
 
     mutating func stopListening(_ amount: Int, for payer: Payer) {
@@ -61,6 +59,8 @@ struct Bill {
     var payer = Payer.backend
     /// The memory of its TLS and HTTP/2 sessions.
     var sessionBytes: Int32 = 0
+    /// False: it was refused, or has given its places back.
+    var isCounted = false
     var isListener = false
     /// The peer is a trusted proxy, so each request names its own client.
     var isProxied = false

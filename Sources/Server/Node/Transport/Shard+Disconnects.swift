@@ -63,10 +63,8 @@ extension Shard {
     private mutating func makeRoom(in name: PoolName) {
         switch name {
         case .connections, .http2Streams, .sessions:
-            disconnect(withLimit(name) { $0.listeners.excess }, in: name) { shard, line in
-                shard.transport.bills[Int(line.number)].isListener ? shard.places(line, name) : 0
-            }
-            disconnect(withLimit(name) { $0.all.excess }, in: name) { $0.places($1, name) }
+            freePlaces(withLimit(name) { $0.listeners.excess }, in: name, ofListeners: true)
+            freePlaces(withLimit(name) { $0.all.excess }, in: name, ofListeners: false)
         case .clientMemory:
             let bytes = countBuffers()
             // Any line may keep memory that is no buffer.
@@ -98,10 +96,16 @@ extension Shard {
         }
     }
 
-    private mutating func places(_ line: Line, _ name: PoolName) -> Int {
-        if line.flags.contains(.refused) { return 0 }
-        if name == .sessions { return Int(transport.bills[Int(line.number)].sessionBytes) }
-        return transport.hasSocket(line) == (name == .connections) ? 1 : 0
+    /// For the pools of a `ConnectionLimit`.
+    mutating func freePlaces(
+        _ excess: Pool.Excess?, in name: PoolName, ofListeners: Bool, isAlone: Bool = false
+    ) {
+        disconnect(excess, in: name, isAlone: isAlone) { shard, line in
+            let bill = shard.transport.bills[Int(line.number)]
+            guard bill.isCounted, bill.isListener || !ofListeners else { return 0 }
+            if name == .sessions { return Int(bill.sessionBytes) }
+            return shard.transport.hasSocket(line) == (name == .connections) ? 1 : 0
+        }
     }
 
     private mutating func topicCount(_ line: Line) -> Int {
@@ -121,9 +125,11 @@ extension Shard {
         return transport.carrierMemory[line.number]?.payer == payer
     }
 
-    /// Closes as large a part of the payer's lines as it must give back. Each shard does that for its own.
+    /// Closes as large a part of the payer's lines as it must give back. Each shard does that for its own,
+    /// but one that `isAlone` frees the whole amount.
     private mutating func disconnect(
-        _ excess: Pool.Excess?, in name: PoolName, weight: (inout Shard, Line) -> Int
+        _ excess: Pool.Excess?, in name: PoolName, isAlone: Bool = false,
+        weight: (inout Shard, Line) -> Int
     ) {
         guard let excess else { return }
         var lines: [(line: Line, weight: Int)] = []
@@ -137,7 +143,7 @@ extension Shard {
             total += own
             if line.state == .closing { freed += own } else { lines.append((line, own)) }
         }
-        let wanted = Double(total) * Double(excess.amount) / Double(excess.held)
+        let wanted = Double(excess.amount) * (isAlone ? 1 : Double(total) / Double(excess.held))
         // The heaviest go first, and among equals those that don't listen.
         let ranked = lines.map { ($0, transport.bills[Int($0.line.number)].isListener ? 0 : 1) }
             .sorted { ($0.0.weight, $0.1) > ($1.0.weight, $1.1) }
@@ -159,6 +165,8 @@ extension Shard {
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
         abort(line)
+        // Its places are free before the driver has closed it.
+        uncountConnection(line)
     }
 
     /// For the log.

@@ -29,8 +29,10 @@ extension Shard {
         if carrier?.flags.contains(.refused) == true { return false }
         let isStream = carrier != nil || fd < 0
         if isStream, !admitsInput(ConnectionLimit.streamBytes, for: bill.payer) { return false }
-        guard withLimit(isStream ? .http2Streams : .connections, { $0.open(1, for: bill.payer) })
-        else { return false }
+        guard take(1, of: isStream ? .http2Streams : .connections, for: bill.payer) else {
+            return false
+        }
+        transport.bills[Int(line.number)].isCounted = true
         if isStream { clientMemory.holdBuffer(ConnectionLimit.streamBytes) }
         return true
     }
@@ -38,15 +40,19 @@ extension Shard {
     /// Undoes all that was counted for a line. It must still have its layer.
     mutating func uncountConnection(_ line: Line) {
         let bill = transport.bills[Int(line.number)]
+        guard bill.isCounted else { return }
+        transport.bills[Int(line.number)].isCounted = false
         forEachLimit(of: line) { limit, amount in limit.close(amount, of: bill) }
         if !transport.hasSocket(line) { clientMemory.releaseBuffer(ConnectionLimit.streamBytes) }
     }
 
     /// Call before a socket gets a session of TLS or HTTP/2. False: the caller closes it.
     mutating func mayBeginSession(_ line: Line, bytes: Int) -> Bool {
-        guard transport.hasSocket(line), !line.flags.contains(.refused) else { return true }
+        guard transport.hasSocket(line), transport.bills[Int(line.number)].isCounted else {
+            return true
+        }
         let payer = payer(of: line)
-        guard withLimit(.sessions, { $0.open(bytes, for: payer) }) else {
+        guard take(bytes, of: .sessions, for: payer) else {
             metrics.counters.connectionsRefused &+= 1
             return false
         }
@@ -57,7 +63,7 @@ extension Shard {
     /// The client of a line has said who it is.
     mutating func setPayer(_ payer: Payer, of line: Line) {
         let bill = transport.bills[Int(line.number)]
-        guard payer != bill.payer, !line.flags.contains(.refused) else { return }
+        guard payer != bill.payer, bill.isCounted else { return }
         forEachLimit(of: line) { limit, amount in limit.move(amount, of: bill, to: payer) }
         transport.bills[Int(line.number)].payer = payer
         // A browser's socket is its user's, so that users behind one address don't share.
@@ -69,7 +75,7 @@ extension Shard {
     /// Whether a line may stay open to listen. If not, the caller refuses and ends it.
     mutating func mayListen(_ line: Line, as payer: Payer) -> Bool {
         if transport.bills[Int(line.number)].isListener { return true }
-        if line.flags.contains(.refused) { return false }
+        guard transport.bills[Int(line.number)].isCounted else { return false }
         setPayer(payer, of: line)
         if let carrier = transport.carrier(of: line),
             !mayListen(carrier, as: self.payer(of: carrier))
@@ -80,14 +86,27 @@ extension Shard {
         }
         let place: PoolName = transport.hasSocket(line) ? .connections : .http2Streams
         let bytes = Int(transport.bills[Int(line.number)].sessionBytes)
-        var isAdmitted = withLimit(place) { $0.listen(1, for: payer) }
-        if isAdmitted, bytes > 0, !withLimit(.sessions, { $0.listen(bytes, for: payer) }) {
+        var isAdmitted = take(1, of: place, for: payer, toListen: true)
+        if isAdmitted, bytes > 0, !take(bytes, of: .sessions, for: payer, toListen: true) {
             withLimit(place) { $0.stopListening(1, for: payer) }
             isAdmitted = false
         }
         if !isAdmitted { metrics.counters.connectionsRefused &+= 1 }
         transport.bills[Int(line.number)].isListener = isAdmitted
         return isAdmitted
+    }
+
+    /// A burst of clients may come faster than the shards settle claims. Then this shard makes room at once.
+    private mutating func take(
+        _ amount: Int, of name: PoolName, for payer: Payer, toListen: Bool = false
+    ) -> Bool {
+        let excess = withLimit(name) {
+            (toListen ? $0.listeners : $0.all).excess(inWayOf: amount, for: payer)
+        }
+        if let excess, excess.payer != payer {
+            freePlaces(excess, in: name, ofListeners: toListen, isAlone: true)
+        }
+        return withLimit(name) { $0.take(amount, for: payer, toListen: toListen) }
     }
 
     private mutating func forEachLimit(of line: Line, _ body: (inout ConnectionLimit, Int) -> Void)
