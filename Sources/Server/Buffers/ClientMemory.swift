@@ -66,9 +66,10 @@ import Synchronization
     /// Otherwise clients that never read would make others lose their connections.
     public func admitsInput(_ bytes: Int, for payer: Payer) -> Bool {
         if admits(bytes, for: payer) { return true }
+        if payer == .backend { return hasRoom(bytes - reserveBytes) }
         guard bytes <= Self.shortInputBytesMax else { return false }
         let holdsLittle =
-            payer == .backend || withPools { $0.all.held(by: payer) <= $0.littleBytes }
+            withPools { $0.all.held(by: payer) <= $0.littleBytes }
         return hasRoom(holdsLittle ? bytes - bytesMax / 16 : bytes + reserveBytes - bytesMax / 16)
     }
 
