@@ -8,7 +8,7 @@ A battle is a node with small limits. Strangers send it every Redis command with
 anything, streams, WebSockets, HTTP/2, halves of everything, and ask for more than they read, while an honest user writes.
 The node has to live, to give each command one answer, to show nobody what is closed to them, to stay within its
 memory, to pass its own checks of memory, time and rest, and to have every acknowledged write after a kill. It also has
-to serve the bystander (harness/bystander.py) all the time.
+to serve the bystander (harness/bystander.py), until trusted local clients turn greedy too.
 
 What a client does follows from the seed. A failure is brought down to the steps it takes, and the line that repeats
 them is printed. --sanitize builds the node with AddressSanitizer and attacks that.

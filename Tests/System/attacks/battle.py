@@ -8,9 +8,10 @@ import random
 import shutil
 import ssl
 import subprocess
+from contextlib import suppress
 
 from attacks import http2_talk, http_talk, redis_talk, socket_talk
-from attacks.peer import Peer, carry_out, resident_bytes
+from attacks.peer import Closed, Peer, carry_out, resident_bytes
 from harness import Failure
 from harness.bystander import SETTINGS, Bystander
 from harness.http1 import Connection, request
@@ -20,6 +21,8 @@ from harness.resp import encoded
 # Stands in every value and name of a key that strangers may not see, and in nothing they send.
 SECRET = "Zq7-not-for-you"
 OWNER = "honest"
+# The node may disconnect a greedy client's user or address, so the other strangers have neither.
+GLUTTON, GLUTTON_ADDRESS = "glutton", "127.0.0.3"
 HIDDEN = [SECRET.encode(), b"$scrypt$"]
 CLOSED = ["closed", "default", "db1"]
 ADMIN = "the operator's secret"
@@ -29,6 +32,8 @@ BIG_BYTES = 900_000
 HELD_MAX = 120
 REGULARS = 4
 STEPS = 150
+# A local Redis client without a login is trusted, and may take all memory. It is greedy only after these steps.
+STEPS_WITH_BYSTANDER = 110
 CLIENT_MEMORY_BYTES = 100 * MIB
 # What a process has beside the two that its options bound: code, fixed pools, pages half used.
 FIXED_BYTES = 80 * MIB
@@ -45,9 +50,9 @@ class Cast:
         try:
             connection = Connection(node)
             self.admin = connection.token("admin", ADMIN)
-            self.owner, self.mallory = (
+            self.owner, self.mallory, _ = (
                 connection.expect(200, "POST", f"/auth/{name}", {"secret": f"of {name}"}, self.admin).json["token"]
-                for name in (OWNER, "mallory"))
+                for name in (OWNER, "mallory", GLUTTON))
             connection.close()
             node.drain()
         finally:
@@ -267,13 +272,22 @@ class Battle:
 
     def greedy(self, rng, path, choice, taken):
         """Asks for much and reads nothing."""
-        name, data = redis_talk.greed(rng) if rng.random() < 0.5 else http_talk.greed(rng)
+        is_redis = rng.random() < 0.5
+        name, data = redis_talk.greed(rng) if is_redis else http_talk.greed(rng)
         count = rng.choice([1, 5, 20])
         self.note(path, f"{count} connections that do not read: {name}")
         for _ in range(count):
-            peer = self.hold("greedy", receive_buffer=4096)
+            peer = self.hold("greedy", address=GLUTTON_ADDRESS, receive_buffer=4096)
+            if is_redis and path[0] < STEPS_WITH_BYSTANDER:
+                peer.say(encoded("AUTH", GLUTTON, f"of {GLUTTON}"))
+                with suppress(Closed):
+                    carry_out(self.node, [self.expect_login(peer)])
             peer.say(data)
             peer.send_some()
+
+    def expect_login(self, peer):
+        if (answer := (yield from peer.line())) != b"+OK":
+            raise Failure(f"the login of {GLUTTON} was answered {answer}")
 
     def look(self, rng, path, choice, taken):
         """Reads a little of what the held connections were sent."""
@@ -342,10 +356,13 @@ def fight(battle, places=None, verifies=True):
     choice = Choice(places)
     try:
         battle.set_the_scene()
+        steps = [number for number in range(STEPS) if (number,) in choice]
         with battle.bystander() as bystander:
-            for number in range(STEPS) if places is None else sorted({place[0] for place in places}):
-                battle.step(number, choice)
+            while steps and steps[0] < STEPS_WITH_BYSTANDER:
+                battle.step(steps.pop(0), choice)
                 bystander.raise_failure()
+        for number in steps:
+            battle.step(number, choice)
         if verifies:
             battle.verify()
         return None
