@@ -40,10 +40,10 @@ for name, *row in [
 
 @case
 def a_red_run_goes_on_and_ends_with_each_failure_and_its_command(folder):
-    own = 'echo "FAILED a case"; echo "repeat: program case"; exit 1'
+    own = 'echo "FAILED a case"; echo "its reason"; echo "repeat: program case"; exit 1'
     code, lines = dev('step First bash -c "$1"; step good echo fine; step "the last" ls "no file"; summary', folder, own)
     same(code, 1)
-    same(lines[-7:-4], ["== failed: First; its output is in .build/logs/first.log", "FAILED a case", "repeat: program case"])
+    same(lines[-7:-4], ["== failed: First; its output is in .build/logs/first.log", "FAILED a case: its reason", "repeat: program case"])
     same(lines[-2:], ["repeat: ls no\\ file", "1 passed, 2 failed, 0 skipped"])
     same(Path(folder, ".build/logs/good.log").read_text(), "fine\n")
 
