@@ -84,7 +84,7 @@ import Testing
         withExtendedLifetime(first) {}
     }
 
-    /// 1 MiB of client memory has room for 768 streams beside the blocks for short replies.
+    /// 1 MiB of client memory has room for 576 streams beside the reserve and the reply blocks.
     @Test(arguments: IODriver.allCases)
     func `counts HTTP/2 streams as client memory, and keeps some for requests`(
         _ io: IODriver
@@ -100,7 +100,7 @@ import Testing
             if link.http.replies[id]?.code != nil { break }
             ids.append(id)
         }
-        #expect((600...768 * 19 / 20).contains(ids.count))
+        #expect((500...576 * 19 / 20).contains(ids.count))
         #expect(try link.ask("POST", "/auth/a", body: "{\"secret\":\"a secret\"}").status == "200")
         #expect(try RESPCaller(server).ask("INFO", "clients").contains("connected_clients:2\r\n"))
     }

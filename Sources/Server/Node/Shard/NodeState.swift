@@ -135,9 +135,9 @@ import Synchronization
         sessions = Guarded(
             ConnectionLimit(.sessions, capacity: 0, reserve: sessionMemory.reserveBytes))
         sockets = Guarded(ConnectionLimit(.connections, capacity: socketsMax))
-        // Streams leave an eighth of client memory.
         let streamsMax = min(
-            clientBytesMax / 8 * 7 / ConnectionLimit.streamBytes, ConnectionLimit.streamsMax)
+            (clientBytesMax - clientMemory.reserveBytes) / ConnectionLimit.streamBytes,
+            ConnectionLimit.streamsMax)
         http2StreamsMax = streamsMax
         http2Streams = Guarded(ConnectionLimit(.http2Streams, capacity: streamsMax))
     }
