@@ -40,7 +40,7 @@ import Wire
         #expect(memory.heldBytes == 730)
         memory.setBuffers([.address(1): 730], ofShard: 0)
         #expect(memory.excess == nil)
-        #expect(memory.takeBuffer(50, for: .address(2)))
+        #expect(memory.takeBuffer(20, for: .address(2)))
         #expect(memory.excess?.payer == .address(1))
     }
 
