@@ -49,9 +49,11 @@ struct MemoryPools {
             return false
         }
         let wanted = all.held(by: payer) + bytes
-        // Several large holders, each within its share, must not use up the reserve together.
+        // Several large holders, each within its share, must not use up the reserve together. Only
+        // a value too long for half of it may, so that it fits into a small memory.
         let usersHoldMost = all.count - all.held(by: .backend) > all.capacity / 2
-        let leavesHalf = payer != .backend && wanted > littleBytes && usersHoldMost
+        let needsAll = bytes > all.lowMark / 2 && !usersHoldMost
+        let leavesHalf = payer != .backend && wanted > littleBytes && !needsAll
         let isAdmitted = bytes + (leavesHalf ? all.lowMark / 2 : 0) <= freeBytes
         if !isAdmitted {
             all.name.counters.countRefusal(
