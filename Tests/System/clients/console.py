@@ -599,7 +599,8 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
         "POST", "/signup", {"email": (email := f"{text}@example.org"), "username": f"user{number}", "password": PASSWORD},
         token)[0] == 201]
     assert emails
-    async with visit(browser, node, "/login") as console:
+    # A sign-out may overtake the requests of the overview.
+    async with visit(browser, node, "/login", refusals=[401]) as console:
         for email in emails:
             await console.fill("[name=who]", email)
             await console.fill("[name=password]", PASSWORD)
