@@ -220,7 +220,9 @@ import Glibc
         if unsafe !endpoint.pointee.flags.contains(.receiving),
             unsafe !endpoint.pointee.flags.contains(.listed)
         {
-            arm(index)
+            // A multishot receive can miss a reset that arrives with data just as it is armed. That
+            // is when a new client sends, so the first receive is a single one.
+            arm(index, isSingle: true)
         }
     }
 
@@ -515,10 +517,10 @@ import Glibc
         }
     }
 
-    private mutating func arm(_ index: UInt32) {
+    private mutating func arm(_ index: UInt32, isSingle: Bool = false) {
         let endpoint = unsafe endpoints + Int(index)
         let sqe = unsafe nextSubmission()
-        if features.contains(.multishotReceive) {
+        if features.contains(.multishotReceive), !isSingle {
             unsafe io_uring_prep_recv_multishot(sqe, endpoint.pointee.fd, nil, 0, 0)
         } else {
             unsafe io_uring_prep_recv(
