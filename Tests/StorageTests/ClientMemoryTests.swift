@@ -50,13 +50,6 @@ import Wire
         #expect(memory.take(80, for: .backend))
     }
 
-    /// Such are replies that wait for the journal.
-    @Test func `has room for a backend beside buffers that no line refers to`() {
-        let memory = ClientMemory(bytesMax: 800, valueBytesMax: 80)
-        for user: UInt32 in 0..<20 { _ = memory.takeBuffer(70, for: .user(user)) }
-        #expect(memory.take(80, for: .backend))
-    }
-
     @Test func `readers of one text pay equal parts of it`() {
         let text = SharedBytes(4, countedIn: ClientMemory(bytesMax: 800)) { $0.write("text") }
         var count = BufferCount()

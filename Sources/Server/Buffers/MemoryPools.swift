@@ -49,11 +49,9 @@ struct MemoryPools {
             return false
         }
         let wanted = all.held(by: payer) + bytes
-        // Several large holders, each within its share, must not use up the reserve together. Only
-        // a value too long for half of it may, so that it fits into a small memory.
+        // Several large holders, each within its share, must not use up the reserve together.
         let usersHoldMost = all.count - all.held(by: .backend) > all.capacity / 2
-        let needsAll = bytes > all.lowMark / 2 && !usersHoldMost
-        let leavesHalf = payer != .backend && wanted > littleBytes && !needsAll
+        let leavesHalf = payer != .backend && wanted > littleBytes && usersHoldMost
         let isAdmitted = bytes + (leavesHalf ? all.lowMark / 2 : 0) <= freeBytes
         if !isAdmitted {
             all.name.counters.countRefusal(
