@@ -1,4 +1,5 @@
 import Glibc
+import Synchronization
 
 /// The value of a field in a log line: text or a whole number.
 public protocol LogValue: Sendable, CustomStringConvertible {}
@@ -14,20 +15,31 @@ extension UInt64: LogValue {}
 /// A line of text is `2026-01-02T03:04:05.678Z info listening address=127.0.0.1:6660`. In JSON the
 /// same event is an object. A line is one write, so lines of several threads don't mix.
 public struct Logger: Sendable {
-    public enum Level: Int, Sendable {
+    public enum Level: Int, Sendable, CaseIterable {
         case debug, info, warn, error
 
-        var name: String { ["debug", "info", "warn", "error"][rawValue] }
+        public var name: String { ["debug", "info", "warn", "error"][rawValue] }
     }
 
     public enum Format: Sendable { case text, json }
 
-    private let level: Level
+    /// Replaces the level of every logger in the process, once it is a `Level`'s raw value.
+    private static let changedLevel = Atomic(-1)
+
+    private let firstLevel: Level
     private let format: Format
 
     public init(level: Level, format: Format) {
-        self.level = level
+        firstLevel = level
         self.format = format
+    }
+
+    public var level: Level {
+        Level(rawValue: Self.changedLevel.load(ordering: .relaxed)) ?? firstLevel
+    }
+
+    public static func changeLevel(to level: Level) {
+        changedLevel.store(level.rawValue, ordering: .relaxed)
     }
 
     public typealias Field = (name: String, value: any LogValue)
@@ -68,7 +80,7 @@ public struct Logger: Sendable {
     }
 
     /// RFC 3339, in UTC with milliseconds.
-    static func time(epochMs: UInt64) -> String {
+    public static func time(epochMs: UInt64) -> String {
         var seconds = Int(epochMs / 1000)
         var parts = unsafe tm()
         unsafe gmtime_r(&seconds, &parts)
