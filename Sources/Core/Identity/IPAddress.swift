@@ -53,6 +53,12 @@ public struct IPAddress: Hashable, Sendable, BitwiseCopyable {
 
     public var isLoopback: Bool { isV4 ? low >> 24 & 0xff == 127 : high == 0 && low == 1 }
 
+    /// The text of a `network`: an IPv4 address, or an IPv6 block.
+    public static func text(ofNetwork network: UInt64) -> String {
+        let v4 = IPAddress(high: 0, low: network)
+        return v4.isV4 ? v4.text : IPAddress(high: network, low: 0).text + "/64"
+    }
+
     public var text: String {
         var words = (high.bigEndian, low.bigEndian)
         return unsafe withUnsafeBytes(of: &words) { octets in

@@ -93,6 +93,26 @@ public struct TokenVerifier: ~Copyable {
     }
 
     public func verify(_ token: RawSpan, for use: TokenUse, nowS: UInt64) -> TokenVerdict {
+        let verdict = signedClaims(of: token)
+        guard case .valid(let claims) = verdict else { return verdict }
+        guard claims.use == use else { return .refused(.wrongUse) }
+        guard claims.issuedAtS < claims.expiresAtS,
+            claims.expiresAtS - claims.issuedAtS <= Token.lifetimeMaxS
+        else { return .refused(.wrongClaims) }
+        guard claims.issuedAtS <= nowS &+ Token.clockSkewMaxS else {
+            return .refused(.notYetValid)
+        }
+        guard nowS < claims.expiresAtS else { return .refused(.expired) }
+        return .valid(claims)
+    }
+
+    /// The user of a token with a good signature, though it may have expired. It gives no rights.
+    public func uncheckedName(in token: RawSpan) -> UserName? {
+        guard case .valid(let claims) = signedClaims(of: token) else { return nil }
+        return claims.name
+    }
+
+    private func signedClaims(of token: RawSpan) -> TokenVerdict {
         guard token.byteCount <= Token.bytesMax else { return .refused(.tooLong) }
         guard let parts = Parts(token) else { return .refused(.malformed) }
         guard Self.isHS256(token, parts.header) else { return .refused(.unsupportedHeader) }
@@ -106,14 +126,6 @@ public struct TokenVerifier: ~Copyable {
         guard let claims = Claims(raw.bytes.extracting(0..<count)) else {
             return .refused(.wrongClaims)
         }
-        guard claims.use == use else { return .refused(.wrongUse) }
-        guard claims.issuedAtS < claims.expiresAtS,
-            claims.expiresAtS - claims.issuedAtS <= Token.lifetimeMaxS
-        else { return .refused(.wrongClaims) }
-        guard claims.issuedAtS <= nowS &+ Token.clockSkewMaxS else {
-            return .refused(.notYetValid)
-        }
-        guard nowS < claims.expiresAtS else { return .refused(.expired) }
         return .valid(claims)
     }
 

@@ -36,6 +36,8 @@ public enum Caller: Equatable {
 public enum TokenFault {
     case missing, noAdmin, notLocal, noKey, ended, tooManyTopics, refused(TokenRefusal)
     case revoked(hasIssueTime: Bool)
+    /// An application's token. Its user has no account to log in with.
+    case expired(atS: UInt64)
 }
 
 /// The credential state that all shards share.
@@ -220,13 +222,31 @@ public struct TokenAuthenticator: ~Copyable {
             return claims.token.isForLocalAdmin ? .notLocal : .noAdmin
         case .refused: break
         }
-        return switch application.verify(token, nowS: nowS, isSigned: signatures.find(token)) {
+        let isSigned = signatures.find(token)
+        return switch application.verify(token, nowS: nowS, isSigned: isSigned) {
+        case .refused(.expired):
+            .expired(
+                atS: application.uncheckedClaims(of: token, isSigned: isSigned)?.expiresAtS ?? 0)
         case .refused(let why): .refused(why)
         case .unknownKey: .refused(.wrongSignature)
         case .valid(let claims) where shared.ends.refuses(claims, nowS: nowS):
             .revoked(hasIssueTime: claims.issuedAtS != nil)
         case .valid: .tooManyTopics
         }
+    }
+
+    /// Whose token this is, if its signature is good. It need not be valid.
+    public func subject(of token: RawSpan) -> (
+        name: [UInt8], lists: (read: [[UInt8]], write: [[UInt8]])?
+    )? {
+        if let user = verifier.uncheckedName(in: token) {
+            var name: [UInt8] = []
+            user.append(to: &name)
+            return (name, nil)
+        }
+        guard let claims = application.uncheckedClaims(of: token, isSigned: signatures.find(token))
+        else { return nil }
+        return (claims.name, claims.read.map { ($0.topics, claims.write?.topics ?? []) })
     }
 
     /// Whether the admin's token or API key with this id is valid on this node.

@@ -14,6 +14,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     public internal(set) var isAdmin: Bool
     /// The same for `"needletail":"backend"`.
     public internal(set) var isBackend: Bool
+    var isSignedWithOurSecret = false
     /// The topics that the token grants or is restricted to; nil if it has no lists. If it has only
     /// one list, the other counts as empty.
     public let read: TopicList?
@@ -90,7 +91,9 @@ public struct ApplicationClaims: Equatable, Sendable {
 
     /// `app:` and the subject: the principal's name in records, logs and folders. Everything but
     /// letters, digits and `._@|-` is percent-encoded. A long name is cut between two characters.
-    public var name: [UInt8] {
+    public var name: [UInt8] { Self.name(ofSubject: subject) }
+
+    public static func name(ofSubject subject: [UInt8]) -> [UInt8] {
         var output = Array("app:".utf8)
         for byte in subject {
             switch byte {

@@ -93,6 +93,36 @@ public struct ApplicationVerifier: ~Copyable {
     public func verify(
         _ token: RawSpan, nowS: UInt64, isSigned: Bool? = nil
     ) -> ApplicationVerdict {
+        let verdict = signedClaims(of: token, isSigned: isSigned)
+        guard case .valid(let claims) = verdict else { return verdict }
+        let isSecretOurs = claims.isSignedWithOurSecret
+        if let issuer = expectations.issuer, claims.issuer != issuer,
+            !isSecretOurs || !claims.issuer.isEmpty
+        {
+            return .refused(.wrongClaim(.iss))
+        }
+        if let audience = expectations.audience, !claims.audiences.contains(audience),
+            !isSecretOurs || !claims.audiences.isEmpty
+        {
+            return .refused(.wrongClaim(.aud))
+        }
+        guard claims.notBeforeS <= nowS &+ Token.clockSkewMaxS else {
+            return .refused(.notYetValid)
+        }
+        guard nowS < claims.expiresAtS else { return .refused(.expired) }
+        return .valid(claims)
+    }
+
+    /// The claims of a token with a good signature, though it may have expired or be meant for
+    /// another audience. They tell an operator whose token was refused, and give no rights.
+    public func uncheckedClaims(of token: RawSpan, isSigned: Bool?) -> ApplicationClaims? {
+        guard case .valid(let claims) = signedClaims(of: token, isSigned: isSigned) else {
+            return nil
+        }
+        return claims
+    }
+
+    private func signedClaims(of token: RawSpan, isSigned: Bool?) -> ApplicationVerdict {
         guard token.byteCount <= Self.tokenBytesMax else { return .refused(.tooLong) }
         guard let parts = TokenVerifier.Parts(token), let header = Self.header(of: token, parts)
         else { return .refused(.malformed) }
@@ -126,22 +156,8 @@ public struct ApplicationVerifier: ~Copyable {
         do { claims = try ApplicationClaims(payload) } catch { return .refused(error) }
         // Our own tokens must pass the stricter `TokenVerifier`, so they are refused here.
         guard claims.issuer != Array("\(Token.issuer)".utf8) else { return .refused(.wrongClaims) }
-        let isSecretOurs = algorithm == .hs256
-        if !isSecretOurs { (claims.isAdmin, claims.isBackend) = (false, false) }
-        if let issuer = expectations.issuer, claims.issuer != issuer,
-            !isSecretOurs || !claims.issuer.isEmpty
-        {
-            return .refused(.wrongClaim(.iss))
-        }
-        if let audience = expectations.audience, !claims.audiences.contains(audience),
-            !isSecretOurs || !claims.audiences.isEmpty
-        {
-            return .refused(.wrongClaim(.aud))
-        }
-        guard claims.notBeforeS <= nowS &+ Token.clockSkewMaxS else {
-            return .refused(.notYetValid)
-        }
-        guard nowS < claims.expiresAtS else { return .refused(.expired) }
+        claims.isSignedWithOurSecret = algorithm == .hs256
+        if algorithm != .hs256 { (claims.isAdmin, claims.isBackend) = (false, false) }
         return .valid(claims)
     }
 

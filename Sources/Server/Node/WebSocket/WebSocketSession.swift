@@ -65,7 +65,7 @@ import Wire
     var tokenRefusal: ErrorText {
         !credential.hasSignedIn
             ? "This needs a token: get one with POST /auth/NAME and open /ws?access_token=TOKEN"
-            : "The token has expired: send {\"op\":\"auth\",\"token\":…} with a new one from POST /auth/NAME"
+            : "The token has expired: send {\"op\":\"auth\",\"token\":…} with a new one"
     }
 
     /// The most operations of one connection in flight on other shards; the next one waits.
