@@ -1,0 +1,65 @@
+/// What the admin asks of each member about its clients.
+public enum AdminQuestion: Equatable, Sendable {
+    case connections(ClientSearch)
+    /// Closes the connection with this address.
+    case close(String)
+    case activity(ClientSearch, limit: Int)
+}
+
+/// Narrows a list to one user, to one topic, or to both.
+public struct ClientSearch: Equatable, Sendable {
+    /// The names that the user may have. Empty: any user, or none.
+    public var names: [String]
+    /// Empty: any topic, or none.
+    public var topic: String
+
+    public init(names: [String] = [], topic: String = "") {
+        self.names = names
+        self.topic = topic
+    }
+
+    public var isEmpty: Bool { names.isEmpty && topic.isEmpty }
+}
+
+extension Packer {
+    /// The first two forms are those that version 1.1 knows.
+    mutating func put(_ question: AdminQuestion) {
+        switch question {
+        case .connections(let search) where search.isEmpty: put(UInt8(0))
+        case .close(let address):
+            put(UInt8(1))
+            put(address)
+        case .connections(let search):
+            put(UInt8(2))
+            put(search)
+        case .activity(let search, let limit):
+            put(UInt8(3))
+            put(search)
+            put(UInt32(clamping: limit))
+        }
+    }
+
+    private mutating func put(_ search: ClientSearch) {
+        put(search.topic)
+        put(UInt8(search.names.count))
+        for name in search.names { put(name) }
+    }
+}
+
+extension Unpacker {
+    mutating func takeAdminQuestion() -> AdminQuestion? {
+        switch take(UInt8.self) {
+        case 0: .connections(ClientSearch())
+        case 1: .close(takeText())
+        case 2: .connections(takeSearch())
+        case 3: .activity(takeSearch(), limit: Int(take(UInt32.self)))
+        default: nil
+        }
+    }
+
+    private mutating func takeSearch() -> ClientSearch {
+        var search = ClientSearch(topic: takeText())
+        for _ in 0..<take(UInt8.self) { search.names.append(takeText()) }
+        return search
+    }
+}

@@ -1,0 +1,63 @@
+import Machine
+public import Pools
+
+/// Something that went wrong for one client. It holds no token and no value.
+public struct ActivityEvent: Equatable, Sendable {
+    public enum Kind: String, Sendable {
+        /// The node refused a request or a subscription.
+        case refused
+        /// The node ended a stream.
+        case ended
+        /// A stream missed events.
+        case lagged
+    }
+
+    /// A search finds an event by this many of a stream's topics.
+    public static let topicsMax = 8
+
+    public var kind = Kind.refused
+    public var status: Int?
+    public var reason = ""
+    public var user: String?
+    public var lists: TokenLists?
+    public var address: String
+    /// Whose rows this counts among, if there is no user.
+    let network: Payer
+    /// A method and a path without its query, or the name of an operation.
+    public var request: String?
+    public var topics: [String] = []
+    /// The time of the last repeat.
+    public internal(set) var timeMs: Int64 = 0
+    public internal(set) var count = 1
+
+    public init(address: String, network: Payer) {
+        self.address = address
+        self.network = network
+    }
+
+    func hasSameCause(as other: ActivityEvent) -> Bool {
+        kind == other.kind && status == other.status && reason == other.reason
+    }
+
+    func repeats(_ other: ActivityEvent) -> Bool {
+        topics == other.topics && request == other.request && hasSameCause(as: other)
+    }
+
+    /// About how much memory the event takes.
+    var byteCount: Int {
+        var texts = [reason, user ?? "", address, request ?? ""] + topics
+        if let lists { texts += lists.read + lists.write }
+        return texts.reduce(MemoryLayout<Self>.stride) { $0 + 48 + $1.utf8.count }
+    }
+
+    /// One line of JSON. It begins with the time, so lines of several nodes can be sorted as text.
+    func json(node: String, topic: String?) -> String {
+        func quoted(_ text: String?) -> String { text.map(Logger.quoted) ?? "null" }
+        return """
+            {"time":\(timeMs),"node":\(quoted(node)),"kind":"\(kind.rawValue)",\
+            "user":\(quoted(user)),"address":\(quoted(address)),"topic":\(quoted(topic)),\
+            "status":\(status.map(String.init) ?? "null"),"reason":\(quoted(reason)),\
+            "count":\(count),"request":\(quoted(request))\(lists?.jsonFields ?? "")}
+            """
+    }
+}
