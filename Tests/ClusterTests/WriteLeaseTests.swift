@@ -184,7 +184,10 @@ import Testing
             .farewell, .resend(after: mark), .askEnd(id: 4), .end(id: 4, mark),
             .askSubscribers(id: 4, table: [1], key: [2]), .subscribers(id: 4, 5),
             .askProblems(id: 4),
-            .askConnections(id: 4, closing: nil), .askConnections(id: 4, closing: "[::1]:5"),
+            .askAboutClients(id: 4, .connections(ClientSearch())),
+            .askAboutClients(id: 4, .close("[::1]:5")),
+            .askAboutClients(id: 4, .connections(ClientSearch(topic: "t/*"))),
+            .askAboutClients(id: 4, .activity(ClientSearch(names: ["a", "app:a"]), limit: 7)),
             .connections(id: 4, ConnectionRows(count: 2, text: [1, 2])),
         ]
         for note in notes {

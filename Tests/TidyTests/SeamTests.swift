@@ -50,7 +50,7 @@ private let allowedFolders: [String: [String]] = [
     "live.publisher": ["Mail"],
 
     "accounts.signatures": ["HTTP"], "accounts.database": ["HTTP"], "accounts.authenticator": [],
-    "accounts.rates": ["HTTP", "WebSocket"], "accounts.grants": ["Spread"],
+    "accounts.rates": ["HTTP", "WebSocket"], "accounts.grants": ["Operations", "Spread"],
     "accounts.service": ["Start"], "accounts.keyRing": ["HTTP", "Member"],
 
     // A buffer for text that lives no longer than one request.

@@ -18,7 +18,7 @@ public enum Health: UInt8, Sendable {
 public struct ConnectionRows: Equatable, Sendable {
     /// How many are open, or how many were closed. The text may show fewer.
     public var count: Int
-    /// JSON objects, each followed by a comma.
+    /// JSON objects, each followed by a comma, or by a newline if they are activity.
     public var text: [UInt8]
 
     public init(count: Int = 0, text: [UInt8] = []) {
@@ -66,8 +66,8 @@ public enum PeerMessage: Equatable, Sendable {
     /// `map` is the number of the sender's map, or 0.
     case askVersions(id: UInt64, [Entry], map: UInt64 = 0)
     case hasVersions(id: UInt64)
-    /// The receiver lists its clients' connections, or closes the one with this address.
-    case askConnections(id: UInt64, closing: String?)
+    /// The receiver answers with `connections`.
+    case askAboutClients(id: UInt64, AdminQuestion)
     /// The receiver lists its problems, and answers with `connections`.
     case askProblems(id: UInt64)
     case connections(id: UInt64, ConnectionRows)
@@ -167,11 +167,10 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(health.rawValue)
             for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
             if let ballot { packer.put(ballot) }
-        case .askConnections(let id, let closing):
+        case .askAboutClients(let id, let question):
             packer.put(UInt8(19))
             packer.put(id)
-            packer.put(closing != nil)
-            if let closing { packer.put(closing) }
+            packer.put(question)
         case .askProblems(let id):
             packer.put(UInt8(50))
             packer.put(id)
@@ -238,8 +237,9 @@ public enum PeerMessage: Equatable, Sendable {
                     systemMs: from.take(Int64.self), usedMs: from.take(Int64.self),
                     stampMs: from.take(Int64.self)), from.takeBallot())
         case 19:
-            note = .askConnections(
-                id: from.take(UInt64.self), closing: from.takeFlag() ? from.takeText() : nil)
+            let id = from.take(UInt64.self)
+            guard let question = from.takeAdminQuestion() else { return nil }
+            note = .askAboutClients(id: id, question)
         case 50: note = .askProblems(id: from.take(UInt64.self))
         case 20:
             note = .connections(

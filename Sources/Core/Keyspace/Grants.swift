@@ -36,6 +36,18 @@ public struct Grants: Equatable, Hashable, Sendable {
         unsafe bytes.withUnsafeBytes { unsafe Self.contains($0, use) { _, _ in true } }
     }
 
+    /// The topics as they were added.
+    public func topics(for use: Use) -> [[UInt8]] {
+        var topics: [[UInt8]] = []
+        _ = unsafe bytes.withUnsafeBytes {
+            unsafe Self.contains($0, use) { topic, isBeginning in
+                unsafe topics.append(Array(topic) + (isBeginning ? "*" : "").utf8)
+                return false
+            }
+        }
+        return topics
+    }
+
     /// Whether one of the topics in `packed` is this key, or a prefix of it.
     public static func name(
         _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,

@@ -36,6 +36,16 @@ public struct CrossOrigins: Sendable {
         return 0
     }
 
+    /// Lets a page that may read a reply also see its HTTP version.
+    public func allowTiming(_ number: UInt8, into writer: inout ByteWriter) {
+        if number > 0 {
+            HTTPReplyHead.begin("Timing-Allow-Origin", into: &writer)
+            unsafe named[Int(number) - 1].withUnsafeBytes { unsafe writer.write($0) }
+        } else if allowsAny {
+            HTTPReplyHead.field("Timing-Allow-Origin", "*", into: &writer)
+        }
+    }
+
     /// Writes the header fields that let the origin with this number read a reply.
     public func allow(_ number: UInt8, into writer: inout ByteWriter) {
         if number > 0 {

@@ -32,7 +32,9 @@ public struct QueryParameters: OptionSet, Sendable {
     @inlinable static var linger: QueryParameters { QueryParameters(rawValue: 1 << 23) }
     @inlinable static var datastar: QueryParameters { QueryParameters(rawValue: 1 << 24) }
     @inlinable static var map: QueryParameters { QueryParameters(rawValue: 1 << 25) }
-    private static let count = 26
+    @inlinable static var user: QueryParameters { QueryParameters(rawValue: 1 << 26) }
+    @inlinable static var history: QueryParameters { QueryParameters(rawValue: 1 << 27) }
+    private static let count = 28
 
     /// Accepts everything. Links to pages may carry parameters that another site added.
     @inlinable static var any: QueryParameters { QueryParameters(rawValue: .max) }
@@ -64,6 +66,8 @@ public struct QueryParameters: OptionSet, Sendable {
         case 23: "linger"
         case 24: "datastar"
         case 25: "map"
+        case 26: "user"
+        case 27: "history"
         default: "node"
         }
     }

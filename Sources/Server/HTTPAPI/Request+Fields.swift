@@ -32,6 +32,42 @@ extension Request {
             || (orPatch && bare.equalsIgnoringCase("application/merge-patch+json"))
     }
 
+    /// Where the token is in `bytes`: in its field, or in `?access_token=`.
+    public var tokenPlace: Range<Int>? {
+        if let field = unsafe head.pointee.range(.xAPIKey) {
+            return Int(field.start)..<Int(field.end)
+        }
+        if let field = unsafe head.pointee.range(.authorization) {
+            guard case .bearer(let place) = AuthorizationHeader.parse(slice(field)) else {
+                return nil
+            }
+            return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
+        }
+        var items = queryItems
+        while let item = unsafe items.next(in: bytes.bytes) {
+            if QueryName.isNamed(slice(item.name), "access_token") {
+                return Int(item.value.start)..<Int(item.value.end)
+            }
+        }
+        return nil
+    }
+
+    /// Check this before reading a request that was served. All requests share one head, and serving
+    /// this one may have resumed another connection.
+    public var fitsHead: Bool { unsafe Int(head.pointee.headByteCount) <= bytes.count }
+
+    /// Whether the browser says that the page has the origin of the request. A proxy may have changed
+    /// the `Host`.
+    public var isSameOrigin: Bool {
+        var rest = fieldLines
+        while let line = unsafe rest.next(in: bytes.bytes) {
+            if slice(line.name).equalsIgnoringCase("sec-fetch-site") {
+                return slice(line.value).equals("same-origin")
+            }
+        }
+        return false
+    }
+
     /// Whether a proxy has forwarded the request for another client.
     public var isForwarded: Bool {
         var rest = fieldLines

@@ -14,7 +14,7 @@ public enum Route: UInt8, CaseIterable, Sendable {
     case hooks, hook, allHooks, anyHook, pushKey
     case home, page
     case health, ready, metrics, stats, membership
-    case snapshot, backup, restore, tables, connections, connection, problems, channels
+    case snapshot, backup, restore, tables, connections, connection, activity, problems, channels
     case join
     case file, filePiece
 
@@ -364,7 +364,9 @@ public enum Route: UInt8, CaseIterable, Sendable {
                 path: "/ready",
                 get: Operation(summary: "Readiness check", takes: .any))
         case .metrics:
-            Row(path: "/metrics", get: Operation(summary: "Metrics for Prometheus, or as JSON"))
+            Row(
+                path: "/metrics",
+                get: Operation(summary: "Metrics for Prometheus, or as JSON", takes: .history))
         case .stats: Row(path: "/stats", get: Operation(summary: "A summary of the metrics"))
         case .membership:
             Row(
@@ -383,7 +385,14 @@ public enum Route: UInt8, CaseIterable, Sendable {
         case .connections:
             Row(
                 path: "/admin/connections",
-                get: Operation(summary: "List the connections", takes: .all, access: .admin))
+                get: Operation(
+                    summary: "List the connections", takes: [.all, .user, .topic], access: .admin))
+        case .activity:
+            Row(
+                path: "/admin/activity",
+                get: Operation(
+                    summary: "List recent refusals and ended streams",
+                    takes: [.user, .topic, .limit], access: .admin))
         case .connection:
             Row(
                 path: "/admin/connections/{address}",

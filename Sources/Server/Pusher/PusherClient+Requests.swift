@@ -139,6 +139,9 @@ extension PusherClient {
     }
 
     private static func error(_ message: String, code: Int? = nil) -> [Action] {
-        [.send(PusherFrame.error(message, code: code))]
+        [
+            .send(PusherFrame.error(message, code: code)),
+            .recordRefusal(channel: nil, reason: message, status: nil),
+        ]
     }
 }

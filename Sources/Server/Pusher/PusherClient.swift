@@ -26,6 +26,8 @@ public struct PusherClient {
         /// Its webhook follows, or else `refusalOfEvent`.
         case publish(ChannelName, ChannelEvent)
         case notify(WebhookEvent)
+        /// For the operator. The client is told with `send`.
+        case recordRefusal(channel: [UInt8]?, reason: String, status: Int?)
         case close(PusherClose)
     }
 
@@ -66,6 +68,11 @@ public struct PusherClient {
     }
 
     public var greeting: Action { .send(PusherFrame.established(socket)) }
+
+    /// The user who has signed in, or else the one who has joined a presence channel.
+    public var userID: [UInt8]? {
+        user?.member.id ?? subscriptions.first { $0.roster != nil }?.roster?.me.id
+    }
 
     /// The channels that it has joined, without the one of its user.
     public var channels: [ChannelName] {
@@ -235,6 +242,7 @@ public struct PusherClient {
         [
             .send(PusherFrame.error(message)),
             .send(PusherFrame.refused(name, message, status: status)),
+            .recordRefusal(channel: name, reason: message, status: status),
         ]
     }
 }

@@ -66,7 +66,7 @@ public import Synchronization
         case queryEnded(number: UInt64, Int?)
         case countSubscribers(table: [UInt8], key: [UInt8], id: UInt64, asker: Origin)
         /// Another member asks for this node's connections. Sent to shard 0.
-        case listConnections(closing: String?, id: UInt64, asker: Origin)
+        case answerAdmin(AdminQuestion, id: UInt64, asker: Origin)
         /// Ends a query for connections, with the answers that came in time.
         case connectionsListed(number: UInt64, [Origin: ConnectionRows])
         /// The shard answers with `drafted`. `replicas`: how many other members make a majority.

@@ -14,8 +14,8 @@ public struct PeerQuery: Sendable {
         case versions([Entry])
         /// Waits until the map has this rule `spread` for a shared table.
         case spread(table: [UInt8], Bool)
-        /// Lists the connections of one member or of all that live, or closes one.
-        case connections(of: Origin?, closing: String?)
+        /// Asks one member, or all that live, about their clients.
+        case clients(of: Origin?, AdminQuestion)
         /// Lists the problems of all members that live.
         case problems
     }
@@ -101,11 +101,11 @@ extension ClusterThread {
                     || !responsive.isSuperset(of: silent)
                     || replica?.confirmsSplices(underMap: map) == false
                 result = silent.isEmpty ? 0 : nil
-            case .connections, .problems:
+            case .clients, .problems:
                 var member: Origin?
-                if case .connections(let only, let closing) = query.subject {
+                if case .clients(let only, let asked) = query.subject {
                     member = only
-                    question = .askConnections(id: id, closing: closing)
+                    question = .askAboutClients(id: id, asked)
                 } else {
                     question = .askProblems(id: id)
                 }

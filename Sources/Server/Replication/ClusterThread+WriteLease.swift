@@ -154,8 +154,8 @@ extension ClusterThread {
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
-        case .askConnections(let id, let closing):
-            exchange.send(.listConnections(closing: closing, id: id, asker: sender), to: 0)
+        case .askAboutClients(let id, let question):
+            exchange.send(.answerAdmin(question, id: id, asker: sender), to: 0)
         case .askProblems(let id): sendProblems(id, to: sender)
         case .connections(let id, let rows):
             // A repeated question finds the connection closed, so the first answer counts.

@@ -71,7 +71,7 @@ struct Run {
                 demand(channel.kind == .presence, "a client event without a signature")
                 let read = JSONText(parsing: event.value).map(ChannelEvent.init)
                 demand(read?.socket == client.socket && read?.user == event.user, "a forged sender")
-            case .notify, .close: break
+            case .notify, .recordRefusal, .close: break
             }
         }
     }

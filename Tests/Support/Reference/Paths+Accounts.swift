@@ -150,6 +150,41 @@ extension Paths {
                 sample: Sample("/admin/channels", answer: #"{"app":null,"channels":{}}"#))
         ])
 
+    private static let search = [
+        Parameter(
+            name: "user", place: .query,
+            text: "Only this user. `51` also finds `app:51` and `pusher:51`.",
+            schema: #"{"type":"string"}"#),
+        Parameter(
+            name: "topic", place: .query,
+            text:
+                "Only topics that share a key with this one: `table/key`, `table/prefix*` or a table.",
+            schema: #"{"type":"string"}"#),
+    ]
+
+    static let activity = PathDescription(
+        path: "/admin/activity", group: .operations,
+        operations: [
+            Operation(
+                method: "GET", name: "listActivity",
+                title: "List recent refusals and ended streams",
+                text: "Those of all nodes, newest first: see [activity](operations.md#activity).",
+                access: .admin,
+                parameters: search + [
+                    Parameter(
+                        name: "limit", place: .query, text: "The most events. The default is 100.",
+                        schema: #"{"type":"integer","minimum":1,"maximum":1000}"#)
+                ],
+                replies: [
+                    Reply(
+                        status: 200, text: "The events, and the nodes that did not answer.",
+                        schema:
+                            #"{"type":"object","required":["events","silent"],"properties":{"silent":{"type":"array"},"events":{"type":"array"}}}"#
+                    ), .badRequest, .ended, .notAdmin,
+                ],
+                sample: Sample("/admin/activity?user=51", answer: #"{"events":[],"silent":[]}"#))
+        ])
+
     static let connections = PathDescription(
         path: "/admin/connections", group: .operations,
         operations: [
@@ -158,7 +193,7 @@ extension Paths {
                 text: """
                     Each with its protocol, user, node and first 16 topics; a Redis client's channels are not shown. \
                     A node lists up to 1 MiB of them, and `count` includes those left out. `silent` names the nodes that did not \
-                    answer in two seconds.
+                    answer in two seconds. A stream also has `age_ms`, `last_event` and `token_expires`, and in a search its token's lists.
                     """,
                 access: .admin,
                 parameters: [
@@ -166,7 +201,7 @@ extension Paths {
                         name: "all", place: .query,
                         text: "`1` adds the other nodes of the cluster.",
                         schema: #"{"type":"string","enum":["0","1"]}"#)
-                ],
+                ] + search,
                 replies: [
                     Reply(
                         status: 200, text: "The connections.",

@@ -35,7 +35,15 @@ extension Paths {
     static let metrics = figures(
         "/metrics", "getMetrics", "Read the node's metrics",
         "JSON, or Prometheus text if `Accept` asks for it: see [operations](operations.md).",
-        schema: #"{"type":"object","required":["node_id","key_count","wal_size","timestamp"]}"#,
+        schema:
+            #"{"type":"object","anyOf":[{"required":["node_id","key_count","wal_size","timestamp"]},{"required":["points"]}]}"#,
+        parameters: [
+            Parameter(
+                name: "history", place: .query,
+                text:
+                    "`1` gives the `points` of the console's charts instead, for the last 24 hours.",
+                schema: #"{"type":"string"}"#)
+        ],
         replies: [.badRequest],
         answer:
             #"{"node_id":"5e07a4d4ff3f66ee","key_count":11,"wal_size":16960,"timestamp":1797508689533}"#

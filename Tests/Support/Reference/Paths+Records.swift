@@ -10,7 +10,7 @@ public enum Paths {
         usageStats,
         login, signup, session, renewal, revocation, apiKeys, apiKey, users, oneUser, health, ready,
         metrics,
-        stats, membership, problems, channels, connections, connection,
+        stats, membership, problems, channels, activity, connections, connection,
         snapshot, backup, restore, join, file, filePiece,
         password, logout, hook, hooks, allHooks, anyHook, pushKey,
     ]

@@ -58,6 +58,7 @@ extension Shard {
         let shards = unsafe state.pointee.shardCount
         var records = 0
         var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
+        heap += unsafe state.pointee.activity.withLock { $0.byteCount }
         for shard in 0..<shards {
             let counters = unsafe state.pointee.metrics[shard].counters
             records += Int(counters.keyspaceBytes)

@@ -102,8 +102,7 @@ extension Shard {
     @inline(never)
     mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
         guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
-        // All requests share one head, and serving this one may have resumed another connection.
-        guard unsafe Int(http.head.pointee.headByteCount) <= request.bytes.count else { return }
+        guard request.fitsHead else { return }
         let (sender, client) = (asker(of: request), self.client(of: request, on: line))
         let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
         charge(sender, since: start, for: name, at: client)

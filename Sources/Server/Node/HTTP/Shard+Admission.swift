@@ -22,28 +22,9 @@ extension Shard {
 
     @inline(never)
     private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        let place = unsafe tokenPlace(in: raw) ?? 0..<0
+        let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
+        let place = request.tokenPlace ?? 0..<0
         return unsafe awaitsSignature(line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]))
-    }
-
-    /// Where a request's token is: in its field, or in `?access_token=`.
-    private func tokenPlace(in raw: UnsafeRawBufferPointer) -> Range<Int>? {
-        let head = unsafe http.head
-        if let field = unsafe head.pointee.range(.xAPIKey) {
-            return Int(field.start)..<Int(field.end)
-        }
-        if let field = unsafe head.pointee.range(.authorization) {
-            let value = unsafe raw.bytes.extracting(Int(field.start)..<Int(field.end))
-            guard case .bearer(let place) = AuthorizationHeader.parse(value) else { return nil }
-            return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
-        }
-        var items = unsafe QueryItems(head.pointee.query)
-        while let item = unsafe items.next(in: raw.bytes) {
-            if QueryName.isNamed(unsafe raw.bytes.slice(item.name), "access_token") {
-                return Int(item.value.start)..<Int(item.value.end)
-            }
-        }
-        return nil
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once
@@ -79,8 +60,7 @@ extension Shard {
         }
         guard refusesForMemory(asker(of: request)) else { return false }
         if asksForStream(request) {
-            // Browsers never reconnect to a stream that was answered with anything but 200.
-            replyFarewell(line, shape)
+            postponeStream(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
         } else {
             var writer = beginReply(line, shape, .serviceUnavailable)
             HTTPReplyHead.field("Retry-After", "1", into: &writer)

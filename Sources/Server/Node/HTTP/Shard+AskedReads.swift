@@ -118,10 +118,13 @@ extension Shard {
         work.asker = read.head.asker
         replyMemory.payer = read.head.payer
         let outcome = runWork(work)
-        if !outcome.mustWait {
-            postAnswer(outcome, to: shard, ticket: read.head.ticket)
-        } else {
+        if outcome.mustWait {
             waitForRoom(work, ticket: read.head.ticket, from: shard)
+        } else if outcome.status.isTrouble {
+            let refusal = explain(outcome, of: work, to: shard, ticket: read.head.ticket)
+            postAnswer(refusal, to: shard, ticket: read.head.ticket)
+        } else {
+            postAnswer(outcome, to: shard, ticket: read.head.ticket)
         }
         return false
     }

@@ -138,12 +138,22 @@ extension Shard {
     ) {
         beginNote(line, request)
         defer { endNote(line) }
-        if line.flags.contains(.refused) {
-            // Browsers never reconnect to a stream after any status but 200.
-            return asksForStream(request) ? replyFarewell(line, shape) : replyFull(line, shape)
+        if line.flags.isDisjoint(with: [.refused, .needsTLS]) {
+            return route(line, request, shape)
         }
-        if line.flags.contains(.needsTLS) { return refuseInsecure(line, request, shape) }
-        route(line, request, shape)
+        beginServing(line)
+        if !line.flags.contains(.refused) {
+            refuseInsecure(line, request, shape)
+        } else if asksForStream(request) {
+            postponeStream(line, shape, .serviceUnavailable, Self.noRoomForConnection)
+        } else {
+            replyFull(line, shape)
+        }
+        endServing(line, request)
+    }
+
+    private static var noRoomForConnection: ErrorText {
+        "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory"
     }
 
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
@@ -151,10 +161,7 @@ extension Shard {
         line.flags.insert(.closeAfterReply)
         var reply = beginReply(line, shape.union(.closes), .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
-        finishError(
-            line, shape, .serviceUnavailable,
-            "The node has reached --max-connections, or its HTTP/2 streams have filled --client-memory",
-            reply)
+        finishError(line, shape, .serviceUnavailable, Self.noRoomForConnection, reply)
     }
 
     /// Answers with 503 if there is no memory for a copy of a body. Once the head of a reply is
@@ -170,7 +177,7 @@ extension Shard {
     /// What the reply needs to know about the request, and whether it is the connection's last one.
     @inline(__always)
     mutating func shape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
-        var shape = request.shape { unsafe pageShape(origin: request.field(.origin)) }
+        var shape = request.shape { pageShape(line, request) }
         if !request.keepAlive || acceptsNoMoreRequests
             || line.flags.contains(.refused)
         {
@@ -181,8 +188,10 @@ extension Shard {
     }
 
     @inline(never)
-    private mutating func pageShape(origin: UnsafeRawBufferPointer?) -> ReplyShape {
-        unsafe ReplyShape(origin: settings.origins.number(of: origin))
+    private mutating func pageShape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
+        let origin = unsafe settings.origins.number(of: request.field(.origin))
+        if origin == 0, !settings.origins.allowsAny { recordForeignOrigin(line, request) }
+        return ReplyShape(origin: origin)
     }
 
     mutating func asksForStream(_ request: borrowing Request) -> Bool {
@@ -251,7 +260,7 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText,
         _ begun: ByteWriter
     ) {
-        if line.flags.contains(.logsRefusals) { logRefusal(line, status, sentence) }
+        if status.isRefusal { reportRefusal(line, status, sentence) }
         var writer = begun
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(.length(UInt64(sentence.bodyCount)), into: &writer)
@@ -280,6 +289,10 @@ extension Shard {
         if unsafe toHead || line.arriving?.pointee.head.method == .head {
             shape.insert(.headOnly)
         }
+        var event = describe(line)
+        let note = unsafe RequestNote(requestLine: unserved(line, raw))
+        if note.path != "-" { event.request = "\(note.method) \(note.path)" }
+        expectRefusal(of: event, on: line)
         dropArriving(line)
         line.flags.insert(.closeAfterReply)
         guard hasReplyRoom(line) else { return close(line) }
@@ -300,7 +313,7 @@ extension Shard {
 
     /// Notes a request that is refused before it is routed. False: no note was needed.
     mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
-        guard settings.logsRefusals, !metrics.notes.isOpen else { return false }
+        guard logsRefusals, !metrics.notes.isOpen else { return false }
         unsafe beginNote(RequestNote(requestLine: unserved(line, raw)), line)
         return true
     }

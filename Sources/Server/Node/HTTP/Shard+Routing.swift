@@ -23,7 +23,9 @@ extension Shard {
         }
         let start = Clock.ticks()
         if line.flags.contains(.needsPayer) { findPayer(of: request, on: line) }
+        beginServing(line)
         routeByPath(line, request, shape)
+        endServing(line, request)
         if tookLong(since: start) { charge(line, request, since: start) }
     }
 
@@ -149,6 +151,7 @@ extension Shard {
         case .stats: replyStats(line, shape)
         case .membership: replyMembership(line, request, shape)
         case .tables: routeTables(line, shape)
+        case .activity: routeActivity(line, request, shape)
         case .problems: routeProblems(line, shape)
         case .channels: routeChannels(line, request, shape)
         case .connections, .connection: routeConnections(line, request, shape)

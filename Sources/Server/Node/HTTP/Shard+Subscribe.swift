@@ -36,11 +36,16 @@ extension Shard {
         case .open(let key):
             return openEvents(line, request, shape, key: key, wanted, listener)
         }
-        guard let wanted, !takesNoStreams else { return replyFarewell(line, shape) }
+        guard !takesNoStreams else { return replyFarewell(line, shape) }
+        guard let wanted else {
+            return postponeStream(line, shape, .serviceUnavailable, .tooManyTables)
+        }
         if shape.contains(.headOnly) { return writeStreamHead(line, shape) }
         let format: Subscriber.Format = shape.contains(.version10) ? .bare : .chunked
         guard openStream(line, format: format, wanted, listener) else {
-            return replyFarewell(line, shape)
+            return postponeStream(
+                line, shape, .serviceUnavailable,
+                "The node has no room for this stream: see --max-connections and --client-memory")
         }
         if listener.mustAsk {
             if shape.contains(.crossOrigin),
@@ -101,10 +106,9 @@ extension Shard {
                     throw listener.credential.hasSignedIn
                         ? RequestRefusal(
                             status: .forbidden,
-                            sentence: ErrorText(
-                                Store.mayNotRead(
-                                    store.rules(of: table),
-                                    listener.credential.asker(atMs: turn.wallMs)))
+                            sentence: mayNotRead(
+                                table, key: topic.bytes, isKey: topic.isKey,
+                                listener.credential.asker(atMs: turn.wallMs))
                         )
                         : RequestRefusal(
                             status: .unauthorized,
@@ -166,6 +170,9 @@ extension Shard {
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if shape.contains(.crossOrigin) {
+            settings.origins.allowTiming(shape.origin, into: &writer)
+        }
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) {
@@ -176,15 +183,26 @@ extension Shard {
         commit(line, writer)
     }
 
+    /// Refuses a stream for now. Only the operator learns the status and the reason.
+    mutating func postponeStream(
+        _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ reason: ErrorText
+    ) {
+        reportRefusal(line, status, reason)
+        replyFarewell(line, shape)
+    }
+
     /// Replies to a request for a stream that can't be opened now. The status is 200, so that
     /// browsers reconnect, and the reply says when.
-    mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
+    private mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
         let isFramed = !shape.contains(.version10)
         line.flags.insert(.closeAfterReply)
         var writer = beginReply(line, shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
+        if shape.contains(.crossOrigin) {
+            settings.origins.allowTiming(shape.origin, into: &writer)
+        }
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) {
@@ -207,26 +225,30 @@ extension Shard {
     }
 
     /// The client may not read a record that it wants to subscribe to, or may not hold one.
-    mutating func refuseStream(_ number: UInt32, _ refusal: RequestRefusal? = nil) {
+    mutating func refuseStream(_ number: UInt32, _ refusal: RequestRefusal) {
         let stream = unsafe live.subscribers.slots.place(number)
         let index = unsafe stream.pointee.connection
         var shape = unsafe stream.pointee.shape
-        dropStream(transport.line(index))
         let line = transport.line(index)
+        expectRefusal(of: describeStream(line), on: line)
+        dropStream(line)
         if shape.contains(.version10) {
             line.flags.insert(.closeAfterReply)
             shape.insert(.closes)
         }
         guard hasReplyRoom(line) else { return close(line) }
-        if refusal?.status == .serviceUnavailable {
-            replyFarewell(line, shape)
+        if refusal.status == .serviceUnavailable {
+            postponeStream(line, shape, refusal.status, refusal.sentence)
         } else {
-            replyError(
-                line, shape, refusal?.status ?? .forbidden,
-                refusal?.sentence
-                    ?? "Another user owns this record, and only owners may read this table")
+            replyError(line, shape, refusal.status, refusal.sentence)
         }
         settle(line)
+    }
+
+    mutating func refuseStream(_ number: UInt32, forOwnerOf subscription: UInt32) {
+        let topic = store.text(of: live.subscribers.topics.topic(of: subscription))
+        let reason: ErrorText = "Another user owns this record, and only owners may read this table"
+        refuseStream(number, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
     }
 
     // MARK: Counting

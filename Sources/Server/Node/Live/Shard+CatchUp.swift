@@ -167,7 +167,7 @@ extension Shard {
         if let catchUp = unsafe CatchUp.of(subscription) {
             guard isAwaited(catchUp, head, entries) else { return }
             unsafe stream.pointee.asked -= 1
-            if head.isUnavailable { return endStream(line, goesAway: true) }
+            if head.isUnavailable { return endUnavailableStream(line) }
             if head.isForgotten {
                 restart(number)
                 return askNext(number)
@@ -184,9 +184,9 @@ extension Shard {
         } else {
             guard state.isAsked, state.serial == head.serial else { return }
             unsafe stream.pointee.asked -= 1
-            if head.isUnavailable { return endStream(line, goesAway: true) }
+            if head.isUnavailable { return endUnavailableStream(line) }
             if unsafe stream.pointee.flags.contains(.headWaits), !head.wantsEntries {
-                if head.isRefused { return refuseStream(number) }
+                if head.isRefused { return refuseStream(number, forOwnerOf: head.subscription) }
                 unsafe subscription.pointee.state = state.checked.rawValue
                 sendHeadIfChecked(number)
                 return askNext(number)
@@ -201,6 +201,7 @@ extension Shard {
             return unsafe end(line, session, .policyViolation, "Only its owner may read this")
         }
         sendHeadIfChecked(number)
+        if head.entryCount > 0 { unsafe stream.pointee.lastEventMs = turn.wallMs }
         let isCurrent = unsafe stream.pointee.pending == 0
         if !single { unsafe recordPosition(stream, head.from, head.seq) }
         if let translator = translator(of: number) {
@@ -237,6 +238,11 @@ extension Shard {
             if isAwaited, !isOfLog, head.entryCount == 0 || single { sendID(number) }
         }
         askNext(number)
+    }
+
+    private mutating func endUnavailableStream(_ line: Line) {
+        recordEnding(line, because: "The node could not get the present state of a topic")
+        endStream(line, goesAway: true)
     }
 
     private mutating func isAwaited(

@@ -18,8 +18,13 @@ extension Shard {
         return unsafe stream.pointee.credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
     }
 
-    /// Tells the client that its token or login has ended, so that it reconnects with a new token.
     mutating func expireStream(_ line: Line, _ number: UInt32) {
+        recordEnding(line, because: "The token expired, and the client had not renewed it")
+        askForNewToken(line, number)
+    }
+
+    /// Tells the client that its token or login has ended, so that it reconnects with a new token.
+    private mutating func askForNewToken(_ line: Line, _ number: UInt32) {
         sendControl(number, "expired")
         endStream(line)
     }
@@ -37,6 +42,12 @@ extension Shard {
                 close(line)
                 continue
             }
+            if case .events(let number) = line.stream,
+                live.subscribers[number].flags.contains(.needsToken),
+                isEnded(live.subscribers[number].credential, ends)
+            {
+                recordEnding(line, because: "The token was revoked, or its login has ended")
+            }
             if case .webSocket(let session) = line.session {
                 guard unsafe isEnded(session.pointee.credential, ends) else { continue }
                 unsafe session.pointee.credential = Credential()
@@ -46,7 +57,7 @@ extension Shard {
                 guard unsafe isEnded(stream.pointee.credential, ends) else { continue }
                 unsafe stream.pointee.credential = Credential()
                 if unsafe stream.pointee.flags.contains(.needsToken) {
-                    expireStream(line, number)
+                    askForNewToken(line, number)
                 }
             }
             if let session = line.ftp, isEnded(session.credential, ends) {

@@ -330,6 +330,7 @@ extension Shard {
             unsafe mayReceive(stream, events, of: queue)
         {
             metrics.counters.eventsPushed &+= UInt64(events.count)
+            unsafe stream.pointee.lastEventMs = turn.wallMs
             unsafe stream.pointee.seq = queue.events[events.upperBound - 1].frame.pointee.seq
             return unsafe add(batch.frame, 0, batch.byteCount, to: number)
         }
@@ -555,6 +556,7 @@ extension Shard {
         while listener != TopicIndex.none {
             let number = unsafe live.subscribers.topics.subscription(listener).pointee.stream
             listener = live.subscribers.topics.subscription(after: listener)
+            recordLag(of: number, because: Self.nodeFellBehind)
             restart(number)
             askNext(number)
         }
@@ -572,6 +574,7 @@ extension Shard {
                 unsafe stream.pointee.shard == Subscriber.spansShards
                     || Int(stream.pointee.shard) == shard
             else { continue }
+            recordLag(of: number, because: Self.nodeFellBehind)
             restart(number)
             askNext(number)
         }

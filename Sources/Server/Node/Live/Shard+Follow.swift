@@ -135,6 +135,7 @@ extension Shard {
             unsafe canHold(stream, text.count + idRoom(number))
         {
             metrics.counters.eventsPushed &+= 1
+            unsafe stream.pointee.lastEventMs = turn.wallMs
             if isNamed { follow(topic, from: .after(logHead.after), number) }
             let withID = unsafe stream.pointee.flags.contains(.isCurrent)
             return unsafe send(logHead, text, nil, to: number, withID: withID, isNamed: isNamed)

@@ -25,12 +25,14 @@ extension Shard {
         table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ asker: Asker, lingerMs: Int64
     ) throws(RequestRefusal) -> StreamPresence {
         guard let number = unsafe store.table(table, for: asker, writes: true) else {
-            throw unsafe RequestRefusal(store.tableRefusal(table, asker))
+            let work = unsafe TableWork(kind: .put, asker: asker, table: 0, hash: 0, key: key)
+            throw unsafe RequestRefusal(tableRefusal(Array(table), work))
         }
         let reach = unsafe store.writing(number, asker).reach(at: key)
         guard reach != .nothing else {
-            throw RequestRefusal(
-                .error(.forbidden, Store.mayNotWrite(store.rules(of: number), asker)))
+            let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), asker))
+            let topic = unsafe store.text(in: number, key: Array(key), isKey: true)
+            throw RequestRefusal(status: .forbidden, sentence: reason.naming(topic))
         }
         return unsafe StreamPresence(
             name: RecordName(table: number, key: Array(key)),
@@ -145,6 +147,7 @@ extension Shard {
             if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
             }
+            recordEnding(line, because: "The stream holds a key that its token may no longer write")
             endStream(line)
             return true
         }

@@ -5,6 +5,13 @@ import Keyspace
 
 /// Subscribers that read more slowly than events come: they skip events and get the newest state later.
 extension Shard {
+    private static var clientFellBehind: StaticString {
+        "The client read too slowly: it missed events, and gets the newest state of each key"
+    }
+    static var nodeFellBehind: StaticString {
+        "The node could not deliver every event: the client gets the newest state of each key"
+    }
+
     /// The stream's buffer is full. It does not get this event, but the newest state later.
     mutating func markStale(
         _ event: TopicQueue.Event, to listener: UInt32, _ number: UInt32
@@ -14,6 +21,14 @@ extension Shard {
         unsafe stream.pointee.skipped &+= event.changeCount
         unsafe stream.pointee.flags.insert(.lagging)
         metrics.counters.eventsConflated &+= 1
+        if unsafe !hasExpired(stream) {
+            let isSlow =
+                unsafe stream.pointee.heldBytes > 0 && !event.isLost
+                && !FramePool.text(event.frame).isEmpty
+            recordLag(
+                of: number, subscription: listener,
+                because: isSlow ? Self.clientFellBehind : Self.nodeFellBehind)
+        }
         unsafe requestLater(event.frame, to: listener, number)
     }
 

@@ -45,7 +45,7 @@ extension Shard {
     }
 
     /// The timer of a stream that is behind watches its sends, not its token.
-    private func hasExpired(_ stream: UnsafeMutablePointer<Subscriber>) -> Bool {
+    func hasExpired(_ stream: UnsafeMutablePointer<Subscriber>) -> Bool {
         unsafe stream.pointee.flags.contains(.needsToken)
             && stream.pointee.credential.endsAtMs <= turn.wallMs
     }
@@ -115,7 +115,7 @@ extension Shard {
                 Piece(
                     next: Slab<Piece>.none, start: start, end: end, frame: frame,
                     joinsNext: joinsNext))
-        else { return unsafe close(transport.line(stream.pointee.connection)) }
+        else { return closeWithoutRoom(number) }
         unsafe frame.pointee.references += 1
         if let last = unsafe lastPiece(of: stream) {
             unsafe live.subscribers.pieces.place(last).pointee.next = piece
@@ -129,6 +129,13 @@ extension Shard {
         }
     }
 
+    @inline(never)
+    private mutating func closeWithoutRoom(_ number: UInt32) {
+        let line = transport.line(live.subscribers[number].connection)
+        recordEnding(line, because: "The node has no room for more unsent events")
+        close(line)
+    }
+
     func lastPiece(of stream: UnsafeMutablePointer<Subscriber>) -> UInt32? {
         let first = unsafe stream.pointee.firstPiece
         return first == Slab<Piece>.none
@@ -139,6 +146,7 @@ extension Shard {
     mutating func push(_ frame: UnsafeMutablePointer<Frame>, to number: UInt32) {
         metrics.counters.eventsPushed &+= 1
         let stream = unsafe live.subscribers.slots.place(number)
+        unsafe stream.pointee.lastEventMs = turn.wallMs
         if unsafe stream.pointee.format == .webSocket {
             if unsafe stream.pointee.isTranslated {
                 return unsafe pushTranslated(frame, to: number)

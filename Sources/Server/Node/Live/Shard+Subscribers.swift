@@ -75,6 +75,8 @@ extension Shard {
         else { return false }
         let stream = unsafe live.subscribers.slots.place(number)
         unsafe stream.pointee.served = live.subscribers.order
+        unsafe stream.pointee.network = listener.network
+        unsafe stream.pointee.openedS = UInt32(truncatingIfNeeded: turn.nowMs / 1000)
         if shard == Subscriber.spansShards {
             let shards = unsafe state.pointee.shardCount
             let positions = UnsafeMutablePointer<UInt64>.allocate(capacity: shards)
@@ -427,7 +429,7 @@ extension Shard {
         if case .webSocket(let session) = line.session {
             return unsafe goesAway
                 ? sendGoodbye(to: line, session)
-                : end(
+                : beginClose(
                     line, session, .policyViolation, "A valid token is needed to continue reading")
         }
         let stream = unsafe live.subscribers.slots.place(number)
@@ -536,6 +538,9 @@ extension Shard {
             }
             guard isClosed else { continue }
             if unsafe !stream.pointee.credential.hasSignedIn {
+                recordEnding(
+                    transport.line(index),
+                    because: "The table is no longer public, and the stream has no token")
                 endStream(transport.line(index))
             } else {
                 unsafe stream.pointee.flags.insert(.needsToken)

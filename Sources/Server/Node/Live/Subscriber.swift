@@ -55,7 +55,7 @@ import Pools
 
     static let spansShards = UInt16.max
 
-    // The order of the fields leaves no gaps: a subscriber takes 96 bytes.
+    // The order of the fields leaves no gaps: a subscriber takes 120 bytes.
 
     let connection: UInt32
     let serial: UInt32
@@ -89,6 +89,17 @@ import Pools
     /// this holds `positions`.
     var seq: UInt64 = 0
     var followed: Unmanaged<FollowedLogs>? = nil
+
+    // What an operator sees of the stream.
+
+    /// The client's network, also behind a proxy: see `IPAddress.network`.
+    var network: UInt64 = 0
+    /// Since 1970; 0 before the first event.
+    var lastEventMs: Int64 = 0
+    /// On the monotonic clock.
+    var openedS: UInt32 = 0
+    /// When the activity last recorded a lag, since 1970.
+    var laggedS: UInt32 = 0
 
     init(
         connection: UInt32, serial: UInt32, format: Format, flags: Flags, shard: UInt16,

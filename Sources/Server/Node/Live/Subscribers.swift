@@ -61,6 +61,11 @@ import Wire
 
     deinit { unsafe matched.deallocate() }
 
+    subscript(number: UInt32) -> Subscriber {
+        get { unsafe slots.place(number).pointee }
+        set { unsafe slots.place(number).pointee = newValue }
+    }
+
     /// A topic's queue. A new one waits for its turn.
     mutating func topicQueue(of topic: UInt32) -> TopicQueue {
         if let queue = queues[topic] { return queue }

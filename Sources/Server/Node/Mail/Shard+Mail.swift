@@ -437,9 +437,12 @@ extension Shard {
             hash: head.hash, ttlMs: head.ttlMs, key: key, value: value, ifMatch: ifMatch,
             argument: argument)
         let start = Clock.ticks()
-        let outcome = runWork(work)
+        var outcome = runWork(work)
         if tookLong(since: start) { charge(work, ticket: head.ticket, from: shard, since: start) }
         if outcome.mustWait { return unsafe waitForRoom(message, from: shard) }
+        if outcome.status.isTrouble {
+            outcome = explain(outcome, of: work, to: shard, ticket: head.ticket)
+        }
         postAnswer(outcome, to: shard, ticket: head.ticket)
         if tookLong(since: start) { charge(work, ticket: head.ticket, from: shard, since: start) }
         freeValue(of: head)

@@ -157,8 +157,8 @@ extension Shard {
             }
             peers.leaseWaiters.connectionRows[number] = answers
             step(&self, answers.count)
-        case .listConnections(let closing, let id, let asker):
-            gatherConnections(closing: closing) { shard, rows in
+        case .answerAdmin(let question, let id, let asker):
+            answer(question) { shard, rows in
                 shard.peers.exchange.send(.sendMessage(.connections(id: id, rows), to: asker))
             }
         case .draft(let round, let stamp, let replicas):

@@ -24,15 +24,7 @@ extension Shard {
         peers.exchange.send(.askPeers(query))
     }
 
-    /// Asks one member, or all that live, to list their connections or to close one. `step` gets
-    /// the answers that came in time.
-    mutating func askPeers(
-        _ member: Origin?, closing address: String?,
-        _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void
-    ) {
-        askPeers(forRows: .connections(of: member, closing: address), step)
-    }
-
+    /// `step` gets the answers that came in time.
     mutating func askPeers(
         forRows subject: PeerQuery.Subject,
         _ step: @escaping (inout Shard, [Origin: ConnectionRows]) -> Void

@@ -113,6 +113,9 @@ extension Shard {
         _ kept: KeptWork, _ outcome: Outcome, to asker: Int, ticket: UInt64
     ) {
         if kept.work.form == .value { countUse(kept.work, outcome) }
+        let outcome =
+            outcome.status.isTrouble
+            ? explain(outcome, of: kept.work, to: asker, ticket: ticket) : outcome
         sendAnswer(outcome, to: asker, ticket: ticket)
     }
 

@@ -9,6 +9,7 @@ struct Metrics {
     var timedRequests: UInt64 = 0
     /// Requests that may still be refused. Empty unless `--log-level` is `debug`.
     var notes = RequestNotes()
+    var refusal = RefusalContext()
     var checks = ShardChecks()
 
     init(shown: ShardMetrics) { self.shown = shown }

@@ -13,16 +13,28 @@ import Wire
 /// address, which no other has at the same time.
 extension Shard {
     /// The rows of one node. They may have to fit into one message to another node.
-    private static var connectionBytesMax: Int { 1 << 20 }
+    private static var rowBytesMax: Int { 1 << 20 }
     /// The topics that one row names.
     private static var shownTopicsMax: Int { 16 }
 
-    /// Lists this node's connections, or closes the one with an address.
-    mutating func gatherConnections(
-        closing: String?, then: @escaping (inout Shard, ConnectionRows) -> Void
+    /// Gives `then` this node's answer.
+    mutating func answer(
+        _ question: AdminQuestion, then: @escaping (inout Shard, ConnectionRows) -> Void
     ) {
-        runOnAllShards(SingleStep { $0.connections(closing: closing) }) {
-            then(&$0, $1.reduce(ConnectionRows(), +))
+        switch question {
+        case .connections(let search):
+            runOnAllShards(ConnectionListJob(search: search)) {
+                then(&$0, $1.reduce(ConnectionRows(), +))
+            }
+        case .close(let address):
+            runOnAllShards(SingleStep { $0.closeConnections(from: address) }) {
+                then(&$0, ConnectionRows(count: $1.reduce(0, +)))
+            }
+        case .activity(let search, let limit):
+            let activity = unsafe state.pointee.activity.withLock { $0 }
+            let lines = activity.lines(
+                search, limit: limit, node: ownAddress, bytesMax: Self.rowBytesMax)
+            then(&self, ConnectionRows(text: lines))
         }
     }
 
@@ -33,70 +45,109 @@ extension Shard {
         }
     }
 
-    private mutating func connections(closing: String?) -> ConnectionRows {
-        var rows = ConnectionRows()
-        let (node, bytesMax) = (ownAddress, Self.connectionBytesMax / store.shardCount)
-        for index in transport.lineNumbers where transport.line(index).state == .open {
+    private mutating func isClient(_ line: Line) -> Bool {
+        line.state == .open && line.ftp?.passive != line.number && transport.flow(of: line) == nil
+    }
+
+    private mutating func address(of line: Line) -> String {
+        SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""
+    }
+
+    private mutating func closeConnections(from wanted: String) -> Int {
+        var count = 0
+        for index in transport.lineNumbers {
             let line = transport.line(index)
-            if line.ftp?.passive == index || transport.flow(of: line) != nil { continue }
-            if closing == nil { rows.count += 1 }
-            guard rows.text.count < bytesMax else { continue }
-            let address = SocketAddress.peer(of: transport.fd(of: line))?.text ?? ""
-            if closing == nil {
-                rows.text += row(line, address, node: node)
-            } else if closing == address {
-                close(line)
-                rows.count += 1
+            guard isClient(line), address(of: line) == wanted else { continue }
+            if transport.hasSocket(line) {
+                recordEnding(line, because: "The admin closed the connection")
+            }
+            close(line)
+            count += 1
+        }
+        return count
+    }
+
+    fileprivate mutating func addConnections(
+        _ lines: Range<UInt32>, _ search: ClientSearch, to rows: inout ConnectionRows
+    ) {
+        let node = ownAddress
+        for index in lines {
+            let line = transport.line(index)
+            guard isClient(line), search.names.isEmpty || search.finds(user: userName(of: line)),
+                search.topic.isEmpty || !topics(of: line, foundBy: search).isEmpty
+            else { continue }
+            rows.count += 1
+            if rows.text.count < Self.rowBytesMax / store.shardCount {
+                rows.text += row(line, search, node: node)
             }
         }
-        return rows
+    }
+
+    private mutating func topics(of line: Line, foundBy search: ClientSearch) -> [[UInt8]] {
+        topics(of: line, most: search.topic.isEmpty ? Self.shownTopicsMax : .max)
+            .map { store.name(of: $0) }
+            .filter { search.finds(topic: String(decoding: $0, as: UTF8.self)) }
     }
 
     /// One connection as JSON, with a comma behind it.
-    private mutating func row(_ line: Line, _ address: String, node: String) -> [UInt8] {
-        var asker = Asker.nobody
-        var topicCount = 0
-        var topics: [Topic] = []
+    private mutating func row(_ line: Line, _ search: ClientSearch, node: String) -> [UInt8] {
+        var text = "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName)\""
+        text += ",\"user\":\(userName(of: line).map(Logger.quoted) ?? "null")"
+        text += ",\"node\":\(Logger.quoted(node))"
+        var topicCount: UInt16 = 0
         if case .events(let number) = line.stream {
-            let stream = unsafe live.subscribers.slots.place(number)
-            asker = unsafe stream.pointee.credential.asker(atMs: turn.wallMs)
-            topicCount = unsafe Int(stream.pointee.subscriptionCount)
-            live.subscribers.forEachTopic(of: number, most: Self.shownTopicsMax) {
-                topics.append($0)
+            let stream = live.subscribers[number]
+            let expiresMs = stream.credential.endsAtMs
+            topicCount = stream.subscriptionCount
+            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - UInt64(stream.openedS)))"
+            text += ",\"last_event\":\(stream.lastEventMs == 0 ? "null" : "\(stream.lastEventMs)")"
+            text += ",\"token_expires\":\(expiresMs == .max ? "null" : "\(expiresMs)")"
+            if !search.isEmpty {
+                text += lists(of: stream.credential.asker(atMs: turn.wallMs))?.jsonFields ?? ""
             }
         }
-        let name: StaticString
-        switch line.session {
-        case .unknown, .http: name = "http"
-        case .http2: name = "http2"
-        case .ftp:
-            name = line.ftp?.control == line.number ? "ftp" : "ftp-data"
-            asker = line.ftp?.credential.asker(atMs: turn.wallMs) ?? .nobody
-        case .resp(let session):
-            name = "resp"
-            asker = unsafe session.pointee.context.asker
-        case .webSocket(let session):
-            name = unsafe session.pointee.purpose == .pusher ? "pusher" : "websocket"
-            asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
-        }
-        var row = Array("{\"address\":\"\(address)\",\"protocol\":\"\(name)\",\"user\":".utf8)
-        let user = unsafe Array(store.owners.name(of: asker.principal.rawValue))
-        row += asker.isSignedIn ? LooseText.quoted(user) : Array("null".utf8)
-        row += ",\"node\":".utf8
-        row += LooseText.quoted(Array(node.utf8))
-        row += ",\"topic_count\":\(topicCount),\"topics\":[".utf8
-        row += topics.map { LooseText.quoted(store.name(of: $0)) }.joined(separator: [0x2C])
+        var row = Array("\(text),\"topic_count\":\(topicCount),\"topics\":[".utf8)
+        let topics = topics(of: line, foundBy: search).prefix(Self.shownTopicsMax)
+        row += topics.map { LooseText.quoted($0) }.joined(separator: ",".utf8)
         return row + "]},".utf8
     }
 }
 
+/// Lists one shard's connections in steps, so that a search among many delays no event.
+private struct ConnectionListJob: ShardJob {
+    private static let linesPerStep = 64
+
+    let search: ClientSearch
+    var next: UInt32 = 0
+    var rows = ConnectionRows()
+
+    mutating func step(on shard: inout Shard) -> JobStep<ConnectionRows> {
+        let lines = shard.transport.lineNumbers.clamped(to: next..<UInt32.max)
+            .prefix(Self.linesPerStep)
+        if lines.isEmpty { return .done(rows) }
+        shard.addConnections(lines, search, to: &rows)
+        next = lines.upperBound
+        return .more
+    }
+}
+
+extension Line {
+    fileprivate var protocolName: String {
+        switch session {
+        case .unknown, .http: "http"
+        case .http2: "http2"
+        case .ftp: ftp?.control == number ? "ftp" : "ftp-data"
+        case .resp: "resp"
+        case .webSocket(let session):
+            unsafe session.pointee.purpose == .pusher ? "pusher" : "websocket"
+        }
+    }
+}
+
 extension Store {
-    /// `table/key` or `table/prefix*`. A private space shows as `v1`, which is no table's name.
+    /// `table/key` or `table/prefix*`, at full length.
     fileprivate mutating func name(of topic: Topic) -> [UInt8] {
-        var name =
-            space(of: topic.table) == .shared
-            ? unsafe Array(tableName(topic.table)) : Array("v1".utf8)
-        name.append(UInt8(ascii: "/"))
+        var name = shownName(of: topic.table) + "/".utf8
         unsafe name += topic.bytes
         return topic.isKey ? name : name + "*".utf8
     }

@@ -101,3 +101,9 @@ extension Shard {
         publishCounters()
     }
 }
+
+extension NodeState {
+    func extendHistory() {
+        history.withLock { $0.add(.init(metrics.map(\.counters), atMs: Clock.wallMs())) }
+    }
+}

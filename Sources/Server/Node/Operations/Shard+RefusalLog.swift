@@ -12,11 +12,31 @@ import Wire
 /// A connection with the flag `logsRefusals` notes each request before it is served. The places
 /// that write errors find that note, and log it with the status and the reason.
 extension Shard {
+    var logsRefusals: Bool { log.level == .debug }
+
+    /// `CONFIG SET loglevel`. It lasts until the node stops.
+    mutating func changeLogLevel(to level: Logger.Level) {
+        Logger.changeLevel(to: level)
+        for target in 0..<store.shardCount { run(on: target) { $0.applyLogLevel() } }
+    }
+
+    private mutating func applyLogLevel() {
+        let isOn = logsRefusals
+        if !isOn { metrics.notes.byLine = [:] }
+        for number in transport.lineNumbers where transport.line(number).state == .open {
+            let line = transport.line(number)
+            // Another node logs for the clients whose requests it passes here.
+            guard transport.flow(of: line) == nil else { continue }
+            if isOn { line.flags.insert(.logsRefusals) } else { line.flags.remove(.logsRefusals) }
+            unsafe line.resp?.pointee.logsRefusals = isOn
+        }
+    }
+
     // MARK: HTTP
 
     @inline(never)
     mutating func beginNote(_ line: Line, _ request: borrowing Request) {
-        guard settings.logsRefusals else { return }
+        guard logsRefusals else { return }
         var note = RequestNote()
         note.method = "\(request.method.name)"
         note.path = unsafe RequestNote.shown(Array(request.rawPath))
@@ -38,9 +58,11 @@ extension Shard {
         metrics.notes.byLine[line.number]?.append(note)
     }
 
+    /// Gives a refusal to the activity, and at `debug` to the log.
     @inline(never)
-    mutating func logRefusal(_ line: Line, _ status: HTTPStatus, _ error: ErrorText?) {
-        guard status.isRefusal else { return }
+    mutating func reportRefusal(_ line: Line, _ status: HTTPStatus, _ error: ErrorText?) {
+        recordRefusal(line, status, error)
+        guard line.flags.contains(.logsRefusals) else { return }
         // A reply that is not next in order is written into its slot. Any other has given its slot
         // back, or never had one.
         let all = metrics.notes.byLine[line.number] ?? []
@@ -108,7 +130,9 @@ extension Shard {
     private mutating func write(
         _ note: RequestNote, _ line: Line, _ status: HTTPStatus, _ error: ErrorText?
     ) {
-        let reason = error.map { RequestNote.withoutQuotes($0.string) }
+        let reason = error.map {
+            RequestNote.withoutQuotes(RequestNote.shown(Array($0.string.utf8)))
+        }
         let phrase = unsafe String(decoding: status.reason, as: UTF8.self)
         logRefusal(note, line, status: Int(status.rawValue), reason: reason ?? phrase)
     }
@@ -123,9 +147,4 @@ extension Shard {
             "refused", ("method", note.method), ("path", note.path), ("principal", note.principal),
             ("status", status), ("reason", reason), ("addr", address), ("skipped", skipped))
     }
-}
-
-extension HTTPStatus {
-    /// A 404 is an ordinary answer: the key is absent.
-    fileprivate var isRefusal: Bool { rawValue >= 400 && self != .notFound }
 }

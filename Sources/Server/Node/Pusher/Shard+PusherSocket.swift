@@ -4,6 +4,7 @@ import HookDelivery
 import Identity
 import Keyspace
 import Machine
+import Monitoring
 import Pools
 import Pusher
 import Storage
@@ -162,6 +163,11 @@ extension Shard {
                 shard.hooks.post(.clientEvent(channel, event), for: connection.client.payer)
             }
         case .notify(let event): hooks.post(event, for: connection.client.payer)
+        case .recordRefusal(let channel, let reason, let status):
+            var event = describe(connection.line)
+            event.status = status
+            if let channel { event.topics = [store.text(in: table, key: channel, isKey: true)] }
+            record(.refused, event, because: reason)
         case .close(let why): close(connection, why, stream)
         }
     }

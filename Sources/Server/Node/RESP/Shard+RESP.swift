@@ -48,7 +48,7 @@ extension Shard {
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         unsafe session.pointee.limits.allowsInline = allowsInline
-        unsafe session.pointee.logsRefusals = settings.logsRefusals
+        unsafe session.pointee.logsRefusals = logsRefusals
         unsafe applyLogin(line, &session.pointee)
         unsafe resp.pointee.sessions.append(line.number)
         return unsafe session
@@ -244,7 +244,7 @@ extension Shard {
         let resp = unsafe resp
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
         if unsafe session.pointee.replies == .on { unsafe resp.pointee.out.error(refusal) }
-        if settings.logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
+        if logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
         unsafe breakQueue(session)
         var skipper = RESPSkipper()

@@ -48,6 +48,10 @@ import Synchronization
     /// Redis clients that are blocked in a command such as BLPOP.
     let blockedClients = Atomic<Int>(0)
     let refusalLines = Guarded(LineAllowance())
+    /// The last minute in which the log named a page of a foreign origin.
+    let originWarningMinute = Atomic<UInt64>(0)
+    let activity = Guarded(Activity())
+    let history = Guarded(MetricsHistory(startMs: Clock.wallMs()))
     let checks: NodeChecks
     let scripts = Scripts()
     let presentKeys = PresentKeys()

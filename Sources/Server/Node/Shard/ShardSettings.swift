@@ -36,7 +36,6 @@ import Wire
     var respListenerIsLoopback = false
     var operationsListenerIsLoopback = false
     var hasOperationsListener = false
-    var logsRefusals = false
     /// Only this machine reaches the node, and it has no `ADMIN_PASSWORD`.
     var isLocalMode = false
     /// Whether there is an `ADMIN_PASSWORD`.

@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import HTTPAPI
 import Keyspace
+import Monitoring
 import Pools
 import Storage
 import Wire
@@ -11,10 +12,12 @@ final class Passing {
     struct Request {
         let bytes: [UInt8]
         let ticket: UInt64
-        /// The owner whose quota the reply may show.
-        let payer: Payer
-        let quotaOwner: UInt32
+        let asker: Asker
         let isWrite: Bool
+
+        var payer: Payer { Payer(asker) }
+        /// The owner whose quota the reply may show.
+        var quotaOwner: UInt32 { asker.principal.rawValue }
     }
 
     final class Key {
@@ -89,7 +92,7 @@ extension Shard {
         let isWrite = work.kind != .get && work.kind != .check && work.kind != .listeners
         let request = Passing.Request(
             bytes: packed(work, addsTable: table == nil, token: token), ticket: ticket,
-            payer: Payer(work.asker), quotaOwner: work.asker.principal.rawValue, isWrite: isWrite)
+            asker: work.asker, isWrite: isWrite)
         clientMemory.hold(request.bytes.count, for: request.payer)
         let known = peers.passing.keys[name]
         let key = known ?? Passing.Key()
@@ -188,6 +191,11 @@ extension Shard {
             outcome.extras = answer.extras
             if answer.usage != nil { outcome.extras.quotaOwner = request.quotaOwner }
             sendAnswer(outcome, to: number, ticket: request.ticket)
+        }
+        if answer.status.isTrouble {
+            let table = name.space == .shared ? name.table : TopicText.privateSpace
+            let topic = TopicText.of(table: table, key: name.key, isKey: true)
+            expectRefusal(of: request.asker, topic: topic, ticket: request.ticket)
         }
         let isError = answer.status.rawValue >= 400 && answer.tag == nil
         if isError, let error = ErrorText(foreignBody: answer.body) {

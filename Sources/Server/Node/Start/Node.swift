@@ -217,6 +217,7 @@ import Synchronization
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
                 unsafe state.pointee.problemCheck.run()
+                unsafe state.pointee.extendHistory()
             } while signal != SIGHUP && Clock.monotonicMs() < endMs
             certificates?.tend(isAsked: signal == SIGHUP)
             releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }

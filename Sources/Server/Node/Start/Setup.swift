@@ -118,7 +118,6 @@ struct Setup {
             settings.listenerIsLoopback && listeners.operations?.address.isLoopback == true
         settings.hasOperationsListener = listeners.operations != nil
         settings.fileTTLMs = Int64(configuration.fileTTLMs)
-        settings.logsRefusals = configuration.logLevel == .debug
         settings.hasAdmin = configuration.adminPassword != nil
         settings.isLocalMode = listeners.areLoopback && !settings.hasAdmin
         settings.ftp = try FTPSettings(configuration)

@@ -42,7 +42,7 @@ extension Shard {
             line.flags.insert(.respListener)
         }
         if listener == Self.operationsListener { line.flags.insert(.operations) }
-        if settings.logsRefusals { line.flags.insert(.logsRefusals) }
+        if logsRefusals { line.flags.insert(.logsRefusals) }
         transport.driver.open(line.number, fd: fd)
         transport.driver.receive(line.number)
         if listener == Self.ftpListener { beginFTP(line) }
@@ -243,7 +243,13 @@ extension Shard {
         where line.firstBlock != Connection.noBlock && !line.flags.contains(.sendInFlight):
             // The awaited reply has just arrived, so the client has had no chance to read it.
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
-        case .send: abort(line)
+        case .send:
+            recordEnding(
+                line,
+                because:
+                    "The client was too slow: it read nothing for \(ShardSettings.sendStallMs / 1000) s"
+            )
+            abort(line)
         case .linger: close(line)
         case .beat: expireSession(line)
         case .idle, .head, .body:

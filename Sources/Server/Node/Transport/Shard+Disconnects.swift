@@ -164,6 +164,7 @@ extension Shard {
                 ("peer", PeerAddress.of(transport.fd(of: line)).text),
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
+        recordEnding(line, because: "The node has no room: its pool \(name.rawValue) is full")
         abort(line)
         // Its places are free before the driver has closed it.
         uncountConnection(line)
@@ -172,9 +173,7 @@ extension Shard {
     /// For the log.
     private mutating func name(of payer: Payer) -> String {
         if let number = payer.principal { return principalName(Asker(Principal(rawValue: number))) }
-        guard payer.isAddress else { return "-" }
-        let v4 = IPAddress(high: 0, low: payer.number)
-        return v4.isV4 ? v4.text : IPAddress(high: payer.number, low: 0).text + "/64"
+        return payer.isAddress ? IPAddress.text(ofNetwork: payer.number) : "-"
     }
 
     // MARK: Sessions

@@ -48,13 +48,13 @@ extension Shard {
         listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)
         let access = store.reading(table, asker)
-        let isAdmitted = wanted.allSatisfy { topic in
-            unsafe topic.bytes.withUnsafeBytes {
+        let refused = wanted.first { topic in
+            unsafe !topic.bytes.withUnsafeBytes {
                 unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
             }
         }
-        if listener.needsToken, !isAdmitted {
-            return unsafe sendRefusal(line, session, request.id, table, asker)
+        if listener.needsToken, let refused {
+            return unsafe sendRefusal(line, session, request.id, refused, asker)
         }
         listener.skipsInitial = !request.initial
         if let text = unsafe request.lastEventID, request.from == nil {
@@ -121,7 +121,7 @@ extension Shard {
         unsafe sendSocketAnswer(line, request.id, .ok)
     }
 
-    private mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
+    mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
         switch request.topics {
         case .key(let key):
             return unsafe [Wanted(table: table, isKey: true, bytes: Array(key), from: request.from)]

@@ -4,6 +4,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Monitoring
 import Pools
 import Storage
 import Wire
@@ -30,7 +31,9 @@ extension Shard {
             let asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
             let (address, start) = (unsafe session.pointee.address, Clock.ticks())
             var operation: StaticString = "-"
+            beginServing(line)
             defer {
+                if wasRefused(line) { unsafe recordPendingRefusal(line, operation: message) }
                 if tookLong(since: start) {
                     charge(asker, since: start, for: "ws:\(operation)", at: address)
                     watchShare(line)
@@ -53,6 +56,30 @@ extension Shard {
                 if line.flags.contains(.logsRefusals) { unsafe note(line, session, id, nil) }
                 unsafe sendError(line, id: id, .badRequest, sentence)
             }
+        }
+    }
+
+    /// The answer has overwritten the decoded request, so it is parsed again.
+    @inline(never)
+    private mutating func recordPendingRefusal(
+        _ line: Line, operation message: UnsafeRawBufferPointer
+    ) {
+        var event = describe(line)
+        defer { recordPendingRefusal(of: event) }
+        guard
+            case .request(let request) = unsafe SocketRequest.parse(
+                message, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+        else { return }
+        event.request = "ws:\(request.operation.name)"
+        let (table, key) = unsafe (Array(request.table), Array(request.key))
+        switch request.operation {
+        case .ping: break
+        case .auth: unsafe identify(refusedToken: request.token.bytes, in: &event)
+        case .subscribe:
+            event.topics = topics(of: request, in: 0).prefix(ActivityEvent.topicsMax).map {
+                TopicText.of(table: table, key: $0.bytes, isKey: $0.isKey)
+            }
+        default: event.topics = [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
         }
     }
 
@@ -124,7 +151,7 @@ extension Shard {
             if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
                 line, request.id,
-                work.grows ? store.tableRefusal(request.table, asker) : .keyNotFound)
+                work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
@@ -191,7 +218,8 @@ extension Shard {
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
         if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
-            return unsafe sendRefusal(line, session, request.id, table, work.asker)
+            let topic = unsafe Wanted(table: table, isKey: false, bytes: Array(request.prefix))
+            return unsafe sendRefusal(line, session, request.id, topic, work.asker)
         }
         var query = ListQuery()
         unsafe query.prefix = unsafe request.prefix
@@ -232,16 +260,17 @@ extension Shard {
         settle(line)
     }
 
-    /// Sends the error for a table that the client may not read.
+    /// Sends the error for a topic that the client may not read.
     mutating func sendRefusal(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
-        _ id: UnsafeRawBufferPointer, _ table: TableNumber, _ asker: Asker
+        _ id: UnsafeRawBufferPointer, _ topic: Wanted, _ asker: Asker
     ) {
         guard asker.isSignedIn else {
             return unsafe sendError(line, id: id, .unauthorized, session.pointee.tokenRefusal)
         }
         unsafe sendError(
-            line, id: id, .forbidden, ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
+            line, id: id, .forbidden,
+            mayNotRead(topic.table, key: topic.bytes, isKey: topic.isKey, asker))
     }
 
     // MARK: Operations in flight
@@ -289,6 +318,7 @@ extension Shard {
         _ line: Line, _ answer: SocketAnswer, _ error: @autoclosure () -> ErrorText?,
         _ long: SharedBytes? = nil
     ) {
+        if answer.status.isTrouble { recordRefusal(line, answer.status, error()) }
         if line.flags.contains(.logsRefusals) { logRefusal(line, answer, error()) }
         var writer = writer(line)
         WebSocketFrame.head(.text, answer.byteCount, into: &writer)

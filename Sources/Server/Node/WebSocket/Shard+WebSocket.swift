@@ -30,6 +30,11 @@ extension Shard {
         switch request.opening {
         case .open(let key):
             let credential = unsafe credential(line, request, token: accessToken(request))
+            // The socket opens for an anonymous client, and later errors no longer know the token.
+            if !credential.hasSignedIn, let place = request.tokenPlace {
+                let reason = unsafe tokenRefusal(request, Array(request.bytes[place]))
+                recordRefusal(line, .unauthorized, reason)
+            }
             upgrade(line, request, shape, key: key, purpose, credential)
         case .refused(let refusal): refuseOpening(line, shape, refusal)
         case .none:
@@ -63,10 +68,8 @@ extension Shard {
         _ purpose: WebSocketSession.Purpose, _ credential: Credential
     ) -> Bool {
         // Browsers apply no CORS rule to WebSockets, so `--cors-origin` is enforced here.
-        guard mayOpen(request) else {
-            replyError(
-                line, shape, .forbidden,
-                "This origin may not connect: see --cors-origin")
+        guard !hasForeignOrigin(request) else {
+            replyError(line, shape, .forbidden, ErrorText(refuseOrigin(of: request)))
             return false
         }
         let address = client(of: request, on: line)
@@ -103,19 +106,6 @@ extension Shard {
     private mutating func firstBeatMs(_ line: Line) -> UInt64 {
         let half = settings.heartbeatMs / 2
         return turn.nowMs + half + UInt64(line.number &* 2_654_435_761) % max(half, 1)
-    }
-
-    /// Whether the page's origin may connect. Every origin may, unless `--cors-origin` restricts
-    /// them. The node's own pages always may.
-    private mutating func mayOpen(_ request: borrowing Request) -> Bool {
-        guard !settings.origins.allowsAny, let origin = unsafe request.field(.origin) else {
-            return true
-        }
-        if unsafe settings.origins.number(of: origin) > 0 { return true }
-        guard let host = unsafe request.field(.host) else { return false }
-        let scheme = unsafe origin.bytes.begins(with: "https://") ? 8 : 7
-        return unsafe (origin.bytes.begins(with: "http://") || scheme == 8)
-            && origin.dropFirst(scheme).elementsEqual(host)
     }
 
     private mutating func accessToken(_ request: borrowing Request) -> UnsafeRawBufferPointer? {
@@ -317,6 +307,7 @@ extension Shard {
         }
         if unsafe turn.nowMs >= session.pointee.beatMs {
             guard unsafe session.pointee.ending.pingIsDue(), hasReplyRoom(line) else {
+                recordEnding(line, because: "The client did not answer pings")
                 return abort(line)
             }
             var writer = writer(line)
@@ -330,8 +321,17 @@ extension Shard {
 
     // MARK: Ending
 
-    /// Sends Close and waits for the client's.
+    /// Ends a connection against its client's will.
     mutating func end(
+        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ code: WebSocketCode, _ reason: StaticString
+    ) {
+        recordEnding(line, because: "\(reason)")
+        unsafe beginClose(line, session, code, reason)
+    }
+
+    /// Sends Close and waits for the client's.
+    mutating func beginClose(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
@@ -371,7 +371,7 @@ extension Shard {
         {
             sendControl(number, "bye")
         }
-        unsafe end(line, session, .goingAway, "The node is draining")
+        unsafe beginClose(line, session, .goingAway, "The node is draining")
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
@@ -380,6 +380,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
+        recordEnding(line, because: "\(reason)")
         if unsafe session.pointee.ending.begin(), !sendClose(line, code, reason) {
             return close(line)
         }

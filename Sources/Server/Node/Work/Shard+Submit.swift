@@ -89,6 +89,6 @@ extension Shard {
             postAnswer(outcome, to: number, ticket: ticket(&self))
             return .pending
         }
-        return .done(outcome)
+        return .done(outcome.status == .forbidden ? namingKey(of: work, outcome) : outcome)
     }
 }

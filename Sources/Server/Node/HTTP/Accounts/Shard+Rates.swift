@@ -34,9 +34,9 @@ extension Shard {
         }
         var shape = shape(line, request)
         if line.flags.contains(.closeAfterReply) { shape.insert(.closes) }
+        beginServing(line)
         if asksForStream(request) {
-            // Browsers never reconnect to a stream that was answered with anything but 200.
-            replyFarewell(line, shape)
+            postponeStream(line, shape, .tooManyRequests, .overRate)
         } else {
             var writer = beginReply(line, shape, .tooManyRequests)
             HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
@@ -45,6 +45,7 @@ extension Shard {
             HTTPReplyHead.field("RateLimit-Reset", decimal: verdict.resetS, into: &writer)
             finishError(line, shape, .tooManyRequests, ErrorText.overRate, writer)
         }
+        endServing(line, request)
         return used
     }
 

@@ -1,5 +1,6 @@
 import Cluster
 import HTTPAPI
+import Identity
 import Keyspace
 import Machine
 import Monitoring
@@ -28,6 +29,11 @@ extension Shard {
     mutating func replyMetrics(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
+        if asks(request, for: "history") {
+            unsafe state.pointee.extendHistory()
+            let history = unsafe state.pointee.history.withLock { $0 }
+            return replyText(line, shape, "application/json", history.json)
+        }
         let form = unsafe MetricsForm(accept: request.field(.accept).map { unsafe Array($0) })
         var snapshot = snapshot()
         snapshot.problems = currentProblems
@@ -98,7 +104,12 @@ extension Shard {
             guard all == "0" || all == "1" else {
                 return replyError(line, shape, .badRequest, "all must be 1 or 0")
             }
-            return listConnections(ofAll: all == "1", ticket: awaitAnswer(line, shape))
+            let question = AdminQuestion.connections(ClientSearch(request, scratch: scratch))
+            return reply(to: question, ofAll: all == "1", ticket: awaitAnswer(line, shape)) {
+                rows in
+                Array("\"count\":\(rows.count),\"connections\":[".utf8) + rows.text.dropLast()
+                    + "]".utf8
+            }
         }
         let prefix = "/admin/connections/".utf8.count
         let name = request.path.extracting(min(prefix, request.path.byteCount)...)
@@ -109,13 +120,15 @@ extension Shard {
         let address = unsafe String(decoding: writer.written, as: UTF8.self)
         guard let node = request.parameter("node", scratch: scratch), node != ownAddress else {
             let ticket = awaitAnswer(line, shape)
-            return gatherConnections(closing: address) { $0.replyClosed($1, ticket: ticket) }
+            return answer(.close(address)) { $0.replyClosed($1, ticket: ticket) }
         }
         guard let member = clusterNodes.first(where: { $0.address == node })?.origin else {
             return replyError(line, shape, .notFound, "There is no such node: see GET /membership")
         }
         let ticket = awaitAnswer(line, shape)
-        askPeers(member, closing: address) { $0.replyClosed($1[member], ticket: ticket) }
+        askPeers(forRows: .clients(of: member, .close(address))) {
+            $0.replyClosed($1[member], ticket: ticket)
+        }
     }
 
     /// `closed` is nil if the node did not answer.
@@ -129,15 +142,31 @@ extension Shard {
         deliver(ticket) { $0.replyOutcome($1, $2, outcome) }
     }
 
-    private mutating func listConnections(ofAll: Bool, ticket: UInt64) {
+    /// `GET /admin/activity`
+    @inline(never)
+    mutating func routeActivity(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
+        let scratch = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        guard let limit = Int(request.parameter("limit", scratch: scratch) ?? "100"),
+            (1...1000).contains(limit)
+        else { return replyError(line, shape, .badRequest, "limit must be 1 to 1000") }
+        let question = AdminQuestion.activity(ClientSearch(request, scratch: scratch), limit: limit)
+        reply(to: question, ofAll: true, ticket: awaitAnswer(line, shape)) { rows in
+            Array("\"events\":[".utf8) + Activity.merge(rows.text, limit: limit) + "]".utf8
+        }
+    }
+
+    /// Asks this node or all nodes. The reply has the `fields` of their rows, and the silent nodes.
+    private mutating func reply(
+        to question: AdminQuestion, ofAll: Bool, ticket: UInt64,
+        fields: @escaping (ConnectionRows) -> [UInt8]
+    ) {
         let others = ofAll ? clusterNodes.filter { !$0.isMe } : []
         let finish = { (shard: inout Shard, answers: [Origin: ConnectionRows]) in
-            shard.gatherConnections(closing: nil) { shard, own in
+            shard.answer(question) { shard, own in
                 let rows = others.compactMap { answers[$0.origin] }.reduce(own, +)
                 let silent = others.filter { answers[$0.origin] == nil }
-                var body = Array("{\"count\":\(rows.count),\"connections\":[".utf8)
-                body += rows.text.dropLast()
-                body += "],\"silent\":[".utf8
+                var body = Array("{".utf8) + fields(rows)
+                body += ",\"silent\":[".utf8
                 body += silent.map { LooseText.quoted(Array($0.address.utf8)) }.joined(separator: [
                     0x2C
                 ])
@@ -145,7 +174,11 @@ extension Shard {
                 shard.sendAnswer(.ok, AnswerExtras(noStore: true), .json(body), ticket: ticket)
             }
         }
-        if others.isEmpty { finish(&self, [:]) } else { askPeers(nil, closing: nil, finish) }
+        if others.isEmpty {
+            finish(&self, [:])
+        } else {
+            askPeers(forRows: .clients(of: nil, question), finish)
+        }
     }
 
     /// `POST /cluster/join`. The cluster's thread answers; a node that was alone starts it now.
@@ -167,5 +200,16 @@ extension Shard {
         var call = JoinCall(shard: number, ticket: ticket)
         call.host = SocketAddress.local(of: transport.fd(of: line)).map(ClusterBootstrap.host) ?? ""
         peers.exchange.send(.asked(call, body: body))
+    }
+}
+
+extension ClientSearch {
+    /// `user` is a name, or the id that an application gave its user. `topic` may be a table.
+    fileprivate init(_ request: borrowing Request, scratch: ByteWriter) {
+        self.init(topic: request.parameter("topic", scratch: scratch) ?? "")
+        if !topic.isEmpty, !topic.utf8.contains(where: "/*".utf8.contains) { topic += "/*" }
+        guard let user = request.parameter("user", scratch: scratch), !user.isEmpty else { return }
+        let ofApplication = ApplicationClaims.name(ofSubject: Array(user.utf8))
+        names = [user, String(decoding: ofApplication, as: UTF8.self), "pusher:" + user]
     }
 }

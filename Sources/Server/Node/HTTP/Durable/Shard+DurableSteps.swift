@@ -233,7 +233,7 @@ extension Shard {
         if let error = reply.error {
             HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
             HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
-            if line.flags.contains(.logsRefusals) { logRefusal(line, reply.status, error) }
+            if reply.status.isRefusal { reportRefusal(line, reply.status, error) }
         }
         let hasBody = reply.status.allowsBody && !shape.contains(.headOnly)
         if isEndless {

@@ -44,8 +44,10 @@ extension Shard {
             let (status, why) = unsafe refusal(
                 ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
         {
+            let topic = unsafe store.text(in: table, key: Array(query.prefix), isKey: false)
             return replyError(
-                line, shape, status, asker.isSignedIn ? ErrorText(why) : tokenRefusal(request))
+                line, shape, status,
+                asker.isSignedIn ? ErrorText(why).naming(topic) : tokenRefusal(request))
         }
         if deletes, !query.hasPrefix {
             return replyError(

@@ -17,7 +17,7 @@ extension Shard {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard let table = unsafe store.table(path.table, for: work.asker, writes: true) else {
-            return unsafe replyOutcome(line, shape, store.tableRefusal(path.table, work.asker))
+            return unsafe replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key)

@@ -43,7 +43,7 @@ extension Shard {
                 return asker.isSignedIn
                     ? replyError(
                         line, shape, .forbidden,
-                        ErrorText(Store.mayNotRead(store.rules(of: table), asker)))
+                        mayNotRead(table, key: unsafe Array(query.prefix), isKey: false, asker))
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
             if isOwn { countUse(by: asker, isServed: true) }

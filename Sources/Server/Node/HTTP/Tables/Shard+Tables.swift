@@ -51,7 +51,7 @@ extension Shard {
             }
             return unsafe replyOutcome(
                 line, shape,
-                work.kind == .put ? store.tableRefusal(path.table, work.asker) : .keyNotFound
+                work.kind == .put ? tableRefusal(Array(path.table), work) : .keyNotFound
             )
         }
         // A read with a refused token is anonymous. If that is not enough, say what is wrong with it.
@@ -163,7 +163,7 @@ extension Shard {
         if outcome.position > 0 {
             line.revealedTurn = turn.number
         }
-        if line.flags.contains(.logsRefusals) { logRefusal(line, outcome.status, outcome.error) }
+        if outcome.status.isRefusal { reportRefusal(line, outcome.status, outcome.error) }
         let count = outcome.bodyCount(store.owners)
         var writer = beginAnswer(
             line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
@@ -192,7 +192,7 @@ extension Shard {
     mutating func replyAnswer(
         _ line: Line, _ shape: ReplyShape, _ answer: Answer, _ long: SharedBytes?
     ) {
-        if line.flags.contains(.logsRefusals) { logRefusal(line, answer.status, answer.error) }
+        if answer.status.isRefusal { reportRefusal(line, answer.status, answer.error) }
         let writer = unsafe beginAnswer(
             line, shape, answer.status, tag: answer.tag, answer.extras, count: answer.body.count)
         commit(line, writer)
@@ -229,7 +229,7 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ extras: AnswerExtras,
         _ body: ReplyBody
     ) {
-        if line.flags.contains(.logsRefusals) { logRefusal(line, status, body.error) }
+        if status.isRefusal { reportRefusal(line, status, body.error) }
         let bytes = body.bytes
         let writer = beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
         commit(line, writer)

@@ -334,7 +334,10 @@ extension Shard {
         // A subscriber sends no command that could notice the end of its key.
         guard unsafe turn.wallMs < session.pointee.apiKeyEndsAtMs else { return close(line) }
         guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
-        else { return abort(line) }
+        else {
+            recordEnding(line, because: "The client was too slow for its Redis channels")
+            return abort(line)
+        }
         unsafe resp.pointee.pushed.removeAll()
         unsafe resp.pointee.pushed.version = session.pointee.context.version
         unsafe write(&resp.pointee.pushed)

@@ -1,0 +1,150 @@
+import Accounts
+import Buffers
+import HTTPAPI
+import Identity
+import Keyspace
+import Machine
+import Monitoring
+import Storage
+import Synchronization
+import Wire
+
+/// Says who sent a refused request, and which topic it was about. See `Shard+Activity`.
+extension Shard {
+    /// The counterpart of `beginServing`.
+    @inline(__always)
+    mutating func endServing(_ line: Line, _ request: borrowing Request) {
+        if wasRefused(line) { recordPendingRefusal(line, request) }
+    }
+
+    @inline(never)
+    private mutating func recordPendingRefusal(_ line: Line, _ request: borrowing Request) {
+        guard request.fitsHead else { return recordPendingRefusal(of: describe(line)) }
+        // A load balancer asks this all the time, and 503 is one of its two answers.
+        recordPendingRefusal(of: request.path.equals("/ready") ? nil : describe(line, request))
+    }
+
+    mutating func describe(_ line: Line, _ request: borrowing Request) -> ActivityEvent {
+        var event = ActivityEvent(from: client(of: request, on: line))
+        event.request = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
+        event.topics = topics(of: request)
+        guard !isLoading, let place = request.tokenPlace else { return event }
+        identify(asker(of: request), in: &event)
+        if event.user == nil {
+            unsafe identify(refusedToken: request.bytes.bytes.extracting(place), in: &event)
+        }
+        return event
+    }
+
+    private mutating func topics(of request: borrowing Request) -> [String] {
+        if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
+        guard Route.frequent(request.path) == nil else { return [] }
+        let path = unsafe TablePath.parse(
+            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+        let (table, key) = unsafe (Array(path.table), Array(path.key))
+        switch path.kind {
+        case .subscribe: return subscribedTopics(of: request, path)
+        case .key, .subscribers, .publish, .append, .log, .keys, .store, .count:
+            return [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
+        case .ownKey, .ownKeys, .ownStream:
+            return [TopicText.of(table: TopicText.privateSpace, key: key, isKey: !key.isEmpty)]
+        case .table, .root, .none, .badTable, .badKey, .badEncoding: return []
+        }
+    }
+
+    private func subscribedTopics(of request: borrowing Request, _ path: TablePath?) -> [String] {
+        guard let query = try? SubscribeQuery(request, path) else { return [] }
+        return query.topics.prefix(ActivityEvent.topicsMax).map {
+            TopicText.of(table: $0.table, key: $0.bytes, isKey: $0.isKey)
+        }
+    }
+
+    // MARK: Topics in errors
+
+    /// Why a client that has signed in may not read a topic.
+    mutating func mayNotRead(_ table: TableNumber, key: [UInt8], isKey: Bool, _ asker: Asker)
+        -> ErrorText
+    {
+        let reason = ErrorText(Store.mayNotRead(store.rules(of: table), asker))
+        return reason.naming(store.text(in: table, key: key, isKey: isKey))
+    }
+
+    /// The error for a write whose table could not be created.
+    @inline(never)
+    mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
+        let outcome = unsafe name.withUnsafeBytes { unsafe store.tableRefusal($0, work.asker) }
+        return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
+    }
+
+    /// Adds the key to a 403. The result is valid until the next one.
+    @inline(never)
+    mutating func namingKey(of work: TableWork, _ outcome: Outcome) -> Outcome {
+        naming(unsafe store.text(in: work.table, key: Array(work.key), isKey: true), outcome)
+    }
+
+    /// Call right before the refusal is sent to a shard that no longer knows the request.
+    @inline(never)
+    mutating func explain(_ refusal: Outcome, of work: TableWork, to shard: Int, ticket: UInt64)
+        -> Outcome
+    {
+        // The keys of the node's own tables are no topics, and some are secret.
+        guard work.table >= ReservedTable.count else { return refusal }
+        let topic = unsafe store.text(in: work.table, key: Array(work.key), isKey: true)
+        let asker = work.asker
+        run(on: shard) { $0.expectRefusal(of: asker, topic: topic, ticket: ticket) }
+        return naming(topic, refusal)
+    }
+
+    private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
+        guard outcome.status == .forbidden, let sentence = outcome.error?.naming(topic).string
+        else { return outcome }
+        let memory = unsafe http.sentence.take(sentence.utf8.count)
+        unsafe memory.copyBytes(from: sentence.utf8)
+        var named = outcome
+        named.body = unsafe .sentence(.init(memory))
+        return named
+    }
+
+    // MARK: Origins
+
+    /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
+    mutating func hasForeignOrigin(_ request: borrowing Request) -> Bool {
+        guard !settings.origins.allowsAny, let origin = unsafe request.field(.origin) else {
+            return false
+        }
+        if unsafe settings.origins.number(of: origin) > 0 { return false }
+        guard let host = unsafe request.field(.host) else { return true }
+        let scheme = unsafe origin.bytes.begins(with: "https://") ? 8 : 7
+        return unsafe !(origin.bytes.begins(with: "http://") || scheme == 8)
+            || !origin.dropFirst(scheme).elementsEqual(host)
+    }
+
+    /// The node answers such a request, but the browser keeps the reply from the page.
+    @inline(never)
+    mutating func recordForeignOrigin(_ line: Line, _ request: borrowing Request) {
+        guard request.opening == .none, hasForeignOrigin(request), !request.isSameOrigin else {
+            return
+        }
+        record(.refused, describe(line, request), because: refuseOrigin(of: request))
+    }
+
+    /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
+    mutating func refuseOrigin(of request: borrowing Request) -> String {
+        let origin = unsafe RequestNote.shown(request.field(.origin).map { unsafe Array($0) } ?? [])
+        let minute = turn.nowMs / 60_000 + 1
+        if unsafe state.pointee.originWarningMinute.max(minute, ordering: .relaxed).oldValue
+            < minute
+        {
+            log.warn(
+                "origin refused", ("origin", origin),
+                ("hint", "if this page is yours, add its origin to --cors-origin"))
+        }
+        return "A page of the origin \(origin) may not connect: add it to --cors-origin"
+    }
+}
+
+extension ErrorText {
+    func naming(_ topic: String) -> ErrorText {
+        ErrorText(TopicText.sentence(string, naming: topic))
+    }
+}

@@ -1,0 +1,248 @@
+import Accounts
+import HTTP2
+import HTTPAPI
+import Identity
+import Keyspace
+import Monitoring
+import Machine
+import Pools
+import Pusher
+import RedisCommands
+import Storage
+import Wire
+
+/// Brings a refusal together with its request. The code that writes an error does not have the
+/// request, and an accepted request must not pay for a description.
+struct RefusalContext {
+    static var noLine: UInt32 { .max }
+
+    /// The line whose request is being served. Its refusal is `pending` until the handler returns.
+    var servedLine = noLine
+    var pending: (line: UInt32, status: HTTPStatus, reason: String)?
+    /// A request that is about to be refused, described by code that still knew it.
+    var expected: (line: UInt32, turn: UInt64, event: ActivityEvent)?
+}
+
+/// Records refusals, and streams that lag or are ended, in the node's `Activity`.
+extension Shard {
+    /// A stream that keeps lagging is recorded once in this time.
+    private static var lagPeriodS: UInt32 { 10 }
+
+    // MARK: Refusals
+
+    /// Call `wasRefused` after the request's handler.
+    @inline(__always)
+    mutating func beginServing(_ line: Line) { metrics.refusal.servedLine = line.number }
+
+    /// True: the caller describes the request, for `recordPendingRefusal`.
+    @inline(__always)
+    mutating func wasRefused(_ line: Line) -> Bool {
+        metrics.refusal.servedLine = RefusalContext.noLine
+        return metrics.refusal.pending?.line == line.number
+    }
+
+    /// `event` is nil for a request whose refusal is no news.
+    mutating func recordPendingRefusal(of event: ActivityEvent?) {
+        guard let (_, status, reason) = metrics.refusal.pending.take(), let event else { return }
+        recordRefusal(of: event, status, reason)
+    }
+
+    mutating func expectRefusal(of event: ActivityEvent, on line: Line) {
+        metrics.refusal.expected = (line.number, UInt64(turn.number), event)
+    }
+
+    /// The same for work on a key, before its answer is delivered to the ticket.
+    mutating func expectRefusal(of asker: Asker, topic: String, ticket: UInt64) {
+        guard let place = mail.pending.place(of: ticket) else { return }
+        var line = line(of: ticket)
+        if case .question(let question) = mail.pending.recipient(place) {
+            line = unsafe transport.line(question.pointee.connection)
+        }
+        guard let line, line.state == .open else { return }
+        var event = describe(line)
+        identify(asker, in: &event)
+        event.topics = [topic]
+        expectRefusal(of: event, on: line)
+    }
+
+    /// Every error of HTTP and `/ws` passes here.
+    @inline(never)
+    mutating func recordRefusal(_ line: Line, _ status: HTTPStatus, _ error: ErrorText?) {
+        guard status.isTrouble else { return }
+        let reason = error?.string ?? (unsafe String(decoding: status.reason, as: UTF8.self))
+        if let expected = metrics.refusal.expected.take(), expected.line == line.number,
+            expected.turn == turn.number
+        {
+            recordRefusal(of: expected.event, status, reason)
+        } else if metrics.refusal.servedLine == line.number {
+            metrics.refusal.pending = (line.number, status, reason)
+        } else {
+            recordRefusal(of: describe(line), status, reason)
+        }
+    }
+
+    mutating func recordRefusal(of request: ActivityEvent, _ status: HTTPStatus, _ sentence: String)
+    {
+        var event = request
+        event.status = Int(status.rawValue)
+        if status == .forbidden, let (reason, topic) = TopicText.split(sentence) {
+            event.topics = [topic]
+            return record(.refused, event, because: reason)
+        }
+        record(.refused, event, because: RequestNote.withoutQuotes(sentence))
+    }
+
+    // MARK: Streams
+
+    /// Call before the node ends a line against its client's will. Only listeners are recorded.
+    @inline(never)
+    mutating func recordEnding(_ line: Line, because reason: String) {
+        guard line.state == .open else { return }
+        if case .http2(let session) = line.session {
+            return session.forEachStream { recordEnding(transport.line($1), because: reason) }
+        }
+        if let socket = unsafe line.webSocket {
+            guard unsafe socket.pointee.ending.stage == .open else { return }
+        } else if case .events(let number) = line.stream {
+            guard !live.subscribers[number].flags.contains(.ended) else { return }
+        } else {
+            guard unsafe line.resp?.pointee.subscriptionCount ?? 0 > 0 else { return }
+        }
+        record(.ended, describeStream(line), because: reason)
+    }
+
+    /// `subscription` names the topic, if only one is concerned.
+    mutating func recordLag(
+        of number: UInt32, subscription: UInt32? = nil, because reason: StaticString
+    ) {
+        let nowS = UInt32(truncatingIfNeeded: turn.wallMs / 1000)
+        guard nowS &- live.subscribers[number].laggedS >= Self.lagPeriodS else { return }
+        live.subscribers[number].laggedS = nowS
+        var event = describeStream(transport.line(live.subscribers[number].connection))
+        if let subscription {
+            event.topics = [store.text(of: live.subscribers.topics.topic(of: subscription))]
+        }
+        record(.lagged, event, because: "\(reason)")
+    }
+
+    mutating func record(_ kind: ActivityEvent.Kind, _ event: ActivityEvent, because reason: String)
+    {
+        var event = event
+        event.kind = kind
+        event.reason = reason
+        let nowMs = turn.wallMs
+        unsafe state.pointee.activity.withLock { $0.add(event, atMs: nowMs) }
+    }
+
+    // MARK: Describing
+
+    /// The client of a line, as far as it is known without a request.
+    mutating func describe(_ line: Line) -> ActivityEvent {
+        var event: ActivityEvent
+        if let socket = unsafe line.webSocket {
+            event = unsafe ActivityEvent(from: socket.pointee.address)
+        } else if case .events(let number) = line.stream {
+            event = ActivityEvent(network: live.subscribers[number].network)
+        } else if isProxied(line), payer(of: line).isAddress {
+            event = ActivityEvent(network: payer(of: line).number)
+        } else {
+            event = ActivityEvent(from: PeerAddress.of(transport.fd(of: line)))
+        }
+        if let credential = credential(of: line) {
+            event.user = userName(of: line)
+            event.lists = lists(of: credential.asker(atMs: turn.wallMs))
+        } else if let principal = payer(of: line).principal {
+            event.user = userName(RecordOwner(rawValue: principal))
+        }
+        return event
+    }
+
+    /// The same with the topics of the line's stream.
+    mutating func describeStream(_ line: Line) -> ActivityEvent {
+        var event = describe(line)
+        event.topics = topics(of: line, most: ActivityEvent.topicsMax).map { store.text(of: $0) }
+        return event
+    }
+
+    mutating func identify(_ asker: Asker, in event: inout ActivityEvent) {
+        event.user = asker.isSignedIn ? userName(asker.principal) : nil
+        event.lists = lists(of: asker)
+    }
+
+    /// Names the subject of a token that was refused, if its signature is good.
+    mutating func identify(refusedToken token: RawSpan, in event: inout ActivityEvent) {
+        guard let subject = accounts.authenticator.subject(of: token) else { return }
+        event.user = String(decoding: subject.name, as: UTF8.self)
+        event.lists = subject.lists.map { TokenLists(read: $0.read, write: $0.write) }
+    }
+
+    /// nil: each request on the line brings its own.
+    mutating func credential(of line: Line) -> Credential? {
+        if let socket = unsafe line.webSocket { return unsafe socket.pointee.credential }
+        if case .events(let number) = line.stream { return live.subscribers[number].credential }
+        if let session = unsafe line.resp {
+            return unsafe Credential(asker: session.pointee.context.asker)
+        }
+        return line.ftp?.credential
+    }
+
+    /// Who has signed in on the line, even if the token has expired since.
+    mutating func userName(of line: Line) -> String? {
+        if let id = line.pusherClient?.userID {
+            return "pusher:" + String(decoding: id, as: UTF8.self)
+        }
+        guard let credential = credential(of: line), credential.hasSignedIn else { return nil }
+        return userName(credential.principal)
+    }
+
+    private mutating func userName(_ principal: RecordOwner) -> String {
+        unsafe String(decoding: store.owners.name(of: principal.rawValue), as: UTF8.self)
+    }
+
+    mutating func lists(of asker: Asker) -> TokenLists? {
+        guard asker.grants != 0, let packed = accounts.grants.list(asker.grants) else { return nil }
+        let grants = Grants(packed: packed)
+        return TokenLists(read: grants.topics(for: .read), write: grants.topics(for: .write))
+    }
+
+    mutating func topics(of line: Line, most: Int) -> [Topic] {
+        guard case .events(let number) = line.stream else { return [] }
+        var topics: [Topic] = []
+        live.subscribers.forEachTopic(of: number, most: most) { topics.append($0) }
+        return topics
+    }
+}
+
+extension ActivityEvent {
+    init(from address: IPAddress) {
+        self.init(address: address.text, network: .address(address.network))
+    }
+
+    fileprivate init(network: UInt64) {
+        self.init(address: IPAddress.text(ofNetwork: network), network: .address(network))
+    }
+}
+
+extension Store {
+    mutating func shownName(of table: TableNumber) -> [UInt8] {
+        space(of: table) == .shared ? unsafe Array(tableName(table)) : TopicText.privateSpace
+    }
+
+    mutating func text(of topic: Topic) -> String {
+        unsafe text(in: topic.table, key: Array(topic.bytes), isKey: topic.isKey)
+    }
+
+    mutating func text(in table: TableNumber, key: [UInt8], isKey: Bool) -> String {
+        TopicText.of(table: shownName(of: table), key: key, isKey: isKey)
+    }
+}
+
+extension HTTPStatus {
+    /// A 404 is an ordinary answer: the key is absent.
+    @inline(__always)
+    var isRefusal: Bool { rawValue >= 400 && self != .notFound }
+    /// A 412 is a step of every read-modify-write that meets another.
+    @inline(__always)
+    var isTrouble: Bool { isRefusal && self != .preconditionFailed }
+
+}
