@@ -30,7 +30,7 @@ extension Shard {
             ("appendfsync", store.durability.policy.rawValue), ("timeout", "0"),
             ("notify-keyspace-events", store.keyEvents.text), ("bind", "\(facts.address)"),
             ("replicaof", ""), ("slaveof", ""), ("requirepass", ""), ("daemonize", "no"),
-            ("cluster-enabled", "no"),
+            ("cluster-enabled", "no"), ("loglevel", log.level.name),
             ("maxmemory-policy", store.limits.evicts ? "allkeys-lru" : "noeviction"),
         ] + tuned + shared
     }
@@ -77,6 +77,7 @@ extension Shard {
         // Validate all parameters before changing any.
         var tuned: [(String, String)] = []
         var names = Set<String>()
+        var logLevel: Logger.Level?
         for place in stride(from: 2, to: words.count, by: 2) {
             let name = unsafe String(decoding: words[place], as: UTF8.self).lowercased()
             guard names.insert(name).inserted else {
@@ -115,6 +116,12 @@ extension Shard {
                     return refuseParameter(
                         name, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.", into: &out)
                 }
+            } else if name == "loglevel" {
+                logLevel = Logger.Level(named: value.lowercased())
+                guard logLevel != nil else {
+                    return refuseParameter(
+                        name, "argument must be debug, info, warn or error", into: &out)
+                }
             } else if value != known.1 {
                 // Redis protects the parameters that say where it writes files.
                 let isGuarded = name == "dir" || name == "dbfilename"
@@ -122,6 +129,7 @@ extension Shard {
                     name, "can't set \(isGuarded ? "protected" : "immutable") config", into: &out)
             }
         }
+        if let logLevel { changeLogLevel(to: logLevel) }
         let redisAdmin = unsafe state.pointee.redisAdmin
         for (name, value) in tuned {
             if name == "maxmemory" {
@@ -146,5 +154,16 @@ extension Shard {
         let isNarrow = bytes > 0 && bytes < store.limits.memoryBytesMax
         redisAdmin.memoryMax.store(isNarrow ? bytes : 0, ordering: .relaxed)
         redisAdmin.set(.narrowMemory, isNarrow)
+    }
+}
+
+extension Logger.Level {
+    /// Takes Redis' names too.
+    fileprivate init?(named name: String) {
+        let ofRedis: [String: Self] = ["verbose": .info, "notice": .info, "warning": .warn]
+        guard let level = ofRedis[name] ?? Self.allCases.first(where: { $0.name == name }) else {
+            return nil
+        }
+        self = level
     }
 }
