@@ -131,6 +131,7 @@ public struct Configuration: Sendable {
     public var pusherAppSecret: Secret?
     public var pusherWebhookURL: Secret?
     public var pusherClientEvents = false
+    public var pusherEventBytesMax = 0
 
     // Experts and tests.
     /// The io_uring features to treat as unsupported by the kernel.

@@ -181,6 +181,11 @@ extension Option {
             "pusher-client-events", .node, .toggle { $0.pusherClientEvents = $1 }, default: .none,
             doc: "Allow Pusher clients to send events to private and presence channels."),
         Option(
+            "pusher-max-event", .node,
+            .size((10 << 10)...(1 << 20)) { $0.pusherEventBytesMax = $1 },
+            default: .value("100KiB"),
+            doc: "The maximum size of an event's data in Pusher's HTTP API. Larger ones get 413."),
+        Option(
             "heartbeat", .node, .duration(100...3_600_000) { $0.heartbeatMs = $1 },
             default: .value("15s"),
             doc: "The heartbeat interval on idle streams. Heartbeats keep proxies from closing "

@@ -43,7 +43,7 @@ public struct APICall: Sendable {
         if app != nil { query = Census.Query(prefix: prefix, users: true, subscriptions: true) }
     }
 
-    public init(_ request: APIRequest, body: [UInt8]) throws(APIRefusal) {
+    public init(_ request: APIRequest, body: [UInt8], for app: PusherApp) throws(APIRefusal) {
         try request.check(body: body)
         let segments = request.segments
         // The second segment is a name.
@@ -51,8 +51,8 @@ public struct APICall: Sendable {
             $0 == 1 ? "_" : String(decoding: $1, as: UTF8.self)
         }
         switch (request.isPost, pattern) {
-        case (true, ["events"]): try readTrigger(Self.object(body))
-        case (true, ["batch_events"]): try readBatch(Self.object(body))
+        case (true, ["events"]): try readTrigger(Self.object(body), app)
+        case (true, ["batch_events"]): try readBatch(Self.object(body), app)
         case (true, ["users", "_", "terminate_connections"]):
             guard (1...PusherLimits.userIDBytes).contains(segments[1].count) else {
                 throw APIRefusal("A user id must be 1 to \(PusherLimits.userIDBytes) bytes")
@@ -123,7 +123,7 @@ public struct APICall: Sendable {
 
     // MARK: Events
 
-    private mutating func readTrigger(_ body: JSONText) throws(APIRefusal) {
+    private mutating func readTrigger(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
         let names =
             body["channels"].flatMap { JSONObject.array($0.bytes) }?.map(JSONText.init(valid:))
             ?? body["channel"].map { [$0] } ?? []
@@ -139,21 +139,25 @@ public struct APICall: Sendable {
         guard channels.count == 1 || !channels.contains(where: { $0.kind == .encrypted }) else {
             throw APIRefusal("An event on an encrypted channel cannot go to other channels too")
         }
-        try add(body, to: channels)
+        try add(body, to: channels, app)
         guard let text = body["info"]?.string else { return }
         let info = try Self.info(String(decoding: text, as: UTF8.self))
         query = Census.Query(names: channels, users: info.users, subscriptions: info.subscriptions)
         form = .triggered(channels, info)
     }
 
-    private mutating func readBatch(_ body: JSONText) throws(APIRefusal) {
-        guard let batch = body["batch"].flatMap({ JSONObject.array($0.bytes) }),
-            batch.count <= Self.batchMax
-        else { throw APIRefusal("batch must be an array of at most \(Self.batchMax) events") }
+    private mutating func readBatch(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
+        guard let batch = body["batch"].flatMap({ JSONObject.array($0.bytes) }) else {
+            throw APIRefusal("batch must be an array of events")
+        }
+        guard batch.count <= Self.batchMax else {
+            // The tests of Pusher's PHP SDK look for the first three words.
+            throw APIRefusal("Batch too large: it may have at most \(Self.batchMax) events")
+        }
         var events: [(channel: ChannelName, info: Info)] = []
         for event in batch.map(JSONText.init(valid:)) {
             let channel = try Self.channel(event["channel"]?.string)
-            try add(event, to: [channel])
+            try add(event, to: [channel], app)
             let text = event["info"]?.string.map { String(decoding: $0, as: UTF8.self) }
             events.append((channel, try Self.info(text)))
         }
@@ -162,7 +166,9 @@ public struct APICall: Sendable {
         form = .batch(events)
     }
 
-    private mutating func add(_ fields: JSONText, to channels: [ChannelName]) throws(APIRefusal) {
+    private mutating func add(_ fields: JSONText, to channels: [ChannelName], _ app: PusherApp)
+        throws(APIRefusal)
+    {
         guard let name = fields["name"]?.string, !ChannelEvent.isReserved(name),
             (1...PusherLimits.eventNameBytes).contains(name.count)
         else {
@@ -171,13 +177,22 @@ public struct APICall: Sendable {
             )
         }
         guard let data = fields["data"]?.text else { throw APIRefusal("An event needs data") }
-        guard data.count <= PusherLimits.dataBytes else {
+        guard data.count <= app.eventBytesMax else {
+            // The tests of Pusher's PHP SDK look for "content of this event".
             throw APIRefusal(
-                "Event data must be at most \(PusherLimits.dataBytes) bytes", .contentTooLarge)
+                "The content of this event has \(data.count) bytes, and --pusher-max-event allows \(app.eventBytesMax)",
+                .contentTooLarge)
         }
         var event = ChannelEvent(name: name, data: data)
-        for channel in channels where channel.isCache {
-            records.append(Write(key: .cache(channel), value: event.value))
+        let caches = channels.filter(\.isCache)
+        if !caches.isEmpty {
+            let record = event.value
+            guard record.count <= app.valueBytesMax else {
+                throw APIRefusal(
+                    "The cached event has \(record.count) bytes, and --max-value allows \(app.valueBytesMax)",
+                    .contentTooLarge)
+            }
+            records += caches.map { Write(key: .cache($0), value: record) }
         }
         if let id = fields["socket_id"], id != .null {
             let numbers = id.string?.split(separator: 0x2E, omittingEmptySubsequences: false) ?? []

@@ -26,8 +26,15 @@ public struct JSONText: Equatable, Sendable {
     }
 
     public init(fields: [(name: [UInt8], value: JSONText)]) {
-        let texts = fields.map { LooseText.quoted($0.name) + [0x3A] + $0.value.bytes }
-        bytes = [0x7B] + texts.joined(separator: [0x2C]) + [0x7D]
+        // `joined` would copy a long event byte by byte.
+        var text: [UInt8] = [0x7B]
+        for field in fields {
+            if text.count > 1 { text.append(0x2C) }
+            text += LooseText.quoted(field.name)
+            text.append(0x3A)
+            text += field.value.bytes
+        }
+        bytes = text + [0x7D]
     }
 
     /// An object. Fields that are nil are left out.

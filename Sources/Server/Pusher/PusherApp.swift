@@ -8,6 +8,10 @@ public final class PusherApp: Sendable {
     public let key: [UInt8]
     public let webhookURL: String?
     public let allowsClientEvents: Bool
+    /// The limit of the data of a backend's event.
+    let eventBytesMax: Int
+    /// The limit of a cache channel's record.
+    let valueBytesMax: Int
     private let secret: [UInt8]
 
     /// Nil without the variables.
@@ -19,6 +23,8 @@ public final class PusherApp: Sendable {
         self.secret = Array(secret.exposed.utf8)
         webhookURL = configuration.pusherWebhookURL?.exposed
         allowsClientEvents = configuration.pusherClientEvents
+        eventBytesMax = configuration.pusherEventBytesMax
+        valueBytesMax = configuration.valueBytesMax
     }
 
     /// HMAC-SHA256, in lower-case hexadecimal digits.
@@ -56,7 +62,8 @@ public final class PusherApp: Sendable {
 public enum PusherLimits {
     public static let channelNameBytes = 164
     public static let eventNameBytes = 200
-    public static let dataBytes = 10 * 1024
+    /// Longer client events would let one member push a channel's slower members out.
+    public static let clientEventBytes = 10 * 1024
     public static let userIDBytes = 128
     public static let memberBytes = 1024
     public static let members = 100
@@ -69,6 +76,6 @@ public enum PusherLimits {
     public static let channels = 100
     public static let subscriptionsPerSecond: UInt64 = 10
     public static let subscriptionsBurst: UInt64 = 200
-    /// The longest data fits, even if each of its bytes is escaped as `\u0000`.
+    /// The longest client event fits, even if each of its bytes is escaped as `\u0000`.
     public static let messageBytes = 64 * 1024
 }

@@ -118,7 +118,8 @@ extension PusherClient {
         guard let at = place(of: channel), subscriptions[at].hasSucceeded else {
             return Self.error("Client event rejected: subscribe to the channel first")
         }
-        guard name.count <= PusherLimits.eventNameBytes, data.count <= PusherLimits.dataBytes else {
+        guard name.count <= PusherLimits.eventNameBytes, data.count <= PusherLimits.clientEventBytes
+        else {
             return Self.error(
                 "Client event rejected: its name must be at most 200 bytes, and its data 10 KiB")
         }

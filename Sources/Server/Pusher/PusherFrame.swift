@@ -66,8 +66,8 @@ enum PusherFrame {
     }
 }
 
-/// Why the node closes a connection. Below 4100 a client stays away, from 4100 it comes back after a
-/// pause, and from 4200 at once.
+/// Why the node closes a connection. Below 4100 a client stays away, and from 4100 it comes back after
+/// a second. With 4200 pusher-js would try at once, find a restarting node closed, and wait for 15 s.
 public enum PusherClose: Equatable, Sendable {
     case unknownApp, unknownProtocol, terminated, overCapacity, missedEvents, draining
 
@@ -76,8 +76,7 @@ public enum PusherClose: Equatable, Sendable {
         case .unknownApp: 4001
         case .unknownProtocol: 4007
         case .terminated: 4009
-        case .overCapacity, .missedEvents: 4100
-        case .draining: 4200
+        case .overCapacity, .missedEvents, .draining: 4100
         }
     }
 

@@ -3,6 +3,7 @@
 
 --tls runs the cases over TLS, and --spread on a spread cluster of four, where each client takes the next node.
 The first run installs both packages into .build/pusher.
+--pusher-js adds a case with that client, which only npm has.
 """
 import base64
 import hashlib
@@ -19,10 +20,11 @@ from contextlib import ExitStack, closing, contextmanager
 
 sys.path[0] += "/.."
 from attacks.socket_talk import frame
-from harness import SEED, TIMEOUT_S, TOP, Failure, until
+from harness import MEASURING, SEED, TIMEOUT_S, TOP, Failure, until
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN
 from harness.node import Node
+from harness.ports import free_port
 from harness.receiver import Receiver
 from harness.run import binary, case, main, option, options, same
 from harness.spread import Spread
@@ -40,7 +42,10 @@ import pysher
 ID, KEY, SECRET = "7", "app-key", "the-secret-of-the-app-for-the-tests"
 option("--tls", action="store_true")
 option("--spread", action="store_true")
+option("--pusher-js", metavar="FILE", help="dist/node/pusher.js of that package")
 logging.disable()
+#: As PHP's json_encode writes it, with six bytes for a letter. That makes exactly 100 KiB.
+LONGEST = json.dumps({"text": "ж" * 17_064 + "....."}, separators=(",", ":"))
 
 
 def environment(receiver):
@@ -243,8 +248,8 @@ def wrong_requests_are_refused_and_send_nothing(app):
         (401, (*signed("POST", "events", event())[:2], event(data="forged"))),
         (401, ("GET", signed("GET", "channels")[1] + "&filter_by_prefix=a")),
         (401, ("GET", f"/apps/{ID}/channels")),
-        (413, signed("POST", "events", event(data="x" * 10241))),
-        (413, signed("POST", "batch_events", {"batch": [event(), event(data="x" * 10241)]})),
+        (413, signed("POST", "events", event(data=LONGEST + " "))),
+        (413, signed("POST", "batch_events", {"batch": [event(), event(data=LONGEST + " ")]})),
         *[(400, signed("POST", "events", event(channel=name))) for name in ["a/b", "a*", "*", "", "x" * 201, "member/{a}/b", 7]],
         (400, signed("POST", "events", {"name": "n", "data": "d", "channels": ["refusals", "a/b"]})),
         (400, signed("POST", "events", {"name": "n", "data": "d", "channels": [f"c{n}" for n in range(101)]})),
@@ -266,6 +271,37 @@ def wrong_requests_are_refused_and_send_nothing(app):
         same((node.ask(*arguments).status, arguments), (status, arguments))
     same(node.ask(*signed("POST", "events", event(data="x" * 10240), age_s=500)).status, 200)
     same(client.hears("refusals", "n"), ["x" * 10240])
+
+
+def joined(node, *channels):
+    """A client that reads only when it is asked to."""
+    socket = Socket(node, path=f"/app/{KEY}?protocol=7")
+    socket.receive()
+    for channel in channels:
+        socket.send(frame(json.dumps({"event": "pusher:subscribe", "data": {"channel": channel}}).encode()))
+        same(socket.receive()["event"], "pusher_internal:subscription_succeeded")
+    return closing(socket)
+
+
+@case(measures="too")
+def the_longest_events_arrive_in_a_batch_on_100_channels_and_from_a_cache(app):
+    def post(path, body):
+        same(app.nodes[0].ask(*signed("POST", path, body)).json, {})
+    same(len(LONGEST), 100 * 1024)
+    with joined(app.nodes[-1], "long99") as socket:
+        for data in LONGEST, '"' * len(LONGEST):
+            post("batch_events", {"batch": [event(channel="long99", name=str(n), data=data) for n in range(10)]})
+            for n in range(10):
+                same(socket.receive(), {"event": str(n), "channel": "long99", "data": data})
+        post("events", {"name": "n", "channels": [f"long{n}" for n in range(100)], "data": LONGEST})
+        same(socket.receive()["data"], LONGEST)
+    post("events", event(channel="cache-long", data=LONGEST))
+    with joined(app.nodes[0], "cache-long") as socket:
+        same(socket.receive()["data"], LONGEST)
+    client = Client(app)
+    client.join("private-encrypted-long")
+    post("events", event(channel="private-encrypted-long", data=LONGEST))
+    same(client.hears("private-encrypted-long", "n"), [LONGEST])
 
 
 @case(measures="too")
@@ -351,6 +387,51 @@ def the_rate_limits_strangers_but_not_the_backend(app):
     node = app.nodes[0]
     until(lambda: node.ask(*signed("GET", "channels", secret="another")).status == 429, "a stranger has no limit")
     same({node.ask(*signed("POST", "events", event())).status for _ in range(20)}, {200})
+
+
+@case(shared=lambda home: alone(home, "--pusher-max-event", "20KiB", "--max-value", "16KiB"))
+def a_refusal_for_size_names_its_limit(app):
+    for path, body, words in [
+        ("events", event(data="x" * 20_481), "content of this event has 20481 bytes, and --pusher-max-event allows 20480"),
+        ("events", event(channel="cache-a", data="x" * 20_480), "--max-value allows 16384"),
+        ("batch_events", {"batch": [event()] * 11}, "Batch too large"),
+    ]:
+        error = app.nodes[0].ask(*signed("POST", path, body)).json["error"]
+        same((error, words in error), (error, True))
+
+
+@contextmanager
+def with_pusher_js(home):
+    """A node that keeps its port, and the file in which the client reports."""
+    port, path = free_port(), home + "/reports"
+    app = {"PUSHER_APP_ID": ID, "PUSHER_APP_KEY": KEY, "PUSHER_APP_SECRET": SECRET}
+    command = ["node", f"{TOP}/Tests/System/live/pusher_js.cjs", os.path.abspath(options.pusher_js), KEY, str(port)]
+    with Node(binary(), home + "/data", "--max-memory", "32MiB", env=app, shards=2, port=port).wait_ready() as node:
+        with open(path, "w") as reports, subprocess.Popen(command, stdout=reports) as client:
+            try:
+                yield node, path
+            finally:
+                client.kill()
+
+
+@case(added_by="pusher_js", shared=with_pusher_js, measures="too")
+def pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path):
+    def reports(name):
+        with open(path) as lines:
+            whole = [json.loads(line) for line in lines if line.endswith("\n")]
+        return [report for report in whole if report["name"] == name]
+    until(lambda: reports("pusher:subscription_succeeded"), "pusher-js does not subscribe")
+    # This client never answers the Close, like a phone that has lost its network.
+    with joined(node, "news"):
+        node.drain()
+    node.start()
+    back = until(lambda: reports("pusher:subscription_succeeded")[1:], "pusher-js does not come back")[0]
+    away_ms = back["ms"] - reports("closed")[0]["ms"]
+    print(f"pusher-js was away for {away_ms:.0f} ms")
+    if MEASURING:
+        same(away_ms < 3000, True)
+    same(node.ask(*signed("POST", "events", event(channel="news", data=LONGEST))).status, 200)
+    same(until(lambda: reports("n"), "no event arrives")[0]["data"], json.loads(LONGEST))
 
 
 main(shared=running)

@@ -94,7 +94,7 @@ def events_reach_every_kind_of_channel_but_not_the_socket_that_is_left_out(scene
     for client in clients[1:]:
         client.close()
     node.process.terminate()
-    same(clients[0].next(), 4200)
+    same(clients[0].next(), 4100)
     node.drain()
 
 
@@ -275,6 +275,21 @@ def subscriptions_count_as_client_memory_and_write_nothing(scene):
     for client in [first, *greedy]:
         client.close()
     node.drain()
+
+
+@case
+def strangers_who_do_not_read_a_long_cached_event_delay_nobody(scene):
+    node = scene.start("--client-memory", "16MiB")
+    honest, data = Client(node).join("news"), "x" * 102_400
+    caches = [f"cache-{number}" for number in range(10)]
+    for channel in caches:
+        trigger(node, channel, "long", data)
+    for _ in range(60):
+        stranger = Client(Origin(node, "127.1.0.1"))
+        scene.callback(stranger.close)
+        stranger.send(b"".join(message("pusher:subscribe", {"channel": channel}) for channel in caches))
+        trigger(node, "news", "long", data)
+        same(honest.next(), ("long", "news", data))
 
 
 @case

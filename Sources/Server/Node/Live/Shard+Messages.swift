@@ -45,7 +45,9 @@ extension Shard {
     /// wait, unless it `hasWaited` before it came here.
     @inline(never)
     mutating func publish(_ work: TableWork, isJSON: Bool, hasWaited: Bool = false) -> Outcome {
-        guard unsafe work.value.count <= TopicMessage.valueBytesMax else {
+        // Pusher's HTTP API has applied its own limit.
+        let isChecked = work.asker == .node(.pusher)
+        guard unsafe work.value.count <= TopicMessage.valueBytesMax || isChecked else {
             return .error(.contentTooLarge, "A published message must be at most 64 KiB")
         }
         guard store.hasRoomForMessage else { return .later }

@@ -81,8 +81,10 @@ extension Shard {
     {
         if unsafe hasExpired(stream) { return false }
         // To keep their order, a stream gets the waiting messages of all its topics at once, and at
-        // a drain all that are left. No client reads that fast.
-        let isBurst = unsafe stream.pointee.subscriptionCount > 1 || takesNoStreams
+        // a drain all that are left. One batch of Pusher's can be 2 MB. No client reads that fast.
+        let isBurst =
+            unsafe stream.pointee.subscriptionCount > 1 || stream.pointee.isTranslated
+            || takesNoStreams
         let buffers = isBurst ? Self.burstBuffers : Self.messageBuffers
         let bytesMax = min(buffers * settings.streamBufferBytes, 1 << 30)
         guard unsafe Int(stream.pointee.heldBytes) + count <= bytesMax,

@@ -5,6 +5,10 @@ import Wire
 
 /// Pusher's HTTP API at `/apps/ID/…`, and the admin's list of channels.
 extension Shard {
+    /// A request submits about so much at once. A long event to 100 channels would otherwise fill
+    /// the backend's share of waiting messages, and a whole turn.
+    private static var submittedBytesMax: Int { 256 << 10 }
+
     func isPusherAPI(_ path: UnsafeRawBufferPointer) -> Bool {
         guard let app = unsafe state.pointee.pusherApp, unsafe path.bytes.begins(with: "/apps/")
         else { return false }
@@ -25,7 +29,7 @@ extension Shard {
         let target = unsafe Array(request.rawTarget)
         do throws(APIRefusal) {
             let head = try APIRequest(request.method, target: target, for: app, atMs: turn.wallMs)
-            begin(try APICall(head, body: unsafe Array(request.body)), line, shape)
+            begin(try APICall(head, body: unsafe Array(request.body), for: app), line, shape)
         } catch {
             replyError(line, shape, error.status, ErrorText(error.sentence))
         }
@@ -63,23 +67,27 @@ extension Shard {
         }
     }
 
-    /// Submits all at once, so that a busy channel delays no other. Calls `then` if none is refused.
+    /// Submits many at once, so that a busy channel seldom delays another. Calls `then` if none is
+    /// refused.
     private mutating func submitAll(
         _ kind: TableWork.Kind, _ writes: [APICall.Write], _ ticket: UInt64,
         then: @escaping (inout Shard) -> Void
     ) {
-        if writes.isEmpty { return then(&self) }
-        var left = writes.count
+        guard let longest = writes.map(\.value.count).max() else { return then(&self) }
+        let first = writes.prefix(max(1, Self.submittedBytesMax / longest))
+        let rest = Array(writes.dropFirst(first.count))
+        var left = first.count
         var refusal: (status: HTTPStatus, sentence: ErrorText)?
         let ttlMs = kind == .put ? PusherLimits.cacheMs : 0
-        for write in writes {
+        for write in first {
             submitToPusher(kind, write.key, value: write.value, ttlMs: ttlMs) { shard, answer in
                 let status = answer?.status ?? .serviceUnavailable
                 if status.rawValue >= 300 { refusal = (status, answer?.error ?? .tooBusy) }
                 left -= 1
                 guard left == 0 else { return }
-                guard let refusal else { return then(&shard) }
-                shard.refuse(ticket, refusal.status, refusal.sentence)
+                if let refusal { return shard.refuse(ticket, refusal.status, refusal.sentence) }
+                if rest.isEmpty { return then(&shard) }
+                shard.runLater(on: shard.number) { $0.submitAll(kind, rest, ticket, then: then) }
             }
         }
     }

@@ -337,7 +337,9 @@ extension Shard {
     ) {
         guard unsafe session.pointee.ending.begin() else { return }
         guard sendClose(line, code, reason) else { return close(line) }
-        unsafe session.pointee.beatMs = turn.nowMs + WebSocketSession.closeMs
+        let isHurried = unsafe session.pointee.purpose == .pusher && acceptsNoMoreRequests
+        let waitMs = isHurried ? WebSocketSession.hurriedCloseMs : WebSocketSession.closeMs
+        unsafe session.pointee.beatMs = turn.nowMs + waitMs
         settle(line)
     }
 
