@@ -16,6 +16,8 @@ def command(r):
     id = lambda: recent() if r.random() < 0.93 else r.choice([b"0", b"x", b"1-", b"-", b"+", b"$", b">", b"1-*", b"", b"1-2-3"])
     bound = lambda usual: r.choice([usual, usual, id(), b"(" + id()])
     count = lambda: r.choice([b"1", b"2", b"3", b"10", b"1000"]) if r.random() < 0.9 else r.choice([b"0", b"-1", b"x"])
+    # Redis 7.0 does not cap this count at the number of added entries.
+    entries_read = lambda: [b"ENTRIESREAD", r.choice([b"0", b"0", b"-1", b"-2", b"x"])]
     some = lambda *choices: [word for choice in choices if r.random() < 0.3 for word in choice]
     odd = lambda: [r.choice([b"X", b"COUNT", b"LIMIT"])] * (r.random() < 0.04)
     ids = lambda: [id() for _ in range(r.randint(1, 4))]
@@ -53,8 +55,8 @@ def command(r):
         lambda: [b"XREADGROUP", b"GROUP", group(), consumer()] + streams(lambda: r.choice([b">", b"0", recent()])),
         lambda: [b"XSETID", key(), r.choice([later, later, lambda: b"x"])()] + some(
             [b"ENTRIESADDED", r.choice([b"5000", b"0", b"-1"])], [b"MAXDELETEDID", r.choice([b"0", b"9999999"])]) + odd(),
-        lambda: [b"XGROUP", b"CREATE", key(), group(), r.choice([b"$", b"0", id()])] + some([b"MKSTREAM"], [b"ENTRIESREAD", count()]) + odd(),
-        lambda: [b"XGROUP", b"SETID", key(), group(), r.choice([b"$", recent(), b"-", b"x"])] + some([b"ENTRIESREAD", count()]),
+        lambda: [b"XGROUP", b"CREATE", key(), group(), r.choice([b"$", b"0", id()])] + some([b"MKSTREAM"], entries_read()) + odd(),
+        lambda: [b"XGROUP", b"SETID", key(), group(), r.choice([b"$", recent(), b"-", b"x"])] + some(entries_read()),
         lambda: r.choice([[b"XGROUP", b"DESTROY", key(), group()], [b"XGROUP", b"BOGUS"], [b"XINFO", b"GROUPS"], [b"DEL", key()],
                           [b"TYPE", key()], [b"OBJECT", b"ENCODING", r.choice(KEYS)], [b"DUMP", key()], [b"DUMP", key()]]),
         lambda: [b"XGROUP", r.choice([b"CREATECONSUMER", b"DELCONSUMER"]), key(), group(), r.choice([b"ann", b"new"])],

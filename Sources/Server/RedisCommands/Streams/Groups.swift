@@ -101,7 +101,11 @@ extension Call {
                 "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically."
             )
         }
-        if isCreation { return createGroup(in: found, entriesRead: options.entriesRead) }
+        // A greater count would make the group's lag negative.
+        var added: Int64 = 0
+        if case .log(let log) = found { added = Int64(clamping: log.addedCount) }
+        let entriesRead = options.entriesRead.map { min($0, added) }
+        if isCreation { return createGroup(in: found, entriesRead: entriesRead) }
         if isWord(1, "destroy") { return destroyGroup(in: found) }
         guard let (log, group) = group(at: 3, of: found, keyAt: 2) else { return }
         var edits = GroupEdits()
@@ -109,7 +113,7 @@ extension Call {
         if isWord(1, "setid") {
             guard words.count <= 7 else { return refuseSubcommand() }
             guard let id = isWord(4, "$") ? log.lastID : groupStart() else { return }
-            edits.replace(group.position, with: .init(lastID: id, entriesRead: options.entriesRead))
+            edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
             event = .xgroupSetID
             out.ok()
         } else if isWord(1, "createconsumer") {
