@@ -5,13 +5,12 @@ public enum Randomness {
         return system.next()
     }
 
-    /// `count` random bytes. `count` must be a multiple of eight.
     public static func bytes(_ count: Int) -> [UInt8] {
         var bytes: [UInt8] = []
         bytes.reserveCapacity(count)
-        for _ in 0..<count / 8 {
+        while bytes.count < count {
             var word = word()
-            for _ in 0..<8 {
+            for _ in 0..<min(8, count - bytes.count) {
                 bytes.append(UInt8(truncatingIfNeeded: word))
                 word >>= 8
             }
