@@ -9,7 +9,10 @@ import Testing
         let reply = try client.ask("GET", "/health")
         #expect(reply.status == 200)
         #expect(reply.header("content-type")?.hasPrefix("application/json") == true)
-        #expect(reply.text == "{\"status\":\"healthy\",\"node_id\":\"node-a\"}")
+        #expect(
+            reply.text
+                == #"{"status":"healthy","node_id":"node-a","service":"needletail","queue_size":0}"#
+        )
         let head = try client.ask("HEAD", "/health")
         #expect(head.status == 200)
         #expect(head.header("content-length") == "\(reply.body.count)")

@@ -75,6 +75,10 @@ public struct MetricsText {
         gauge(
             "needletail_log_uncovered_bytes", "Journal bytes written since the last snapshot.",
             snapshot.journalBytes)
+        if let disk = DiskUsage(of: snapshot.facts.directory) {
+            gauge("needletail_disk_used_bytes", "Used space on the data's disk.", disk.usedBytes)
+            gauge("needletail_disk_free_bytes", "Free space on the data's disk.", disk.freeBytes)
+        }
         gauge("needletail_snapshot_bytes", "Size of the last snapshot.", snapshot.snapshots.bytes)
         begin(
             "needletail_snapshot_duration_seconds", "gauge", "How long the last snapshot took.",

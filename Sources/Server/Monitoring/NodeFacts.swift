@@ -19,4 +19,9 @@ public struct NodeFacts: Sendable {
     }
 
     public var port: String { String(address.split(separator: ":").last ?? "0") }
+
+    /// The body of `/health`.
+    public func health(queueSize: Int) -> String {
+        #"{"status":"healthy","node_id":"\#(nodeID)","service":"needletail","queue_size":\#(queueSize)}"#
+    }
 }

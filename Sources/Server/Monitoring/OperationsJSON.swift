@@ -59,6 +59,9 @@ public struct OperationsJSON {
             ",\"missing\":\(snapshot.files.missing),\"missing_bytes\":\(snapshot.files.missingBytes)"
         text += ",\"to_hand_over\":\(snapshot.files.foreign)"
         text += ",\"partial\":\(snapshot.files.partials)}"
+        if let disk = DiskUsage(of: facts.directory) {
+            text += ",\"disk\":{\"used_bytes\":\(disk.usedBytes),\"free_bytes\":\(disk.freeBytes)}"
+        }
         if let cluster = snapshot.cluster {
             text += ",\"total_replications\":\(cluster.sent),\"merged\":\(cluster.merged)"
             text += ",\"queue_size\":\(cluster.unstored)"

@@ -17,9 +17,11 @@ extension Paths {
 
     static let health = figures(
         "/health", "getHealth", "Check liveness",
-        "For a container's health check.",
-        schema: #"{"type":"object","required":["status","node_id"]}"#,
-        answer: #"{"status":"healthy","node_id":"5e07a4d4ff3f66ee"}"#)
+        "For a container's health check. `queue_size` counts the changes that wait for replication.",
+        schema: #"{"type":"object","required":["status","node_id","service","queue_size"]}"#,
+        answer:
+            #"{"status":"healthy","node_id":"5e07a4d4ff3f66ee","service":"needletail","queue_size":0}"#
+    )
 
     static let ready = figures(
         "/ready", "getReady", "Check readiness", "For a load balancer.",

@@ -4,6 +4,7 @@ import collections
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -57,6 +58,20 @@ def with_records_of_alice(node):
 def status(*words, **environment):
     ran = subprocess.run([binary(), "status", *words], env=environment, capture_output=True, text=True, timeout=60)
     return ran.returncode, (ran.stdout + ran.stderr).splitlines()
+
+
+@case
+def the_metrics_tell_how_full_the_disk_is(home):
+    def agrees():
+        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        gauges = dict(re.findall(r"^needletail_disk_(\w+) (\d+)", text, re.M))
+        fields = node.ask("GET", "/metrics").json["disk"]
+        disk = shutil.disk_usage(home)
+        # Other programs write to this disk meanwhile.
+        return all(abs(int(found[name]) - expected) < 16 << 20
+                   for found in (gauges, fields) for name, expected in [("used_bytes", disk.used), ("free_bytes", disk.free)])
+    with start(home).wait_ready() as node:
+        until(agrees, "the metrics differ from df")
 
 
 @case

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Machine
 import Monitoring
+import Replication
 import Storage
 import Keyspace
 import Synchronization
@@ -11,22 +12,35 @@ extension Shard {
     mutating func route(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
+        // Load balancers poll `/health` constantly, and it accepts any query.
+        if request.method == .get, request.path.equals("/health") {
+            return replyHealth(line, shape)
+        }
         if request.method == .other {
             return replyError(
                 line, shape, .notImplemented,
                 "The node supports GET, HEAD, PUT, POST, PATCH, DELETE and OPTIONS")
         }
         if request.target == .asterisk { return replyOptions(line, request, shape, nil) }
-        // Load balancers poll `/health` constantly, and it accepts any query.
-        if request.method == .get, request.path.equals("/health") {
-            return unsafe replyJSON(line, shape, http.healthBody)
-        }
         let start = Clock.ticks()
         if line.flags.contains(.needsPayer) { findPayer(of: request, on: line) }
         beginServing(line)
         routeByPath(line, request, shape)
         endServing(line, request)
         if tookLong(since: start) { charge(line, request, since: start) }
+    }
+
+    @inline(__always)
+    private mutating func replyHealth(_ line: Line, _ shape: ReplyShape) {
+        if store.isInCluster { return replyHealthInCluster(line, shape) }
+        unsafe replyJSON(line, shape, http.healthBody)
+    }
+
+    @inline(never)
+    private mutating func replyHealthInCluster(_ line: Line, _ shape: ReplyShape) {
+        let queueSize = peers.exchange.view.withLock { $0?.unstored ?? 0 }
+        let body = unsafe Array(state.pointee.facts.health(queueSize: queueSize).utf8)
+        unsafe body.withUnsafeBytes { unsafe replyJSON(line, shape, $0) }
     }
 
     @inline(__always)
@@ -145,7 +159,7 @@ extension Shard {
             }
             replyHome(line, shape)
         case .page, .signup, .session: replyPage(line, request.path, shape)
-        case .health: unsafe replyJSON(line, shape, http.healthBody)
+        case .health: replyHealth(line, shape)
         case .ready: replyReady(line, shape)
         case .metrics: replyMetrics(line, request, shape)
         case .stats: replyStats(line, shape)

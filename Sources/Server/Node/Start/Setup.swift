@@ -193,9 +193,9 @@ struct Setup {
         return settings
     }
 
-    /// The body of `/health`, rendered once. Every shard sends these bytes.
+    /// The body of `/health` outside a cluster, rendered once. Every shard sends these bytes.
     func healthBody() -> UnsafeRawBufferPointer {
-        unsafe Self.kept("{\"status\":\"healthy\",\"node_id\":\"\(facts.nodeID)\"}")
+        unsafe Self.kept(facts.health(queueSize: 0))
     }
 
     /// Copies text to memory that is never freed.
