@@ -13,10 +13,21 @@ public struct RedisInfo {
         fileprivate let shards: [ShardCounters]
         /// In the order of the command table's rows.
         fileprivate var commands = [UInt64](repeating: 0, count: CommandTable.rows.count)
+        fileprivate var rejections = [UInt64](repeating: 0, count: CommandTable.rows.count)
+        fileprivate var failures = [UInt64](repeating: 0, count: CommandTable.rows.count)
+        fileprivate var errorReplies: UInt64 = 0
+        /// The sum of each shard's own peak.
+        fileprivate var peakBytes: UInt64 = 0
 
         public init(_ metrics: [ShardMetrics]) {
             shards = metrics.map(\.counters)
-            for shard in metrics { shard.addCommands(to: &commands) }
+            for (shard, counters) in zip(metrics, shards) {
+                shard.addCommands(to: &commands)
+                shard.addRejections(to: &rejections)
+                shard.addFailures(to: &failures)
+                errorReplies &+= shard.errorReplies
+                peakBytes &+= max(shard.peakBytes, counters.keyspaceBytes)
+            }
         }
 
         fileprivate func sum(_ value: (ShardCounters) -> UInt64) -> UInt64 {
@@ -33,15 +44,18 @@ public struct RedisInfo {
     /// The counts at the last CONFIG RESETSTAT.
     private let before: Counts
     private let clients: (open: Int, max: Int, blocked: Int)
+    private let pubsub: (channels: Int, patterns: Int)
     private let isLoading: Bool
     private let redirects: Bool
 
     public init(
         _ facts: NodeFacts, _ metrics: [ShardMetrics], since before: Counts,
-        clients: (open: Int, max: Int, blocked: Int), isLoading: Bool, redirects: Bool
+        clients: (open: Int, max: Int, blocked: Int), pubsub: (channels: Int, patterns: Int),
+        isLoading: Bool, redirects: Bool
     ) {
         (self.facts, counts, self.before) = (facts, Counts(metrics), before)
         (self.clients, self.isLoading, self.redirects) = (clients, isLoading, redirects)
+        self.pubsub = pubsub
     }
 
     private static var sections: [String] {
@@ -147,6 +161,8 @@ public struct RedisInfo {
             ("used_memory", "\(used)"), ("used_memory_human", human(Int(used))),
             ("used_memory_rss", "\(resident)"),
             ("used_memory_rss_human", human(resident)),
+            ("used_memory_peak", "\(counts.peakBytes)"),
+            ("used_memory_peak_human", human(Int(counts.peakBytes))),
             ("total_system_memory", "\(machine)"),
             ("total_system_memory_human", human(machine)),
             ("maxmemory", "\(most)"), ("maxmemory_human", human(most)),
@@ -203,17 +219,22 @@ public struct RedisInfo {
             ("expired_keys", since(\.expired)), ("evicted_keys", since(\.evicted)),
             ("keyspace_hits", since(\.keyspaceHits)),
             ("keyspace_misses", since(\.keyspaceMisses)),
+            ("pubsub_channels", "\(pubsub.channels)"), ("pubsub_patterns", "\(pubsub.patterns)"),
+            ("total_error_replies", "\(counts.errorReplies &- before.errorReplies)"),
         ]
     }
 
-    /// How often each command was executed. The time it took is not measured.
+    /// How often each command was executed. The time it took is not measured, but parsers need its
+    /// fields.
     private func commandMetrics() -> [(String, String)] {
         CommandTable.rows.enumerated().compactMap { number, row in
             let calls = counts.commands[number] &- before.commands[number]
-            guard calls > 0 else { return nil }
+            let rejected = counts.rejections[number] &- before.rejections[number]
+            let failed = counts.failures[number] &- before.failures[number]
+            guard calls > 0 || rejected > 0 || failed > 0 else { return nil }
             return (
                 "cmdstat_\(row.name)",
-                "calls=\(calls),usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls=0"
+                "calls=\(calls),usec=0,usec_per_call=0.00,rejected_calls=\(rejected),failed_calls=\(failed)"
             )
         }
     }

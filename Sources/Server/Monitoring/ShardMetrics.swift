@@ -14,14 +14,19 @@ public import Wire
     private static let alignment = 128
 
     /// In this order: the counters; histograms of the durations of turns, requests, snapshot slices
-    /// and event deliveries; a counter for each row of the RESP command table.
+    /// and event deliveries; the calls, rejections and failures of each row of the RESP command
+    /// table; all error replies; the peak of the records' memory.
     @usableFromInline let words: UnsafeMutablePointer<Atomic<UInt64>>
     @inlinable static var turnsAt: Int { ShardCounters.words }
     @inlinable static var requestsAt: Int { turnsAt + DurationBuckets.count }
     @inlinable static var slicesAt: Int { requestsAt + DurationBuckets.count }
     @inlinable static var pushesAt: Int { slicesAt + DurationBuckets.count }
     @inlinable static var commandsAt: Int { pushesAt + DurationBuckets.count }
-    private static var count: Int { commandsAt + CommandTable.rows.count }
+    private static var rejectionsAt: Int { commandsAt + CommandTable.rows.count }
+    private static var failuresAt: Int { rejectionsAt + CommandTable.rows.count }
+    private static var errorsAt: Int { failuresAt + CommandTable.rows.count }
+    private static var peakAt: Int { errorsAt + 1 }
+    private static var count: Int { peakAt + 1 }
 
     /// The memory is never freed.
     public static func make() -> ShardMetrics {
@@ -73,6 +78,18 @@ public import Wire
         add(1, to: Self.commandsAt &+ Int(facts.number))
     }
 
+    /// Counts an error reply of RESP.
+    public func countError(of facts: CommandFacts?, isRejected: Bool) {
+        add(1, to: Self.errorsAt)
+        guard let facts else { return }
+        add(1, to: (isRejected ? Self.rejectionsAt : Self.failuresAt) + Int(facts.number))
+    }
+
+    /// Called with the memory of the records before it falls.
+    public func notePeak(bytes: UInt64) {
+        if bytes > peakBytes { unsafe words[Self.peakAt].store(bytes, ordering: .relaxed) }
+    }
+
     @inlinable @inline(__always)
     func add(_ amount: UInt64, to word: Int) {
         let before = unsafe words[word].load(ordering: .relaxed)
@@ -99,15 +116,17 @@ public import Wire
     func addRequests(to counts: inout [UInt64]) { add(Self.requestsAt, to: &counts) }
 
     /// `counts` has an element for each row of the command table.
-    func addCommands(to counts: inout [UInt64]) {
-        for row in 0..<CommandTable.rows.count {
-            unsafe counts[row] &+= words[Self.commandsAt + row].load(ordering: .relaxed)
-        }
-    }
+    func addCommands(to counts: inout [UInt64]) { add(Self.commandsAt, to: &counts) }
+    func addRejections(to counts: inout [UInt64]) { add(Self.rejectionsAt, to: &counts) }
+    func addFailures(to counts: inout [UInt64]) { add(Self.failuresAt, to: &counts) }
+
+    var errorReplies: UInt64 { unsafe words[Self.errorsAt].load(ordering: .relaxed) }
+    /// The present memory of the records may be higher.
+    var peakBytes: UInt64 { unsafe words[Self.peakAt].load(ordering: .relaxed) }
 
     private func add(_ start: Int, to counts: inout [UInt64]) {
-        for bucket in 0..<DurationBuckets.count {
-            unsafe counts[bucket] &+= words[start + bucket].load(ordering: .relaxed)
+        for place in counts.indices {
+            unsafe counts[place] &+= words[start + place].load(ordering: .relaxed)
         }
     }
 }

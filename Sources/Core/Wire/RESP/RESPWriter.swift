@@ -25,6 +25,10 @@ public struct RESPWriter: ~Copyable {
     public private(set) var count = 0
     /// Long values that the replies include by reference.
     public private(set) var inserts: [Insert] = []
+    /// Where the first error since `takeError` begins.
+    private var errorStart: Int?
+    /// True only without inserts and errors, so that the usual reply needs one check for both.
+    public private(set) var isPlain = true
     /// The most memory kept for later replies. After a longer reply the excess is freed.
     /// Only the excess is counted.
     public static var keptBytesMax: Int { 256 * 1024 }
@@ -65,7 +69,7 @@ public struct RESPWriter: ~Copyable {
     @inline(__always)
     public mutating func removeAll() {
         count = 0
-        if !inserts.isEmpty { inserts.removeAll() }
+        if !isPlain { forgetInsertsAndError() }
         if capacity > RESPWriter.keptBytesMax { shrink() }
     }
 
@@ -74,8 +78,24 @@ public struct RESPWriter: ~Copyable {
     public mutating func rewind(to count: Int) {
         invariant(count <= self.count, "a writer rewound forwards")
         self.count = count
-        if !inserts.isEmpty { inserts.removeAll { $0.at > count } }
+        if !isPlain { forgetInsertsAndError(after: count) }
         if capacity > Self.keptBytesMax, count < capacity / 4 { shrink() }
+    }
+
+    @inline(never)
+    private mutating func forgetInsertsAndError(after end: Int = -1) {
+        inserts.removeAll { $0.at > end }
+        if inserts.isEmpty { inserts = [] }
+        if let start = errorStart, start >= end { errorStart = nil }
+        isPlain = inserts.isEmpty && errorStart == nil
+    }
+
+    /// The first bytes of the first error that was written since the last call, and not dropped.
+    public mutating func takeError(bytesMax: Int) -> [UInt8]? {
+        guard let start = errorStart else { return nil }
+        errorStart = nil
+        isPlain = inserts.isEmpty
+        return unsafe Array(written.dropFirst(start).prefix(bytesMax))
     }
 
     /// Forgets the reply that began at `start`. A full writer takes writes again.
@@ -103,6 +123,7 @@ public struct RESPWriter: ~Copyable {
     public mutating func insert(_ value: AnyObject, _ range: Range<Int>) {
         if isFull { return }
         inserts.append(Insert(at: count, value: value, range: range))
+        isPlain = false
     }
 
     /// Rewinds to `count` bytes and returns the inserts that this removes.
@@ -148,8 +169,28 @@ public struct RESPWriter: ~Copyable {
 
     /// Begins an error that is written in parts. `endLine` ends it.
     public mutating func begin(error text: StaticString) {
+        noteError()
         add(byte: UInt8(ascii: "-"))
         add(text)
+    }
+
+    /// Adds a complete reply, which may be an error.
+    @inline(__always)
+    public mutating func add(reply: UnsafeRawBufferPointer) {
+        if unsafe reply.first == UInt8(ascii: "-") { noteError() }
+        unsafe add(reply)
+    }
+
+    /// Adds a complete error, with its `-` and the end of its line.
+    public mutating func add(error: String) {
+        noteError()
+        add(error)
+    }
+
+    @inline(never)
+    private mutating func noteError() {
+        if errorStart == nil { errorStart = count }
+        isPlain = false
     }
 
     public mutating func add(_ text: StaticString) {

@@ -38,6 +38,8 @@ import Wire
     /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
     /// longest answer that fits a message.
     var isCounted = false
+    /// The Redis command that has failed if the reply is an error.
+    var command: RESPCommand? = nil
 }
 
 /// The receiver of an answer.

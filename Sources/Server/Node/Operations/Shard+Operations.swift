@@ -84,7 +84,11 @@ extension Shard {
         for table in 0..<ReservedTable.count { own += store.keyspace.count(of: table) }
         metrics.counters.keys = UInt64(truncatingIfNeeded: store.keyspace.count - own)
         metrics.counters.privateKeys = UInt64(truncatingIfNeeded: store.ownSpaceKeys)
-        metrics.counters.keyspaceBytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        let bytes = UInt64(truncatingIfNeeded: store.keyspace.memoryBytes)
+        if bytes < metrics.counters.keyspaceBytes {
+            metrics.shown.notePeak(bytes: metrics.counters.keyspaceBytes)
+        }
+        metrics.counters.keyspaceBytes = bytes
         // A user who has gone keeps a record and a number. Both count against `--max-memory`.
         let users = store.keyspace.count(of: ReservedTable.owners)
         let userBytes = users * OwnerNumbers.bytesOfUser

@@ -46,6 +46,7 @@ extension Shard {
     @inline(__always)
     mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
         let ticket = awaitAnswer(line, [], pauses: pauses)
+        unsafe mail.pending.places[Int(line.lastPending)].command = line.lastCommand
         if unsafe resp.pointee.mutes {
             unsafe mail.pending.places[Int(line.lastPending)].isMuted = true
         }
@@ -351,6 +352,13 @@ extension Shard {
             if all == nil { replyMemory.callForRoom() }
             return unsafe transactionReplied(
                 transaction, slot, all ?? RESPText.error(RedisError.outOfRoom))
+        }
+        // Replies that have only waited for the disk name no command, and are counted already.
+        if unsafe bytes.first == UInt8(ascii: "-"),
+            let command = unsafe mail.pending.places[Int(place)].command,
+            let line = line(of: ticket)
+        {
+            countError(unsafe Array(bytes), of: command, line)
         }
         let isMuted = unsafe mail.pending.places[Int(place)].isMuted
         deliver(ticket) { shard, line, _ in

@@ -76,12 +76,12 @@ import Wire
     var settling: (groups: GroupSet, untilMs: UInt64) = ([], 0)
 
     init(
-        shard: Int, hashing: KeyHash, tunables: Guarded<Tunables>,
+        shard: Int, hashing: KeyHash, admin: RedisAdminState,
         countedIn clientMemory: ClientMemory
     ) {
         out = RESPWriter(capacity: 16 * 1024, countedIn: clientMemory)
         nextID = UInt64(shard) + 1
-        channels = Channels(hashing: hashing)
-        unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: tunables))
+        channels = Channels(hashing: hashing, namesOfNode: admin.subscribedNames)
+        unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: admin.tunables))
     }
 }

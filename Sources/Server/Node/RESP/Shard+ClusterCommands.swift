@@ -101,7 +101,7 @@ extension Shard {
         Self.reportRefusal(block)
         let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
         let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
-        unsafe resp.pointee.out.add(reply)
+        unsafe resp.pointee.out.add(error: reply)
         return .isAnswered
     }
 

@@ -24,6 +24,7 @@ extension Shard {
         unsafe session.pointee.lastMs = turn.nowMs
         if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
             unsafe resp.pointee.out.error("NOAUTH the API key has expired")
+            countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             return true
         }
@@ -36,6 +37,7 @@ extension Shard {
             }
             unsafe breakQueue(session)
             unsafe resp.pointee.out.unknownCommand(words)
+            countWrittenError(line, of: nil)
             return true
         }
         unsafe session.pointee.lastCommand = facts.command
@@ -148,6 +150,7 @@ extension Shard {
         let isTaken = unsafe command(line, session, words)
         unsafe resp.pointee.mutes = false
         guard isTaken else { return false }
+        countWrittenError(line, of: line.lastCommand)
         if unsafe session.pointee.replies != .on, unsafe !resp.pointee.confirms {
             unsafe resp.pointee.out.removeAll()
             store.revealedWrite = 0

@@ -116,6 +116,7 @@ extension Shard {
                 break working
             case .violation(let violation):
                 unsafe violation.write(into: &resp.pointee.out)
+                countWrittenError(line, of: nil)
                 line.flags.insert(.closeAfterReply)
                 used = count
                 break working
@@ -165,10 +166,10 @@ extension Shard {
     private mutating func mayContinue(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
     ) -> Bool {
-        if unsafe resp.pointee.out.count > Self.gatheredBytesMax
-            || !resp.pointee.out.inserts.isEmpty
-        {
-            return false
+        if unsafe resp.pointee.out.count > Self.gatheredBytesMax { return false }
+        if unsafe !resp.pointee.out.isPlain {
+            countWrittenError(line, of: line.lastCommand)
+            if unsafe !resp.pointee.out.inserts.isEmpty { return false }
         }
         if line.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
             return !line.flags.contains(.closeAfterReply)
@@ -208,6 +209,7 @@ extension Shard {
             return count
         case .violation(let violation):
             unsafe violation.write(into: &resp.pointee.out)
+            countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             flushReplies(line)
             return count
@@ -247,6 +249,7 @@ extension Shard {
         if logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
         unsafe breakQueue(session)
+        countWrittenError(line, of: nil)
         var skipper = RESPSkipper()
         let here = unsafe UnsafeRawBufferPointer(start: arriving.bytes, count: arriving.count)
         if unsafe skipper.skip(here) != .needMore { line.flags.insert(.closeAfterReply) }
@@ -333,6 +336,7 @@ extension Shard {
         }
         let resp = unsafe resp
         unsafe resp.pointee.out.error("ERR The command took too long to arrive")
+        countWrittenError(line, of: nil)
         line.flags.insert(.closeAfterReply)
         flushReplies(line)
         settle(line)
@@ -346,6 +350,7 @@ extension Shard {
         } else {
             unsafe resp.pointee.out.error("ERR max number of clients reached")
         }
+        countWrittenError(line, of: nil)
         flushReplies(line)
         return count
     }
@@ -357,6 +362,7 @@ extension Shard {
     mutating func flushReplies(_ line: Line) {
         let resp = unsafe resp
         guard unsafe resp.pointee.out.count > 0 else { return }
+        if unsafe !resp.pointee.out.isPlain { countWrittenError(line, of: line.lastCommand) }
         if unsafe resp.pointee.out.count > RESPWriter.keptBytesMax {
             unsafe moveToClientMemory(&resp.pointee.out, from: 0, isNeeded: true)
         }
@@ -381,7 +387,7 @@ extension Shard {
                 line.revealedTurn = turn.number
             }
             let isSent =
-                unsafe resp.pointee.out.inserts.isEmpty
+                unsafe resp.pointee.out.isPlain
                 ? append(line, resp.pointee.out.written, isNeeded: true)
                 : append(line, resp.pointee.out.written, Self.parts(resp.pointee.out))
             if !isSent { close(line) }

@@ -270,7 +270,7 @@ extension Shard {
     }
 
     private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
-        unsafe resp.pointee.out.add(Self.reply(to: failure))
+        unsafe resp.pointee.out.add(error: Self.reply(to: failure))
         return .isAnswered
     }
 

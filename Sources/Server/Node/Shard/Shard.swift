@@ -119,7 +119,7 @@ import Wire
         unsafe resp.initialize(
             to: RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
-                tunables: start.state.pointee.redisAdmin.tunables,
+                admin: start.state.pointee.redisAdmin,
                 countedIn: start.state.pointee.clientMemory))
         metrics = unsafe Metrics(shown: start.state.pointee.metrics[start.number])
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }

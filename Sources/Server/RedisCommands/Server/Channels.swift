@@ -15,7 +15,7 @@ public import Pools
 
     /// The client memory of a subscription, besides the bytes of its name. Each subscriber pays for
     /// the name, because any of them may be the last.
-    static let subscriptionBytes = 144
+    static let subscriptionBytes = 168
 
     /// The kind of a name. Each kind is a separate namespace.
     public enum Kind: UInt32, BitwiseCopyable {
@@ -78,6 +78,7 @@ public import Pools
     private static let fixedMax = 64
 
     private let hashing: KeyHash
+    private let namesOfNode: SubscribedNames
     private var names = Slab<Name>(countMax: Int(Int32.max))
     private var subscriptions = Slab<Subscription>(countMax: Int(Int32.max))
     private var subscribers = Slab<Subscriber>(countMax: Int(Int32.max))
@@ -94,7 +95,10 @@ public import Pools
     private var comparing = Pool(.patterns, capacity: 4096 * 32 / 31)
     public var excessOfPatterns: Pool.Excess? { comparing.excess }
 
-    public init(hashing: KeyHash) { self.hashing = hashing }
+    public init(hashing: KeyHash, namesOfNode: SubscribedNames = SubscribedNames()) {
+        self.hashing = hashing
+        self.namesOfNode = namesOfNode
+    }
 
     deinit {
         for bucket in nameHeads {
@@ -421,6 +425,7 @@ public import Pools
             return Self.none
         }
         nameHeads[bucket] = number
+        namesOfNode.add(1, to: hash, kind: kind)
         if isPattern {
             patternCount += 1
             fixedCounts[fixedCount] += 1
@@ -432,6 +437,7 @@ public import Pools
     /// Removes a name that has no subscribers left.
     private mutating func remove(_ number: UInt32) {
         let name = unsafe names.place(number).pointee
+        namesOfNode.add(-1, to: name.hash, kind: name.kind)
         let bucket = Self.bucket(name.hash, nameHeads.count)
         if nameHeads[bucket] == number {
             nameHeads[bucket] = name.next

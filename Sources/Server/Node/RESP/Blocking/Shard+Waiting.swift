@@ -433,6 +433,7 @@ extension Shard {
     mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
         let bytes = Array(reply.utf8)
         deliver(ticket) { shard, line, _ in
+            shard.countError(bytes, of: line.lastCommand, line)
             let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0) }
             if !isSent { shard.close(line) }
         }

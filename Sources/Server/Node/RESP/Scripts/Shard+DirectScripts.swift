@@ -45,7 +45,7 @@ extension Shard {
             store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
-            unsafe resp.pointee.out.add(run.machine.replyBytes)
+            unsafe resp.pointee.out.add(reply: run.machine.replyBytes)
             unsafe resp.pointee.machines.give(run.machine)
             serveWaiting()
         } else {

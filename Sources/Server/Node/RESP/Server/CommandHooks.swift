@@ -37,6 +37,7 @@ struct CommandHooks: OptionSet {
     let busyMs = Atomic<Int>(5000)
     /// The connections that CLIENT TRACKING may redirect to, by id.
     let clients = Guarded([UInt64: ClientPlace]())
+    let subscribedNames = SubscribedNames()
     /// A client has selected a table by name. See `Shard.mayBeCached`.
     let hasSelectedByName = Atomic<Bool>(false)
     let tunables = Guarded(Tunables())

@@ -1,5 +1,6 @@
 import Machine
 import Monitoring
+import RedisCommands
 import Synchronization
 import Wire
 
@@ -15,6 +16,7 @@ extension Shard {
         let info = unsafe RedisInfo(
             state.pointee.facts, state.pointee.metrics,
             since: state.pointee.countedBefore.withLock { $0 }, clients: clients,
+            pubsub: state.pointee.redisAdmin.subscribedNames.counts,
             isLoading: isLoading, redirects: redirects)
         out.verbatim("txt", info.text(words, databases, &store))
     }

@@ -53,7 +53,7 @@ extension Shard {
             let moved = unsafe redirection(slot, session, facts)
         else { return nil }
         unsafe breakQueue(session)
-        unsafe moved.withUnsafeBytes { unsafe resp.pointee.out.add($0) }
+        unsafe moved.withUnsafeBytes { unsafe resp.pointee.out.add(reply: $0) }
         return .isAnswered
     }
 

@@ -56,7 +56,7 @@ extension Shard {
         -> HookVerdict
     {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
-        unsafe reply.withUnsafeBytes { unsafe resp.pointee.out.add($0) }
+        unsafe reply.withUnsafeBytes { unsafe resp.pointee.out.add(reply: $0) }
         return .isAnswered
     }
 

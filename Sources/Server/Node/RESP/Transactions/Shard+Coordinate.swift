@@ -678,6 +678,9 @@ extension Shard {
             unsafe askRelease(transaction.pointee.id, of: shard)
         }
         let (ticket, isMuted) = unsafe (transaction.pointee.ticket, transaction.pointee.isMuted)
+        if !isParked, let line = line(of: ticket) {
+            unsafe countErrors(of: transaction.pointee, reply, line)
+        }
         var replies = unsafe TransactionReplies(
             short: transaction.pointee.replies, long: transaction.pointee.longReplies,
             held: transaction.pointee.heldReplies)

@@ -224,6 +224,7 @@ extension Shard {
                         facts, words, session.pointee.context, into: &resp.pointee.out)
                 }
             }
+            if unsafe !resp.pointee.out.isPlain { countWrittenError(line, of: facts.command) }
         }
         if writes { store.endAtomicWrites() }
         scratch.isInTransaction = false

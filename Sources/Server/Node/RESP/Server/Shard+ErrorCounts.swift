@@ -1,0 +1,54 @@
+import Monitoring
+import RedisCommands
+import Wire
+
+/// Counts error replies for INFO, on the shard of their connection.
+extension Shard {
+    /// More than the code and the reason of the node's own errors.
+    private static var errorBytesMax: Int { 256 }
+    /// Redis gives these errors before a command runs, and counts them as `rejected_calls`.
+    private static let rejections: Set<String> = [
+        "BUSY", "CLUSTERDOWN", "CROSSSLOT", "DENIED", "LOADING", "MISCONF", "MOVED", "NOAUTH",
+        "NOPERM", "OOM", "TRYAGAIN",
+    ]
+
+    /// Counts a reply if it is an error. `command` is nil if the input was no known command.
+    @inline(never)
+    mutating func countError(_ reply: [UInt8], of command: RESPCommand?, _ line: Line) {
+        guard RESPText.kind(of: reply) == .error,
+            let (code, reason) = RESPText.refusal(Array(reply.prefix(Self.errorBytesMax)))
+        else { return }
+        let lookup = unsafe resp.pointee.lookup
+        let facts = command.flatMap { command in
+            unsafe Array(command.rawValue.utf8).withUnsafeBytes { unsafe lookup.find($0) }
+        }
+        let isRejected =
+            Self.rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
+        metrics.shown.countError(of: facts, isRejected: isRejected)
+    }
+
+    /// Counts the error that the present command has written, if there is one.
+    @inline(never)
+    mutating func countWrittenError(_ line: Line, of command: RESPCommand?) {
+        guard let reply = unsafe resp.pointee.out.takeError(bytesMax: Self.errorBytesMax) else {
+            return
+        }
+        countError(reply, of: command, line)
+    }
+
+    /// Without `reply`, the client gets the replies to the single commands.
+    mutating func countErrors(
+        of transaction: borrowing RESPTransaction, _ reply: [UInt8]?, _ line: Line
+    ) {
+        if let reply { return countError(reply, of: line.lastCommand, line) }
+        for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
+        where RESPText.kind(of: reply) == .error {
+            countError(reply, of: entry.facts.command, line)
+        }
+    }
+}
+
+extension Line {
+    /// The command that runs, or for whose reply the connection is paused.
+    var lastCommand: RESPCommand? { unsafe resp?.pointee.lastCommand }
+}
