@@ -74,7 +74,7 @@ extension Shard {
         then: @escaping (inout Shard) -> Void
     ) {
         guard let longest = writes.map(\.value.count).max() else { return then(&self) }
-        let first = writes.prefix(max(1, Self.submittedBytesMax / longest))
+        let first = writes.prefix(max(1, Self.submittedBytesMax / max(1, longest)))
         let rest = Array(writes.dropFirst(first.count))
         var left = first.count
         var refusal: (status: HTTPStatus, sentence: ErrorText)?

@@ -12,6 +12,9 @@ extension Shard {
         "NOPERM", "OOM", "TRYAGAIN",
     ]
 
+    /// These go into the node's activity. Their reasons quote no argument.
+    private static let refusals: Set<String> = ["DENIED", "NOAUTH", "NOPERM", "OOM", "WRONGPASS"]
+
     /// Counts a reply if it is an error. `command` is nil if the input was no known command.
     @inline(never)
     mutating func countError(_ reply: [UInt8], of command: RESPCommand?, _ line: Line) {
@@ -25,6 +28,11 @@ extension Shard {
         let isRejected =
             Self.rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
         metrics.shown.countError(of: facts, isRejected: isRejected)
+        // The node that has passed a command here records it.
+        guard Self.refusals.contains(code), transport.flow(of: line) == nil else { return }
+        var event = describe(line)
+        event.request = command?.rawValue.uppercased()
+        record(.refused, event, because: "\(code) \(RequestNote.shown(reason))")
     }
 
     /// Counts the error that the present command has written, if there is one.
