@@ -40,7 +40,8 @@ import Wire
         case .file: ("/file/carol/hers", [])
         case .ownStream: ("/v1/subscribe/hers", [])
         case .logout, .password, .users, .apiKeys, .usage, .usageStats, .ownKeys, .ownStreams,
-            .snapshot, .backup, .restore, .tables, .connections, .problems, .channels, .revocation:
+            .snapshot, .backup, .restore, .tables, .connections, .activity, .problems, .channels,
+            .revocation:
             (path, [])
         case .signup, .session: (path, ["GET", "POST"])
         case .login, .renewal, .join, .filePiece: (path, ["POST"])
