@@ -76,6 +76,9 @@ static const unsigned char console_main_js[] = {
 static const unsigned char console_parts_js[] = {
 #embed "files/console/parts.js"
 };
+static const unsigned char console_findings_js[] = {
+#embed "files/console/findings.js"
+};
 static const unsigned char console_pulse_js[] = {
 #embed "files/console/pulse.js"
 };
@@ -114,6 +117,9 @@ static const unsigned char view_log_js[] = {
 };
 static const unsigned char view_keys_js[] = {
 #embed "files/console/views/keys.js"
+};
+static const unsigned char view_live_lists_js[] = {
+#embed "files/console/views/live-lists.js"
 };
 static const unsigned char view_live_js[] = {
 #embed "files/console/views/live.js"
@@ -356,6 +362,7 @@ static const struct ConsoleFile files[] = {
     FILE("/login", HTML, console_login_html),
     FILE("/assets/console/main.js", SCRIPT, console_main_js),
     FILE("/assets/console/parts.js", SCRIPT, console_parts_js),
+    FILE("/assets/console/findings.js", SCRIPT, console_findings_js),
     FILE("/assets/console/pulse.js", SCRIPT, console_pulse_js),
     FILE("/assets/console/records.js", SCRIPT, console_records_js),
     FILE("/assets/console/session.js", SCRIPT, console_session_js),
@@ -369,6 +376,7 @@ static const struct ConsoleFile files[] = {
     FILE("/assets/console/views/hooks.js", SCRIPT, view_hooks_js),
     FILE("/assets/console/views/log.js", SCRIPT, view_log_js),
     FILE("/assets/console/views/keys.js", SCRIPT, view_keys_js),
+    FILE("/assets/console/views/live-lists.js", SCRIPT, view_live_lists_js),
     FILE("/assets/console/views/live.js", SCRIPT, view_live_js),
     FILE("/assets/console/views/one-key.js", SCRIPT, view_one_key_js),
     FILE("/assets/console/views/overview.js", SCRIPT, view_overview_js),

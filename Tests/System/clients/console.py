@@ -24,8 +24,8 @@ from node import ADMIN, Node
 import harness.node
 from attacks.socket_talk import frame
 from harness import ftp, spread, until
-from harness.http1 import Link
-from harness.listeners import Socket
+from harness.http1 import Connection, Link, Origin
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
 from harness.members import Member
 from harness.ports import free_port
 from harness.resp import Redis
@@ -39,6 +39,9 @@ ATTACKS = [
     "<a href=//evil.test>x</a>", "<style>@import'//evil.test'</style>", "&lt;b&gt;%3Cb%3E#?", "${window.owned=1}",
     "__proto__", "constructor",
 ]
+SEARCH = "[type=search]"
+CONNECTIONS = "[aria-label=Connections]"
+REFUSALS = "[aria-label='Refusals and endings']"
 js = json.dumps
 
 
@@ -520,9 +523,12 @@ async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser
     node.put("/flights/key/LH454", {"gate": "B42"}, ben)
     link = listen(node, "/flights/subscribe/LH454")
     async with as_admin(browser, node, "live") as console:
-        await console.sees("flights/LH454", "table")
+        await console.sees("flights/LH454", CONNECTIONS)
         await console.shoot("live")
         await console.click("End %s:%d" % link.socket.getsockname())
+        # The question stays while the stream's age moves on.
+        age = "document.querySelector('[data-label=\"Open for\"]').textContent"
+        await console.until(f"{age} !== {js(await console.run(age))}")
         await console.click("End", ".end")
         await asyncio.to_thread(wait_for_end, link)
         await console.sees("No listeners.")
@@ -539,6 +545,96 @@ async def the_admin_closes_a_table_ends_a_connection_and_disables_a_user(browser
         await console.click("Delete ben")
         await console.click("Delete", ".end")
         await console.sees("Nobody has an account yet.")
+
+
+def shop(*options):
+    """A node on which each token names what it may read and write."""
+    return Node(*options, JWT_SECRET=SIGNING_KEY, NEEDLETAIL_TABLE_READ="granted", NEEDLETAIL_TABLE_WRITE="granted")
+
+
+def own_orders(node, user):
+    return Stream(node, f"/subscribe?topic=orders/{user}/*", granted(user, read=[f"orders/{user}/*"]))
+
+
+@case
+async def the_admin_finds_why_each_user_was_refused_while_another_floods(browser, _):
+    with shop("--cors-origin", "https://shop.example") as node:
+        node.put("/orders/key/51%2F7", "paid", admin_token(node))
+        client = Connection(node)
+        client.expect(403, "GET", "/subscribe?topic=orders/51/*", token=granted("51", read=["order/51/*"]))
+        client.expect(401, "GET", "/subscribe?topic=orders/52/*", token=granted("52", -600, read=["orders/52/*"]))
+        client.ask("OPTIONS", "/subscribe?topic=orders/53/*",
+                   headers=["Origin: https://www.shop.example", "Access-Control-Request-Method: GET"])
+        flooder = granted("66", read=["orders/66/*"])
+        for number in range(1500):
+            client.ask("GET", f"/subscribe?topic=orders/x{number}", token=flooder)
+
+        async with as_admin(browser, node, "live") as console:
+            for text in ["app:51", "app:52", "https://www.shop.example", " more"]:
+                await console.sees(text, REFUSALS)
+            flood_rows = f"document.querySelector({js(REFUSALS)}).innerText.match(/app:66/g).length"
+            assert await console.run(flood_rows) <= 3
+            await console.shoot("live-refusals")
+            await console.click(await console.run("document.querySelector('.findings .link').textContent"))
+            await console.until(f"{flood_rows} > 3")
+
+            await console.press("/")
+            await console.call("Input.insertText", text="51")
+            await console.sees("app:51 was refused", "h1")
+            await console.sees("The token may read order/51/*", REFUSALS)
+            await console.misses("app:52", REFUSALS)
+            assert await console.run("location.hash") == "#live/51"
+            await console.shoot("live-user")
+            await console.click("orders/51/*")
+            await console.sees("orders/51/* has no listeners", "h1")
+            await console.sees("app:51", REFUSALS)
+
+            await console.go("live/app:52")
+            await console.sees("expired", "h1 + p")
+            await console.fill(SEARCH, "53")
+            await console.sees("53 is not listening.", "h1")
+            await console.sees("https://www.shop.example", "[aria-label='Refusals without a user']")
+
+
+@case
+async def the_admin_finds_that_the_backend_wrote_another_key(browser, _):
+    with shop() as node:
+        token = admin_token(node)
+        stream = own_orders(node, "51")
+        node.put("/orders/key/alice%2F7", "paid", token)
+        async with as_admin(browser, node, "live/51") as console:
+            await console.sees("app:51 listens to orders/51/*.", "h1")
+            await console.sees("The token may read orders/51/*", CONNECTIONS)
+            await console.sees("none yet", "[data-label='Last event']")
+            await console.sees(" min", "[data-label='Token expires']")
+            await console.click("orders/51/*")
+            await console.sees("orders/51/* has 1 listener, and no record.", "h1")
+            await console.sees("another key: orders/alice/7", "h1 + p")
+            await console.shoot("live-topic")
+            await console.click("orders/alice/7")
+            await console.sees("orders/alice/7 has no listeners, and was last written", "h1")
+
+            node.put("/orders/key/51%2F7", "paid", token)
+            fill_table(node, "orders", 6000)
+            await console.fill(SEARCH, "orders")
+            await console.sees("orders/* has too many keys", "h1 + p")
+            for topic in ["orders/51/*", "orders/51/7"]:
+                await console.fill(SEARCH, topic)
+                await console.sees(f"{topic} has 1 listener, and was last written", "h1")
+            await console.fill(SEARCH, "%s:%d" % stream.socket.getsockname())
+            await console.sees("has 1 connection.", "h1")
+            await console.click("app:51")
+            await console.sees("The last event was sent at", "h1 + p")
+
+
+@case
+async def the_admin_finds_a_listener_that_was_too_slow(browser, _):
+    with shop() as node, contextlib.closing(own_orders(Origin(node, "127.0.0.1", is_slow=True), "51")):
+        token = admin_token(node)
+        for _ in range(60):
+            node.put("/orders/key/51%2F7", "x" * 50_000, token)
+        async with as_admin(browser, node, "live/51") as console:
+            await console.sees("Too slow.", REFUSALS)
 
 
 @case
@@ -566,7 +662,7 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
         for text in texts:
             await console.until(f"document.querySelector({js(where)})?.textContent.includes({js(text)})")
         assert not await console.run("""Boolean(window.owned || document.body.querySelector(
-            'script, iframe, marquee, style, main img, [onload], a[href*="//evil"], a[href^=javascript]'))""")
+            'script, iframe, marquee, style, main img, [onload], a[href*="//evil"]:not([href^="#live/"]), a[href^=javascript]'))""")
 
     token = admin_token(node)
     assert node.ask("POST", "/default/store", {text: {text: text} for text in ATTACKS}, token)[0] == 200
@@ -578,10 +674,13 @@ async def markup_in_keys_values_names_and_addresses_stays_text(browser, node):
         for text in ATTACKS:
             await console.click(text)
             await is_text(console, [f"{js(text)}: {js(text)}", f"default/{text}"], ".one")
-        for place in ["api-keys", "live"]:
+        for place, where in [("api-keys", "table"), ("live", CONNECTIONS)]:
             await console.go(place)
             await console.until(f"document.querySelector('[aria-current=page]').hash === '#{place}'")
-            await is_text(console, ATTACKS, "table")
+            await is_text(console, ATTACKS, where)
+        for text in ATTACKS[:3]:
+            await console.fill(SEARCH, f"default/{text}")
+            await is_text(console, [f"default/{text} has 1 listener, and was last written"], "h1")
         await console.go("overview")
         await console.sees("Listening. The next change appears here.")
         for text in ATTACKS:

@@ -88,6 +88,7 @@ export function arrange(parent, nodes) {
 }
 
 // A table whose `show(items)` draws only the rows that changed. `cells` makes the cells of one item.
+// With `show(items, idOf)` it draws only the cells that changed, so the others keep their focus and their open question.
 export function table(label, columns, cells, empty = '') {
   const body = h('tbody')
   const none = h('tr', h('td.dim', { colspan: columns.length }, empty))
@@ -96,18 +97,32 @@ export function table(label, columns, cells, empty = '') {
     h(name.startsWith('_') ? 'span.sr' : 'span', name.replace(/^_|>$/g, ''))))
   const made = h('div.scroll.wide', { tabindex: 0, role: 'region', 'aria-label': label },
     h('table', h('thead', h('tr', heads)), body))
-  // On a phone each cell has the name of its column beside it.
-  const row = (item) => h('tr', cells(item).map((cell, at) => {
-    if (at && !columns[at].startsWith('_')) cell.dataset.label = heads[at].textContent
-    return cell
-  }))
+  function update(row, item) {
+    const text = JSON.stringify(item)
+    if (text === row.text) return
+    row.text = text
+    cells(item).forEach((cell, at) => {
+      // On a phone each cell has the name of its column beside it.
+      if (at && !columns[at].startsWith('_')) cell.dataset.label = heads[at].textContent
+      if (cell.outerHTML === row.drawn[at]) return
+      row.drawn[at] = cell.outerHTML
+      const old = row.element.children[at]
+      if (old) old.replaceWith(cell)
+      else row.element.append(cell)
+    })
+  }
   let rows = new Map()
-  made.show = (items) => {
-    rows = new Map(items.map((item) => {
-      const text = JSON.stringify(item)
-      return [text, rows.get(text) ?? row(item)]
-    }))
-    arrange(body, rows.size ? [...rows.values()] : [none])
+  made.show = (items, idOf = JSON.stringify) => {
+    const before = rows
+    rows = new Map()
+    for (const item of items) {
+      let id = idOf(item)
+      while (rows.has(id)) id += '+'
+      const row = before.get(id) ?? { element: h('tr'), drawn: [] }
+      update(row, item)
+      rows.set(id, row)
+    }
+    arrange(body, rows.size ? [...rows.values()].map((row) => row.element) : [none])
   }
   return made
 }

@@ -15,6 +15,12 @@ export const clock = (time) => times.format(new Date(time))
 export const day = (time) => days.format(new Date(time))
 export const moment = (time) => day(time) === day(now()) ? clock(time) : `${day(time)}, ${clock(time)}`
 export const clip = (text, max) => text.length > max ? `${text.slice(0, max)}…` : text
+export const sentence = (text) => /[.?]$/.test(text) ? text : `${text}.`
+
+// A part of the page's address, which somebody may have typed.
+export function decoded(text) {
+  try { return decodeURIComponent(text) } catch { return text }
+}
 
 export function duration(ms) {
   const s = Math.max(0, Math.floor(ms / 1000))

@@ -3,7 +3,7 @@ import { ask, complain, follow, get, pause } from '../api.js'
 import { download } from '../downloads.js'
 import { button, command, guarded, h, headline, rowHead, say, table } from '../parts.js'
 import { filesOfDrop, upload, uploadList } from '../uploads.js'
-import { bytes, count, moment, now } from '../words.js'
+import { bytes, count, decoded, moment, now } from '../words.js'
 
 const pageEntries = 200
 const reloadEveryMs = 250
@@ -11,10 +11,6 @@ const glowMs = 2000
 
 const encoded = (names) => names.map(encodeURIComponent).join('/')
 const addressOf = (names) => `#files/${encoded(names)}`
-
-function decoded(text) {
-  try { return decodeURIComponent(text) } catch { return text }
-}
 
 export function show(place, { me, signal, path }) {
   const folder = path.length ? path.filter(Boolean).map(decoded) : [me.name], isRoot = !folder.length

@@ -1,45 +1,146 @@
-// Who listens to what, and all other connections, on every node.
-import { ask, complain, every, get } from '../api.js'
-import { guarded, h, headline, rowHead, say, table } from '../parts.js'
-import { count, number } from '../words.js'
+// Why did she not get it? The address holds the search, as in #live/app:51 or #live/orders/51/*.
+import { every } from '../api.js'
+import { eventsMax, explain, find } from '../findings.js'
+import { arrange, h, headline, say } from '../parts.js'
+import { count, decoded, moment, now, number, sentence } from '../words.js'
+import { changeList, connectionList, eventList, searchAddress } from './live-lists.js'
 
-const rowsMax = 100
-const protocols = { http: 'HTTP', http2: 'HTTP/2', sse: 'Server-Sent Events', websocket: 'WebSocket', resp: 'Redis', ftp: 'FTP',
-  'ftp-data': 'FTP transfer' }
+const refreshMs = 3000
+const typingMs = 250
+// A user who listens now may have missed something this long ago.
+const recentMs = 15 * 60_000
 
-export function show(place, { signal }) {
-  let connections = []
-  const head = headline('Listeners'), more = h('p.dim')
-  const search = h('input.m', { type: 'search', placeholder: 'Name, topic or address', 'aria-label': 'Search the connections',
-    spellcheck: 'false', oninput: draw })
-  const list = table('Connections', ['Who', 'Listens to', 'Protocol', 'From', 'Node', '_End'],
-    ({ user, topics, topic_count, protocol, address, node }) => [
-      rowHead(user ?? h('span.dim', 'no name')),
-      h('td.m.long', topics.join(', '), topic_count > topics.length && ` and ${number(topic_count - topics.length)} more`),
-      h('td', protocols[protocol] ?? protocol),
-      h('td.m', address), h('td.m', node),
-      h('td.r', guarded('End', address, 'Its client may connect again.', () =>
-        ask('DELETE', `/admin/connections/${encodeURIComponent(address)}?node=${encodeURIComponent(node)}`).then(load).catch(complain))),
-    ], 'No connection matches.')
-  place.append(head, h('div.stack', search, list, more))
+const verbs = { refused: 'was refused', ended: 'lost a stream', lagged: 'read too slowly' }
 
-  function draw() {
-    const found = connections.filter(({ user, topics, address, node }) =>
-      [user ?? '', address, node, ...topics].some((text) => text.includes(search.value)))
-    list.show(found.slice(0, rowsMax))
-    say(more, found.length > rowsMax ? `${rowsMax} of ${number(found.length)}. Search to see others.` : '')
+// Each of these returns the heading, and the line under it.
+const answers = { all: answerForAll, address: answerForAddress, user: answerForUser, topic: answerForTopic }
+
+function listeners({ streams, unlisted }) {
+  if (unlisted) return `At least ${count(streams.length, 'listener')}`
+  return streams.length ? count(streams.length, 'listener') : 'No listeners'
+}
+
+function answerForAll(found) {
+  return [`${listeners(found)}.`, 'Did somebody miss an event? Search for their id, or for the topic.']
+}
+
+function answerForAddress({ subject, connections, events: [last] }) {
+  return [
+    `${subject} has ${count(connections.length, 'connection')}.`,
+    last ? `A client ${verbs[last.kind]} at ${moment(last.time)}.` : 'The node remembers no refusal of it.',
+  ]
+}
+
+function answerForUser({ subject, streams, events: [last] }) {
+  if (!streams.length && !last) {
+    return [`${subject} is not listening.`, 'The node remembers no refusal of this user. Type the whole id, as in the token’s sub.']
+  }
+  if (!streams.length) {
+    return [`${subject} ${verbs[last.kind]} at ${moment(last.time)}, and is not listening.`, explain(last)]
+  }
+  if (last && now() - last.time < recentMs) {
+    return [`${subject} listens, but ${verbs[last.kind]} at ${moment(last.time)}.`, explain(last)]
+  }
+  const topics = new Set(streams.flatMap((stream) => stream.topics))
+  const lastEvent = Math.max(...streams.map((stream) => stream.last_event ?? 0))
+  const sent = lastEvent ? `The last event was sent at ${moment(lastEvent)}.` : 'No event was sent yet.'
+  return [
+    `${subject} listens to ${topics.size === 1 ? streams[0].topics[0] : 'several topics'}.`,
+    `${sent} If one is missing, check what the token may read, and choose the topic to see what was written.`,
+  ]
+}
+
+function answerForTopic(found) {
+  const { own, others } = found.changes
+  const has = `${found.subject} has ${listeners(found).toLowerCase()}`
+  if (own.unknown) return [`${has}.`, `Its last change is not known. ${sentence(own.unknown)}`]
+  const last = own.records[0]
+  const other = others?.records?.[0]
+  const heading = last ? `${has}, and was last written at ${moment(last.timestamp)}.` : `${has}, and no record.`
+  if (other && other.timestamp > (last?.timestamp ?? 0)) {
+    return [heading, `The table’s last write went to another key: ${other.table}/${other.key}, at ${moment(other.timestamp)}.`]
+  }
+  return [heading, 'Messages and deleted keys leave no record, so they do not show here.']
+}
+
+function gapsOf({ silent, unlisted, hasOlderEvents }) {
+  const gaps = []
+  if (silent.length) gaps.push(`The rows of ${silent.join(', ')} are missing, because they did not answer.`)
+  if (unlisted) gaps.push(`This leaves out ${count(unlisted, 'connection')}.`)
+  if (hasOlderEvents) gaps.push(`Only the last ${number(eventsMax)} refusals and endings were read.`)
+  if (unlisted || hasOlderEvents) gaps.push('A search for a user or a topic looks at all.')
+  return gaps.join(' ')
+}
+
+export function show(place, { signal, path }) {
+  const head = headline('Live')
+  const search = h('input.m', {
+    type: 'search', value: decoded(path.join('/')), placeholder: 'User id, topic or address  ( / )',
+    'aria-label': 'Search for a user, a topic or an address', spellcheck: 'false', autocapitalize: 'off', oninput,
+  })
+  const gaps = h('p.note', { hidden: true })
+  const lists = h('div.findings')
+  const events = eventList('Refusals and endings')
+  const nameless = eventList('Refusals without a user',
+    'One of these may be theirs. With a wrong origin, a bad signature or no token, the node can’t tell who asks.')
+  const connections = connectionList(start)
+  const ownChanges = changeList('Last written in this topic', 'No key matches it.')
+  const otherChanges = changeList('Last written elsewhere in its table', 'The table has no other key.')
+  // The box comes first, so that it stays in place while the heading changes.
+  place.append(search, h('div.stack', head, gaps), lists)
+
+  function draw(found) {
+    head.say(...answers[found.kind](found))
+    say(gaps, gapsOf(found))
+    gaps.hidden = !gaps.textContent
+    const shown = new Map([[events, found.events], [connections, found.connections]])
+    if (found.nameless?.length) shown.set(nameless, found.nameless)
+    if (found.changes) shown.set(ownChanges, found.changes.own)
+    if (found.changes?.others) shown.set(otherChanges, found.changes.others)
+    events.mayFold = found.kind !== 'user'
+    for (const [list, rows] of shown) list.show(rows)
+    const order = [ownChanges, otherChanges, events, connections, nameless]
+    arrange(lists, order.filter((list) => shown.has(list)))
   }
 
-  async function load() {
-    const answer = await get('/admin/connections?all=1')
-    connections = answer.connections
-      .sort((a, b) => !a.topics.length - !b.topics.length || (a.address < b.address ? -1 : 1))
-    const listeners = connections.filter(({ topics }) => topics.length).length
-    const total = Math.max(answer.count, connections.length), isCut = total > connections.length
-    head.say(isCut ? `${count(total, 'connection')}.` : listeners === 1 ? '1 listener.' : listeners ? `${number(listeners)} listeners.` : 'No listeners.',
-      answer.silent?.length ? `The connections of ${answer.silent.join(', ')} are missing, because they did not answer.`
-        : isCut ? `The list has ${number(connections.length)} of them.` : `${count(total, 'connection')} in all, including this page’s.`)
-    draw()
+  let searching
+  let typing
+  function stop() {
+    clearTimeout(typing)
+    searching?.abort()
   }
-  every(2000, signal, load)
+
+  function start() {
+    stop()
+    if (signal.aborted) return
+    const text = search.value.trim()
+    history.replaceState(null, '', searchAddress(text))
+    searching = new AbortController()
+    const current = searching.signal
+    every(refreshMs, current, async () => {
+      try {
+        const found = await find(text)
+        if (!current.aborted) draw(found)
+      } catch (error) {
+        if (error.status !== 400 || current.aborted) throw error
+        stop()
+        head.say('The node can’t search for this.', sentence(error.message))
+        lists.replaceChildren()
+      }
+    })
+  }
+
+  function oninput() {
+    stop()
+    typing = setTimeout(start, typingMs)
+  }
+
+  addEventListener('keydown', (event) => {
+    if (event.key !== '/' || event.target === search) return
+    event.preventDefault()
+    search.focus()
+    search.select()
+  }, { signal })
+  signal.addEventListener('abort', stop)
+  start()
 }

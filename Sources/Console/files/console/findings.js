@@ -1,0 +1,120 @@
+// What the nodes know of a user, a topic or an address. The Live view shows it.
+import { ask, get } from './api.js'
+import { listTables } from './pulse.js'
+import { sentence } from './words.js'
+
+// The most that the node gives.
+export const eventsMax = 1000
+// The node has no index by time, so the page reads the records to find the newest. It reads no more than this.
+const recordsMax = 5000
+const recordBytesMax = 2 << 20
+
+// The start of an IPv4 or IPv6 address, or a port.
+const addressPattern = /^(\d+\.\d+[\d.:]*|[\da-f]{4}:[\da-f:]*|[[:].*)$/
+
+// Returns `kind` (all, address, user or topic), its `subject`, and the connections and events that belong to it.
+export async function find(text) {
+  if (!text) return { kind: 'all', ...await askNodes() }
+  if (addressPattern.test(text)) return findAddress(text)
+  if (text.includes('/') && !/^(app|pusher):/.test(text)) return findTopic(text)
+  const found = await askNodes(`&user=${encodeURIComponent(text)}`)
+  const known = [...found.connections, ...found.events]
+  if (!known.length && await tableNamed(text)) return findTopic(`${text}/*`)
+  const names = new Set(known.map((row) => row.user))
+  const subject = names.size === 1 ? known[0].user : text
+  if (found.streams.length) return { kind: 'user', subject, ...found }
+  // A page from a wrong origin, or a token with a bad signature, is refused before the node knows the user.
+  const { events } = await get(`/admin/activity?limit=${eventsMax}`)
+  const nameless = events.filter((event) => !event.user && event.kind === 'refused')
+  return { kind: 'user', subject, ...found, nameless }
+}
+
+// An event's reason may say "this", and mean its topic.
+export const explain = ({ topic, reason }) => sentence(topic ? `The client asked for ${topic}. ${reason}` : reason)
+
+const isStream = (connection) => connection.topics.length > 0
+
+async function askNodes(filter = '') {
+  const [open, activity] = await Promise.all([
+    get(`/admin/connections?all=1${filter}`),
+    get(`/admin/activity?limit=${eventsMax}${filter}`),
+  ])
+  const { connections } = open
+  connections.sort((a, b) => isStream(b) - isStream(a) || a.address.localeCompare(b.address))
+  return {
+    connections,
+    streams: connections.filter(isStream),
+    unlisted: Math.max(0, open.count - connections.length),
+    events: activity.events,
+    hasOlderEvents: activity.events.length === eventsMax,
+    silent: [...new Set([...open.silent, ...activity.silent])],
+  }
+}
+
+async function findAddress(text) {
+  const all = await askNodes()
+  const matches = (row) => row.address.includes(text) || row.node === text
+  // The address of an event has no port.
+  const host = text.replace(/^\[|\]?:\d+$/g, '')
+  return {
+    ...all,
+    kind: 'address',
+    subject: text,
+    connections: all.connections.filter(matches),
+    streams: all.streams.filter(matches),
+    events: all.events.filter((event) => matches(event) || event.address === host),
+  }
+}
+
+async function findTopic(text) {
+  const topic = /^[^/]+\/$/.test(text) ? `${text}*` : text
+  const [found, changes] = await Promise.all([
+    askNodes(`&topic=${encodeURIComponent(topic)}`),
+    changesOf(topic).catch((error) => ({ own: { unknown: error.message } })),
+  ])
+  return { kind: 'topic', subject: topic, ...found, changes }
+}
+
+async function tableNamed(name) {
+  const tables = await listTables()
+  return tables?.find((table) => table.name === name)
+}
+
+// The topic's `own` records, and the `others` of its table: a backend may have written one of those by mistake.
+// Each has `records`, newest first, or says why they are `unknown`.
+async function changesOf(topic) {
+  const [name] = topic.split('/')
+  const key = topic.slice(name.length + 1)
+  if (name === 'v1') return { own: { unknown: 'Only its owner can read a private space' } }
+  const table = await tableNamed(name)
+  if (!table) return { own: { records: [] } }
+
+  const isPrefix = key.endsWith('*')
+  const prefix = key.slice(0, -1)
+  const whole = await readPrefix(table, '')
+  if (key === '*') return { own: whole }
+  if (whole.records) {
+    const isOwn = (record) => isPrefix ? record.key.startsWith(prefix) : record.key === key
+    return {
+      own: { records: whole.records.filter(isOwn) },
+      others: { records: whole.records.filter((record) => !isOwn(record)) },
+    }
+  }
+  if (isPrefix) return { own: await readPrefix(table, prefix), others: whole }
+  return { own: newestFirst(table, await ask('POST', `/${name}/keys`, [key])), others: whole }
+}
+
+async function readPrefix(table, prefix) {
+  const query = `prefix=${encodeURIComponent(prefix)}`
+  const { count } = await get(`/${table.name}/count?${query}`)
+  const topic = `${table.name}/${prefix}*`
+  if (count > recordsMax) return { unknown: `${topic} has too many keys to compare` }
+  if (count * table.bytes / table.keys > recordBytesMax) return { unknown: `${topic} has too much data to compare` }
+  return newestFirst(table, await get(`/${table.name}/store?${query}`))
+}
+
+function newestFirst(table, byKey) {
+  const records = Object.entries(byKey).map(([key, { timestamp, owner }]) => ({ table: table.name, key, timestamp, owner }))
+  records.sort((a, b) => b.timestamp - a.timestamp)
+  return { records }
+}
