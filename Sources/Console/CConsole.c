@@ -76,6 +76,9 @@ static const unsigned char console_main_js[] = {
 static const unsigned char console_parts_js[] = {
 #embed "files/console/parts.js"
 };
+static const unsigned char console_history_js[] = {
+#embed "files/console/history.js"
+};
 static const unsigned char console_findings_js[] = {
 #embed "files/console/findings.js"
 };
@@ -362,6 +365,7 @@ static const struct ConsoleFile files[] = {
     FILE("/login", HTML, console_login_html),
     FILE("/assets/console/main.js", SCRIPT, console_main_js),
     FILE("/assets/console/parts.js", SCRIPT, console_parts_js),
+    FILE("/assets/console/history.js", SCRIPT, console_history_js),
     FILE("/assets/console/findings.js", SCRIPT, console_findings_js),
     FILE("/assets/console/pulse.js", SCRIPT, console_pulse_js),
     FILE("/assets/console/records.js", SCRIPT, console_records_js),

@@ -638,6 +638,37 @@ async def the_admin_finds_a_listener_that_was_too_slow(browser, _):
 
 
 @case
+async def the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes(browser, _):
+    with shop("--test-routes") as node:
+        token = admin_token(node)
+        stream = own_orders(node, "51")
+
+        def is_kept(name):
+            points = node.ask("GET", "/metrics?history=1", None, token)[1]["points"]
+            return any(point[name] for point in points[:-1])
+        until(lambda: is_kept("listeners"), "the history lacks the listener", node, pause=0.1)
+        node.put("/orders/key/51%2F7", "paid", token)
+        stream.event()
+        until(lambda: is_kept("events"), "the history lacks the event", node, pause=0.1)
+        node.advance_clock(20 * 60)
+        async with as_admin(browser, node, "overview") as console:
+            await console.sees("All is well.", "h1")
+            await console.sees("at most", "h2 + small")
+            await console.click("15 min")
+            await console.sees("none in this time", "h2 + small")
+
+            client = Connection(node)
+            reader = granted("51", read=["orders/51/*"])
+            for _ in range(600):
+                client.ask("PUT", "/orders/key/51%2F7", {"value": "free"}, reader)
+            await console.sees("requests were refused.", "h1")
+            await console.sees("At least 600 refusals.")
+            await console.shoot("overview-refusals")
+            await console.click("See who and why")
+            await console.sees("app:51", REFUSALS)
+
+
+@case
 async def the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
     token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", "alice"], text=True).strip()
     node.put("/notes/key/hers", 1, token)

@@ -1,5 +1,4 @@
-// What the admin's views know of the node. It is asked once a second for all of them, and the node keeps no
-// history, so the charts begin when the page opens.
+// What the admin's views know of the node. It is asked once a second for all of them.
 import { every, get } from './api.js'
 import { notice } from './parts.js'
 import { count, duration } from './words.js'
@@ -24,7 +23,6 @@ function record(metrics, members) {
     .sort((a, b) => a.address.localeCompare(b.address))
   if (!(seconds > 0)) return
   pulse.samples.push({
-    time: metrics.timestamp, listeners: metrics.streams.open, keys: metrics.key_count,
     requests: rate((m) => m.requests.total), events: rate((m) => m.streams.events),
     lags: new Map(pulse.nodes.map((node) => [node.address, node.status === 'dead' ? null : node.lag_ms ?? 0])),
   })

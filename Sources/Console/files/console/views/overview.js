@@ -1,10 +1,12 @@
 // The admin sees how the node is doing. Everybody else sees their own space.
 import { every, follow, get } from '../api.js'
+import { eventsMax, explain } from '../findings.js'
+import { NodeHistory } from '../history.js'
 import { arrange, button, command, figure, h, headline, lineChart, rowHead, say, section, table } from '../parts.js'
 import { hidden, listTables, onPulse, ownMap, pulse } from '../pulse.js'
 import { ownSpace } from '../records.js'
 import { describe } from '../value.js'
-import { bytes, clock, duration, now, number } from '../words.js'
+import { bytes, clock, count, duration, moment, now, number } from '../words.js'
 import { addressOf } from './keys.js'
 import { sums, usageChart } from './usage.js'
 
@@ -13,23 +15,113 @@ const changesShown = 6
 const changesKept = 100
 // The names of this many tables fit into the address of a stream.
 const tablesFollowed = 40
+// A refusal is mentioned for this long.
+const refusalShownMs = 15 * 60_000
+const ranges = { '15 min': 15 * 60_000, '1 h': 3_600_000, '24 h': 24 * 3_600_000 }
 
 export const show = (place, context) => (context.me.isAdmin ? showNode : showSpace)(place, context)
 
-function verdict(problems, { uptime_seconds }) {
+function verdict(problems, hasRefused, { uptime_seconds }) {
   if (problems.length === 1) return ['There is one problem.', 'It disappears when it is resolved.']
   if (problems.length) return [`There are ${problems.length} problems.`, 'The worst of each node come first.']
   const up = `has been up for ${duration(uptime_seconds * 1000)}.`
-  return ['All is well.', pulse.nodes.length > 1 ? `${pulse.nodes.length} nodes answer. This one ${up}` : `This node ${up}`]
+  const heading = hasRefused ? 'The node is well, but requests were refused.' : 'All is well.'
+  return [heading, pulse.nodes.length > 1 ? `${pulse.nodes.length} nodes answer. This one ${up}` : `This node ${up}`]
+}
+
+// A notice that is hidden unless a request was refused lately.
+function recentRefusals(signal) {
+  const total = h('b')
+  const latest = h('span')
+  const made = h('div.note.warn', { hidden: true }, h('p', total, ' ', latest), h('a', { href: '#live' }, 'See who and why'))
+  every(5000, signal, async () => {
+    if (pulse.isHidden) return
+    const refusals = await listRefusals()
+    made.hidden = !refusals.length
+    if (made.hidden) return
+    // The node keeps only a few rows of each client, so there may have been more.
+    const sum = refusals.reduce((sum, refusal) => sum + refusal.count, 0)
+    const { user, address, time } = refusals[0]
+    say(total, `At least ${count(sum, 'refusal')}.`)
+    say(latest, `The last was for ${user ?? address}, at ${clock(time)}. ${explain(refusals[0])}`)
+  })
+  return made
+}
+
+async function listRefusals() {
+  try {
+    const { events } = await get(`/admin/activity?limit=${eventsMax}`)
+    return events.filter(({ kind, time }) => kind === 'refused' && now() - time < refusalShownMs)
+  } catch (error) {
+    // This address does not have the admin's API, and the heading says so.
+    if (error.status === 403 || error.status === 404) return []
+    throw error
+  }
+}
+
+// The figures of now, with charts that share one range.
+function charts(signal) {
+  let range = '24 h'
+  const history = new NodeHistory(draw)
+  const figures = h('dl.figures')
+  const large = h('figure')
+  const peak = h('small')
+  const choices = Object.keys(ranges).map((label) => button(label, () => {
+    range = label
+    draw()
+  }))
+  const pick = h('div.pick.flat.range', { role: 'group', 'aria-label': 'Range of the charts' }, choices)
+  const deliveries = h('section.stack', h('div.row.apart', h('div', h('h2', 'Changes delivered a second'), peak), pick), large)
+
+  function draw() {
+    const { metrics, samples } = pulse
+    if (!metrics) return
+    for (const choice of choices) choice.ariaPressed = choice.textContent === range
+    const { steps, stepMs } = history.steps(ranges[range])
+    const since = moment(steps[0]?.time ?? now())
+    const line = (label, name, look) =>
+      lineChart(`${label}, since ${since}`, steps.map((step) => step[name]), Math.max(2, steps.length), look)
+    const measured = (value) => value === undefined ? '–' : number(value)
+    const small = (label, name, latest) => figure(label, measured(latest), line(label, name))
+    figures.replaceChildren(
+      small('Listening now', 'listeners', metrics.streams.open),
+      small(ownMap() ? 'Keys on this node' : 'Keys', 'keys', metrics.key_count),
+      small('Requests a second', 'requests', samples.at(-1)?.requests),
+      figure('Delivery latency', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
+        h('small', metrics.streams.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
+    say(peak, peakOf(steps, stepMs))
+    large.replaceChildren(line('Changes delivered a second', 'events', '.tall'),
+      h('figcaption.row.apart.dim.m', h('span', since), h('span', `now ${measured(samples.at(-1)?.events)}`)))
+  }
+
+  onPulse(signal, () => {
+    figures.hidden = pulse.isHidden
+    deliveries.hidden = pulse.isHidden
+    if (pulse.isHidden) return
+    history.add(pulse.metrics)
+    draw()
+  })
+  return [figures, deliveries]
+}
+
+function peakOf(steps, stepMs) {
+  if (!steps.length) return ''
+  const most = Math.max(...steps.map((step) => step.events))
+  if (!most) return 'none in this time'
+  const { time } = steps.find((step) => step.events === most)
+  const rounded = most < 10 ? Math.max(most, 0.01) : Math.round(most)
+  const peak = `at most ${number(rounded)}, at ${moment(time)}`
+  return stepMs > 1000 ? `${peak}, as an average of ${duration(stepMs)}` : peak
 }
 
 function showNode(place, { signal }) {
-  const head = headline(), figures = h('dl.figures'), history = h('section.stack'), room = h('tbody'), last = h('p.dim')
+  const head = headline(), room = h('tbody'), last = h('p.dim')
   const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), last)
   const list = table('Problems', ['Problem', 'What to do', 'Node', 'Since'], ({ name, message, remedy, node, since }) => [
     h('td.long', h('b.bad', message), h('div.m.dim', name)), h('td.long', remedy), h('td.m', node), h('td.dim', clock(since))])
   list.hidden = true
-  place.append(head, list, figures, history, h('div.two', changes, limits))
+  const refusals = recentRefusals(signal)
+  place.append(h('div.stack', head, refusals), list, ...charts(signal), h('div.two', changes, limits))
 
   // A member that has just died delays this answer, so it is not part of the pulse.
   let ofAllNodes = []
@@ -38,26 +130,14 @@ function showNode(place, { signal }) {
   })
 
   onPulse(signal, () => {
-    const { metrics, samples, isHidden } = pulse
-    figures.hidden = history.hidden = limits.hidden = isHidden
+    const { metrics, isHidden } = pulse
+    limits.hidden = isHidden
     if (isHidden) return head.say(...hidden)
     const own = pulse.nodes.find((node) => node.node_id === metrics.node_id)?.address
     const problems = [...metrics.problems.map((problem) => ({ ...problem, node: own })), ...ofAllNodes.filter(({ node }) => node !== own)]
-    head.say(...verdict(problems, metrics))
+    head.say(...verdict(problems, !refusals.hidden, metrics))
     list.hidden = !problems.length
     list.show(problems)
-    const minute = (label, name, latest = samples.at(-1)?.[name]) => figure(label, latest === undefined ? '–' : number(latest),
-      lineChart(`${label}, last minute`, samples.slice(-60).map((sample) => sample[name]), 60))
-    figures.replaceChildren(minute('Listening now', 'listeners', metrics.streams.open), minute(ownMap() ? 'Keys on this node' : 'Keys', 'keys', metrics.key_count),
-      minute('Requests a second', 'requests'),
-      figure('Delivery latency', metrics.streams.events ? `${number(metrics.push_ms.p50)} ms` : '–',
-        h('small', metrics.streams.events ? `99 % within ${number(metrics.push_ms.p99)} ms` : 'No change was sent yet')))
-
-    const events = samples.map((sample) => sample.events), most = Math.max(0, ...events)
-    const peak = most ? `at most ${number(most)}, at ${clock(samples[events.indexOf(most)].time)}` : 'none so far'
-    history.replaceChildren(h('div.row.apart', h('h2', 'Changes delivered a second'), h('small', peak)),
-      h('figure', lineChart(`Changes delivered a second: ${peak}`, events, Math.max(2, events.length), '.tall'),
-        h('figcaption.row.apart.dim.m', h('span', clock(samples[0]?.time ?? now())), h('span', `now ${number(events.at(-1) ?? 0)}`))))
 
     const meter = (label, used, limit, unit) => h('tr', rowHead(label), h('td.whole', `${unit(used)} of ${unit(limit)}`),
       h('td', h('svg.meter', { 'aria-hidden': 'true' }, h('rect', { width: `${100 * used / (limit || Infinity)}%`, height: '100%' }))))
