@@ -76,6 +76,9 @@ static const unsigned char console_main_js[] = {
 static const unsigned char console_parts_js[] = {
 #embed "files/console/parts.js"
 };
+static const unsigned char console_menu_js[] = {
+#embed "files/console/menu.js"
+};
 static const unsigned char console_history_js[] = {
 #embed "files/console/history.js"
 };
@@ -365,6 +368,7 @@ static const struct ConsoleFile files[] = {
     FILE("/login", HTML, console_login_html),
     FILE("/assets/console/main.js", SCRIPT, console_main_js),
     FILE("/assets/console/parts.js", SCRIPT, console_parts_js),
+    FILE("/assets/console/menu.js", SCRIPT, console_menu_js),
     FILE("/assets/console/history.js", SCRIPT, console_history_js),
     FILE("/assets/console/findings.js", SCRIPT, console_findings_js),
     FILE("/assets/console/pulse.js", SCRIPT, console_pulse_js),

@@ -669,6 +669,27 @@ async def the_overview_opens_with_earlier_deliveries_and_mentions_refused_writes
 
 
 @case
+async def the_menu_folds_away_what_the_node_does_not_use(browser, node):
+    async def has_links(*titles):
+        await console.until(f"""[...document.querySelectorAll('.side nav a')].filter((link) => link.checkVisibility())
+            .map((link) => link.firstChild.textContent).join() === {js(",".join(titles))}""")
+
+    node.token("ben")
+    token = admin_token(node)
+    assert node.ask("POST", "/apikeys", {"name": "backend"}, token)[0] == 201
+    async with as_admin(browser, node, "overview") as console:
+        await has_links("Overview", "Live", "Keys", "API keys", "Admin")
+        await console.run("document.querySelector('.side nav button').focus()")
+        await console.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r")
+        await console.click("Hooks")
+        await console.sees("No hooks yet")
+        await console.shoot("menu")
+        assert node.ask("PUT", "/file/admin/note.txt", b"Hello", token)[0] == 201
+        await console.call("Page.reload")
+        await has_links("Overview", "Live", "Hooks", "Keys", "Files", "API keys", "Admin")
+
+
+@case
 async def the_admin_revokes_the_tokens_of_an_applications_user(browser, node):
     token = subprocess.check_output([binary(), "token", "--dir", node.directory, "--sub", "alice"], text=True).strip()
     node.put("/notes/key/hers", 1, token)

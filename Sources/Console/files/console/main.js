@@ -1,9 +1,10 @@
 // The frame of the console: the navigation, and the view that the address names, as in /dashboard#keys/flights.
 // A view exports `show(place, { me, signal, path })`. The signal ends its requests when the user leaves it.
 import { one } from '/assets/page.js'
-import { ask, pause, toLogin } from './api.js'
-import { button, h, notice, say } from './parts.js'
-import { onPulse, pulse, silentNodes, startPulse } from './pulse.js'
+import { ask, get, pause, toLogin } from './api.js'
+import { startMenu } from './menu.js'
+import { button, h, notice } from './parts.js'
+import { pulse, silentNodes, startPulse } from './pulse.js'
 import { whoAmI } from './session.js'
 import { number } from './words.js'
 import * as admin from './views/admin.js'
@@ -28,17 +29,34 @@ while (!me) {
 }
 me = { ...me, isAdmin: me.name === 'admin' }
 
+const hasAny = (path, field) => async () => {
+  const answer = await get(path)
+  return answer[field].length > 0
+}
+
+async function hasPusher() {
+  // No channel's name begins with this, so the answer is short.
+  const { app } = await get('/admin/channels?prefix=~')
+  return Boolean(app)
+}
+
+async function hasPeers() {
+  const members = await get('/membership?detail=1')
+  return Object.keys(members).length > 1
+}
+
+// A view with `isUsed` is folded away until that says yes.
 const views = [
-  { name: 'overview', title: 'Overview', ...overview },
-  { name: 'keys', title: 'Keys', ...keys, figure: () => number(pulse.metrics.key_count) },
-  { name: 'files', title: 'Files', ...files },
-  { name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.streams.open) },
-  { name: 'channels', title: 'Channels', ...channels, isForAdmin: true },
-  { name: 'hooks', title: 'Hooks', ...hooks },
-  { name: 'api-keys', title: 'API keys', ...apiKeys },
-  { name: 'usage', title: 'Usage', ...usage },
-  { name: 'cluster', title: 'Cluster', ...cluster, isForAdmin: true, figure: livingNodes },
-  { name: 'admin', title: 'Admin', ...admin, isForAdmin: true },
+  { group: 'Watch', name: 'overview', title: 'Overview', ...overview },
+  { group: 'Watch', name: 'live', title: 'Live', ...live, isForAdmin: true, figure: () => number(pulse.metrics.streams.open) },
+  { group: 'Watch', name: 'channels', title: 'Channels', ...channels, isForAdmin: true, isUsed: hasPusher },
+  { group: 'Watch', name: 'hooks', title: 'Hooks', ...hooks, isUsed: hasAny('/admin/hooks?limit=1', 'hooks') },
+  { group: 'Data', name: 'keys', title: 'Keys', ...keys, figure: () => number(pulse.metrics.key_count) },
+  { group: 'Data', name: 'files', title: 'Files', ...files, isUsed: hasAny('/file/?limit=1', 'entries') },
+  { group: 'Manage', name: 'api-keys', title: 'API keys', ...apiKeys, isUsed: hasAny('/apikeys', 'api_keys') },
+  { group: 'Manage', name: 'usage', title: 'Usage', ...usage, isUsed: hasAny('/usage?period=day', 'usage') },
+  { group: 'Manage', name: 'cluster', title: 'Cluster', ...cluster, isForAdmin: true, figure: livingNodes, isUsed: hasPeers },
+  { group: 'Manage', name: 'admin', title: 'Admin', ...admin, isForAdmin: true },
 ].filter((view) => me.isAdmin || !view.isForAdmin)
 
 function livingNodes() {
@@ -64,27 +82,20 @@ function open() {
   leaving?.abort()
   leaving = new AbortController()
   notice('refused')
-  for (const { link } of views) link.ariaCurrent = link === view.link ? 'page' : null
+  markInMenu(view)
   document.title = `${view.title} · Needletail`
   const place = h('div.view')
   one('#view').replaceChildren(place)
   view.show(place, { me, signal: leaving.signal, path })
-  if (view.link.parentNode.scrollWidth > innerWidth) view.link.scrollIntoView({ block: 'nearest', inline: 'center' })
   scrollTo(0, 0)
   if (!isFirst) one('h1', place).focus({ preventScroll: true })
 }
 
-for (const view of views) view.link = h('a', { href: `#${view.name}` }, view.title, ' ', h('span.m'))
-one('.side nav').append(...views.map((view) => view.link))
+const markInMenu = startMenu(one('.side nav'), views, me)
 one('.who').append(
   h('span', location.host, h('br'), me.isLocal ? 'Local mode: you are the admin' : ['Signed in as ', h('b', me.name)],
     h('br'), me.email && [me.email, h('br')]),
   h('a', { href: '/docs' }, 'Docs'), me.isLocal ? '' : button('Sign out', signOut, '.link'))
-if (me.isAdmin) {
-  startPulse()
-  onPulse(undefined, () => {
-    for (const { link, figure } of views) if (figure && pulse.metrics) say(link.lastChild, figure())
-  })
-}
+if (me.isAdmin) startPulse()
 addEventListener('hashchange', open)
 open()
