@@ -1,0 +1,124 @@
+#!/usr/bin/env python3
+"""A shop's backend, which signs customers in and gives their pages tokens: backend.py [PORT] [NODE]
+
+The orders don't pass through here: they go from PostgreSQL to the node, and from there to the page.
+Needs `pip install httpx`. The guide is docs/guides/push-from-postgresql.md.
+"""
+import json
+import os
+import pathlib
+import secrets
+import sys
+from collections import namedtuple
+from http.cookies import SimpleCookie
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl
+
+import httpx
+
+HERE = pathlib.Path(__file__).resolve().parent
+sys.path.insert(0, str(HERE.parents[1] / "clients/python"))
+from needletail import Client, Refused, sign_token  # noqa: E402
+
+PORT = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
+NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
+#: Set it if browsers reach the node at another address than this backend does.
+PUBLIC_NODE = os.environ.get("PUBLIC_NODE", NODE)
+SECRET = os.environ.get("JWT_SECRET")
+if not SECRET:
+    sys.exit("Set JWT_SECRET to the secret that the node was started with.")
+
+FILES = {"/": ("index.html", "text/html"), "/help": ("help.html", "text/html"), "/style.css": ("style.css", "text/css")}
+FORM_BYTES_MAX = 10_000
+
+Customer = namedtuple("Customer", "id name password")
+# Pages can read `sid` in their tokens, so it is not the cookie.
+Session = namedtuple("Session", "customer sid")
+
+# These two stand for the sign-in that your app has. A real one has hashes of the passwords.
+CUSTOMERS = {"alice": Customer(1, "alice", "wonderland"), "bob": Customer(2, "bob", "builder")}
+sessions = {}
+
+# It only revokes tokens, and for that a backend needs the right to write something.
+node = Client(NODE, lambda: sign_token(SECRET, "shop", role="backend", write=["orders/*"]))
+
+
+def page_token(session):
+    """The topic has the customer's id. A name could change hands, or contain a `/`."""
+    customer = session.customer
+    return sign_token(SECRET, customer.id, sid=session.sid, read=[f"orders/{customer.id}/*"], write=[])
+
+
+def sign_out(cookie):
+    """Ends one browser's tokens and streams. The session goes first, or a page could get a new token meanwhile."""
+    session = sessions.pop(cookie, None)
+    if not session:
+        return
+    try:
+        node.revoke(session.customer.id, sid=session.sid)
+    except (Refused, httpx.TransportError):
+        sessions[cookie] = session  # so that the customer can try again
+        raise
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path in FILES:
+            name, kind = FILES[self.path]
+            self.answer(200, (HERE / name).read_text().replace("NODE_ADDRESS", PUBLIC_NODE), kind)
+        elif self.path == "/me":
+            self.answer(200, json.dumps(self.me()), "application/json", cache="no-store")
+        else:
+            self.answer(404, "There is no such page.")
+
+    def do_POST(self):
+        try:
+            if self.path == "/login":
+                self.sign_in()
+            elif self.path == "/logout":
+                sign_out(self.cookie())
+                self.answer(200, "", cookie="session=; Max-Age=0")
+            else:
+                self.answer(404, "There is no such page.")
+        except (Refused, httpx.TransportError) as error:
+            self.log_error("the node: %r", error)
+            self.answer(502, "That failed. Try again.")
+
+    def me(self):
+        session = sessions.get(self.cookie())
+        if not session:
+            return None
+        return {"id": session.customer.id, "name": session.customer.name, "token": page_token(session)}
+
+    def sign_in(self):
+        length = min(int(self.headers.get("Content-Length", 0)), FORM_BYTES_MAX)
+        form = dict(parse_qsl(self.rfile.read(length).decode()))
+        customer = CUSTOMERS.get(form.get("user"))
+        if not customer or customer.password != form.get("password"):
+            self.answer(403, "The name or the password is wrong.")
+            return
+        sign_out(self.cookie())
+        cookie = secrets.token_urlsafe()
+        sessions[cookie] = Session(customer, secrets.token_urlsafe(12))
+        self.answer(200, "", cookie=f"session={cookie}; HttpOnly; SameSite=Strict")
+
+    def cookie(self):
+        cookie = SimpleCookie(self.headers.get("Cookie", "")).get("session")
+        return cookie.value if cookie else None
+
+    def answer(self, status, text, kind="text/plain", cache="no-cache", cookie=None):
+        self.send_response(status)
+        self.send_header("Content-Type", kind)
+        self.send_header("Cache-Control", cache)
+        if cookie:
+            self.send_header("Set-Cookie", cookie)
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+    def log_request(self, *_):
+        """Only errors are printed."""
+
+
+server = ThreadingHTTPServer(("127.0.0.1", PORT), Handler)
+print(f"Open http://127.0.0.1:{PORT} as alice (wonderland), and in a private window as bob (builder).", flush=True)
+server.serve_forever()
