@@ -11,8 +11,12 @@ static const unsigned char outbox[] = {
 #embed "../../../deploy/migrations/outbox/0001-outbox.sql"
     , 0};
 
+static const unsigned char mirror_guards[] = {
+#embed "../../../deploy/migrations/outbox/0002-mirror-guards.sql"
+    , 0};
+
 // A null pointer ends each series.
-static const unsigned char *const migrations[][2] = {{accounts}, {outbox}};
+static const unsigned char *const migrations[][3] = {{accounts}, {outbox, mirror_guards}};
 
 int postgres_series_length(int series) {
     int count = 0;

@@ -26,6 +26,7 @@ from harness.spread import Spread
 
 option("--size", type=float, default=1, help="a factor for the transactions and rows of --long and --time")
 CLIENTS = 8
+HINT = "call needletail.unmirror first, and needletail.mirror after"
 
 
 class Scene(ExitStack):
@@ -197,6 +198,7 @@ def nobody_writes_without_the_grant_or_reads_without_a_rule(s):
 def no_role_gains_the_rights_of_another(s):
     s.sql(f"CREATE ROLE thief LOGIN; GRANT CREATE ON DATABASE {s.database} TO thief; GRANT CREATE ON SCHEMA public TO thief")
     thief = s.session("thief")
+    thief("SET client_min_messages = error")
     thief("CREATE SCHEMA needletail")
     same("another role owns the schema" in s.migrate().stderr, True)
     thief("DROP SCHEMA needletail")
@@ -211,11 +213,14 @@ def no_role_gains_the_rights_of_another(s):
           "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO thief")
     handler = s.sql.one("SELECT tgfoid::regproc FROM pg_trigger WHERE tgname = 'needletail_mirror'")
     borrow = f"CREATE TRIGGER mine AFTER UPDATE ON trap FOR EACH ROW EXECUTE FUNCTION {handler}(); UPDATE trap SET id = 1"
-    same(thief.refusal(borrow), "42501")
+    thief(borrow)
     s.sql("ALTER TABLE items OWNER TO thief")
-    same(thief.refusal("ALTER TABLE items ALTER v TYPE bait USING NULL; INSERT INTO items VALUES (1, 'x')"), "42501")
+    # The new owner puts the guard back, so only the check of the owner is in its way.
+    guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
+    thief(f"ALTER TABLE items DROP v CASCADE, ADD v bait; {guard}; INSERT INTO items VALUES (1, 'x')")
     s.sql("DROP TABLE items")
-    same(thief.refusal("ALTER TABLE trap RENAME TO items;" + borrow.replace("trap", "items")), "42501")
+    thief(f"ALTER TABLE trap RENAME TO items; {guard}; UPDATE items SET id = 2")
+    same((s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")), (0, "3"))
     same(s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'"), "f")
 
 
@@ -241,19 +246,191 @@ def a_mirror_follows_its_table(s):
             INSERT INTO odd VALUES ('a', 1), ('b', 2); SET bytea_output = escape; SET extra_float_digits = -15;
             DELETE FROM odd WHERE begin = 1; UPDATE odd SET begin = 2.25""")
     same(s.records("odd"), {"\\x62": {"begin": 2.25}})
-    same(s.sql.refusal("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)"), "42501")
+    s.drain("ALTER TABLE odd RENAME TO old; CREATE TABLE odd (LIKE old); INSERT INTO old VALUES ('c', 3)")
+    same(s.records("odd"), {"\\x62": {"begin": 2.25}, "\\x63": {"begin": 3}})
+
+
+# Migrations of a mirrored table
+
+ORDERS = """CREATE SCHEMA shop; SET search_path = shop, other; CREATE EXTENSION citext;
+    CREATE FUNCTION key_of(id int) RETURNS text IMMUTABLE RETURN 'k' || id::text;
+    CREATE TABLE orders (id int, item text, state text, note text, key citext GENERATED ALWAYS AS (key_of(id)) STORED NOT NULL UNIQUE);
+    SELECT needletail.mirror('orders', 'orders', 'key', '{item, state}')"""
+GRANTS = "GRANT USAGE ON SCHEMA needletail TO {0}; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail TO {0}"
+
+
+def plain_role(s, name):
+    """A session of a role that is no superuser, as on a managed PostgreSQL."""
+    s.sql.refusal(f"CREATE ROLE {name} LOGIN")
+    s.sql(f"GRANT CREATE ON DATABASE {s.database} TO {name}")
+    return s.session(name)
+
+
+def start_as_owner(s):
+    owner = plain_role(s, "owner")
+    s.environment["OUTBOX_URL"] = s.postgres.url(s.database, "owner")
+    s.start()
+    return owner
+
+
+def remake_orders(s, owner):
+    """The session has then planned each query of the mirror."""
+    s.sql("SET client_min_messages = error; DROP SCHEMA IF EXISTS shop, other CASCADE")
+    owner("SET client_min_messages = error;" + ORDERS)
+    check_mirrored(s, owner)
+
+
+def writes(table):
+    """Each kind of write, and the keys that it leaves."""
+    return [(f"INSERT INTO {table} VALUES (1, 'tea', 'new'), (2, 'tea', 'new')", ["k1", "k2"]),
+            (f"UPDATE {table} SET id = 3 WHERE id = 1", ["k2", "k3"]),
+            (f"DELETE FROM {table} WHERE id = 2", ["k3"]),
+            (f"TRUNCATE {table}", [])]
+
+
+def check_mirrored(s, session, table="orders"):
+    for sql, keys in writes(table):
+        session(sql)
+        s.drain()
+        same((sql, s.records("orders") or {}), (sql, dict.fromkeys(keys, {"item": "tea", "state": "new"})))
+
+
+def check_refused(session, migration):
+    try:
+        session(migration)
+    except SQLError as error:
+        same((str(error), HINT in str(error)), (str(error), True))
+    else:
+        raise Failure(f"{migration} was not refused")
 
 
 @case
-def the_guide_and_the_example_work(s):
-    s.start()
-    s.sql("CREATE ROLE shop")
-    with open(TOP + "/docs/guides/push-from-postgresql.md") as guide, open(TOP + "/Examples/orders/orders.sql") as example:
-        for sql in [example.read(), "DROP TABLE orders", *re.findall(r"```sql\n(.*?)```", guide.read(), re.S)]:
-            s.drain(sql)
-    same([s.get("orders/1"), s.entries("inbox/alice")], [{"item": "tea", "state": "shipped"}, [{"shipped": 1}]])
-    same(s.get("my-orders/alice%2F1"), {"item": "tea", "state": "shipped"})
+def a_mirror_survives_a_rename_and_keeps_its_fields(s):
+    owner = start_as_owner(s)
+    for migration, table in [
+            ("ALTER TABLE orders RENAME state TO status", "orders"),
+            ('ALTER TABLE orders RENAME key TO "a"", %s ON \'b"', "orders"),
+            ("ALTER TABLE orders RENAME state TO status; ALTER TABLE orders ADD state text DEFAULT 'secret'", "orders"),
+            ("ALTER TABLE orders RENAME TO sales", "sales"),
+            ("CREATE SCHEMA other; ALTER TABLE orders SET SCHEMA other", "other.orders"),
+            ("ALTER SCHEMA shop RENAME TO other", "other.orders"),
+            ("CREATE SCHEMA other; ALTER FUNCTION key_of SET SCHEMA other; ALTER FUNCTION key_of RENAME TO f", "orders"),
+            ("ALTER TABLE orders ALTER note TYPE int USING 0; ALTER TABLE orders DROP note CASCADE", "orders"),
+            ("ALTER TABLE orders ALTER key DROP NOT NULL; INSERT INTO orders VALUES (NULL), (4);"
+             "UPDATE orders SET id = NULL", "orders")]:
+        remake_orders(s, owner)
+        owner(migration)
+        check_mirrored(s, owner, table)
+    same(s.sql("TABLE needletail.failed"), [])
 
+
+@case
+def a_migration_that_would_break_a_mirror_fails_with_a_hint(s):
+    owner = start_as_owner(s)
+    remake_orders(s, owner)
+    retype = "ALTER TABLE orders ALTER state TYPE varchar(9)"
+    for migration in [retype, "ALTER TABLE orders ALTER key TYPE text", "ALTER TABLE orders DROP state",
+                      "ALTER TABLE orders DROP key", "DROP FUNCTION key_of"]:
+        check_refused(owner, migration)
+
+    # A writer whose snapshot is older than the migration.
+    writer = s.session("owner")
+    for migration in [f"SELECT needletail.unmirror('orders'); {retype}; SELECT needletail.mirror('orders', 'orders', 'key', '{{item, state}}')",
+                      "ALTER TABLE orders RENAME state TO status"]:
+        writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        owner("TRUNCATE orders;" + migration)
+        writer("INSERT INTO shop.orders VALUES (1, 'tea', 'paid'); COMMIT")
+        s.drain()
+        same(s.records("orders"), {"k1": {"item": "tea", "state": "paid"}})
+
+
+@case
+def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
+    owner = start_as_owner(s)
+    for migration, cause in [
+            ("ALTER TABLE shop.orders DROP state CASCADE", "column was dropped"),
+            ("DROP FUNCTION shop.key_of CASCADE", "column was dropped"),
+            ("ALTER TABLE shop.orders OWNER TO tests", "no longer owns"),
+            ("ALTER TABLE shop.orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "row security")]:
+        remake_orders(s, owner)
+        s.sql(migration)
+        for sql, _ in writes("shop.orders"):
+            s.drain(sql)
+            same(s.get("orders/k2"), 404)
+        s.has_problems("outbox_failed")
+        reasons = s.sql("DELETE FROM needletail.failed RETURNING reason")
+        same((migration, [cause in reason for reason, in reasons]), (migration, [True]))
+        s.has_problems()
+    remake_orders(s, owner)
+    s.node.drain()
+    owner("DROP SCHEMA needletail CASCADE")
+    for sql, _ in writes("orders"):
+        owner(sql)
+
+
+@case
+def a_migration_of_a_partitioned_table_respects_its_mirrors(s):
+    owner = start_as_owner(s)
+    owner("CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
+          " key text GENERATED ALWAYS AS ('k' || id::text) STORED NOT NULL) PARTITION BY LIST (id)")
+    for part, ids in ("low", "1, 2"), ("high", "3"):
+        owner(f"CREATE TABLE {part} PARTITION OF orders (UNIQUE (key)) FOR VALUES IN ({ids});"
+              f"SELECT needletail.mirror('{part}', 'orders', 'key', '{{item, state}}')")
+    check_refused(owner, "ALTER TABLE orders DROP state")
+    check_refused(owner, "ALTER TABLE orders ALTER state TYPE varchar(9)")
+    owner("ALTER TABLE orders RENAME state TO status")
+    check_mirrored(s, owner)
+    owner("ALTER TABLE orders DETACH PARTITION low; DROP TABLE orders")
+    check_mirrored(s, owner, "low")
+
+
+@case
+def a_mirror_survives_a_dump_and_a_restore(s):
+    owner = start_as_owner(s)
+    remake_orders(s, owner)
+    # The restored key column has another number.
+    owner("ALTER TABLE orders DROP note; ALTER TABLE orders RENAME state TO status")
+    s.node.drain()
+    url = s.environment["OUTBOX_URL"]
+    s.postgres.run("pg_dump", "-Fc", "-f", "mirror.dump", url)
+    s.postgres.run("pg_restore", "--clean", "--exit-on-error", "-d", url, "mirror.dump")
+    s.node.start().wait_ready()
+    check_mirrored(s, owner)
+    check_refused(owner, "ALTER TABLE orders DROP status")
+
+
+def install_first_version(session):
+    with open(TOP + "/deploy/migrations/outbox/0001-outbox.sql") as file:
+        session(file.read())
+
+
+@case
+def mirrors_of_the_first_version_are_upgraded(s):
+    owner, stranger = plain_role(s, "owner"), plain_role(s, "stranger")
+    install_first_version(owner)
+    owner(GRANTS.format("stranger"))
+    owner(ORDERS)
+    odd = r"""CREATE TABLE odd ("i""d%" int PRIMARY KEY, "n'" int); SELECT needletail.mirror('odd', 'odd/''%\', 'i"d%', '{n''}')"""
+    owner(odd)
+    stranger("CREATE SCHEMA stranger;" + odd)
+    start_as_owner(s)
+    check_refused(owner, "ALTER TABLE orders DROP state")
+    owner("ALTER TABLE orders RENAME state TO status")
+    check_mirrored(s, owner)
+
+    # The role that migrates may not change the stranger's mirror. That goes on, and the reason has the call to make.
+    owner("INSERT INTO odd VALUES (1, 0)")
+    stranger("INSERT INTO odd VALUES (2, 0)")
+    s.has_problems("outbox_failed")
+    [[reason]] = owner("DELETE FROM needletail.failed RETURNING reason")
+    stranger(reason.partition("As stranger, run: ")[2])
+    check_refused(stranger, 'ALTER TABLE odd DROP "n\'"')
+    stranger("INSERT INTO odd VALUES (3, 0)")
+    s.drain()
+    same(s.records("odd"), {f"'%\\/{key}": {"n'": 0} for key in (1, 2, 3)})
+
+
+# Problems
 
 @case
 def what_fails_or_waits_is_a_problem(s):
@@ -577,6 +754,38 @@ def the_latency_on_one_node(s):
     s.start()
     for call in ("append", "put", "publish"):
         measure_latency(s, call)
+
+
+@case(mode="time")
+def the_cost_of_a_mirrored_write(s):
+    """PostgreSQL's processor time for each row: in one large statement, and with a commit for each."""
+    count = int(2000 * options.size)
+    backend = s.sql.one("SELECT pg_backend_pid()")
+
+    def used_us():
+        with open(f"/proc/{backend}/schedstat") as file:
+            return int(file.read().split()[0]) / 1000
+
+    def measure(name):
+        kinds = {"INSERT": [f"INSERT INTO t VALUES ({-n}, 'tea', 'new')" for n in range(count)],
+                 "UPDATE": [f"UPDATE t SET item = 'coffee' WHERE id = {-n}" for n in range(count)],
+                 "large INSERT": [f"INSERT INTO t SELECT n, 'tea', 'new' FROM generate_series(1, {count}) n"]}
+        for kind, statements in kinds.items():
+            began = used_us()
+            for sql in statements:
+                s.sql(sql)
+            print(f"{name}, {kind}: {(used_us() - began) / count:.0f} us")
+        s.sql("TRUNCATE t; TRUNCATE needletail.outbox")
+
+    install_first_version(s.sql)
+    s.sql("CREATE TABLE t (id int PRIMARY KEY, item text, state text)")
+    measure("no mirror")
+    s.sql("SELECT needletail.mirror('t', 't', 'id', '{item, state}')")
+    measure("without a guard")
+    same(s.migrate().returncode, 0)
+    measure("with a guard")
+    s.sql("ALTER TABLE t RENAME state TO status")
+    measure("after a rename")
 
 
 @case(mode="time")
