@@ -72,6 +72,9 @@ class Shell:
             # A reader goes on when the node has said that it listens.
             self.process.stdin.write("until curl -sf -o .ready 127.0.0.1:6660/ready; do sleep 0.05; done\n")
             self.process.stdin.flush()
+        if re.search(r"^Examples/.*&$", command.strip()):
+            self.process.stdin.write("until curl -f -o .ready 127.0.0.1:8000 2>/dev/null; do sleep 0.05; done\n")
+            self.process.stdin.flush()
         late = threading.Timer(LIMIT, self.kill)
         late.start()
         said = []
@@ -133,6 +136,8 @@ def run(top, name):
     else:
         settings = dict(word.split("=", 1) for word in shlex.split(settings[1])) if settings else {}
     place = Place(top, settings)
+    if "<!-- with PostgreSQL -->" in text:
+        place.add_database()
     shell = Shell(place)
     try:
         for language, block, line, why in blocks(text):
@@ -162,6 +167,10 @@ def run(top, name):
                 status, found = place.play(language, block)
                 good = status in (0, None) and "Error" not in found
                 yield good, f"{said}: {language}" + ("" if good else f"\n{found}")
+            elif language == "sql" and place.postgres:
+                status, found = shell.say(f'psql "$OUTBOX_URL" -c {shlex.quote(block)}')
+                place.wait_for_outbox()
+                yield status == 0, f"{said}: sql" + ("" if status == 0 else f"\n{found}")
             elif language == "lua":
                 status, found = shell.say(f"redis-cli -p 6660 EVAL {shlex.quote(block)} 1 key argument")
                 good = status == 0 and "ERR" not in found

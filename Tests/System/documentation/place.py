@@ -3,10 +3,14 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
+from contextlib import closing
 
+from harness import until
 from harness.node import Server
+from harness.postgres import Postgres, Session
 from harness.run import binary
 
 PORT = 6660
@@ -33,9 +37,24 @@ class Place:
             # What the node was started with, a reader has in the environment, too.
             **(settings or {})}
         self.node = None
+        self.postgres = None
         if settings is not None:
             self.node = Server(["needletail", "--dir", "data"], self.folder + "/log", PORT, self.environment, self.folder)
             self.node.wait_ready()
+
+    def add_database(self):
+        """OUTBOX_URL names a database whose owner is no superuser. The examples are there, with a Python that has httpx."""
+        self.postgres = Postgres()
+        with closing(Session(self.postgres.url("postgres"))) as sql:
+            sql("CREATE ROLE shop LOGIN")
+            sql("CREATE DATABASE shop OWNER shop")
+        self.environment["OUTBOX_URL"] = self.postgres.url("shop", "shop")
+        self.environment["PATH"] = os.path.dirname(sys.executable) + ":" + self.environment["PATH"]
+        os.symlink(os.path.join(self.top, "Examples"), os.path.join(self.folder, "Examples"))
+
+    def wait_for_outbox(self):
+        with closing(Session(self.environment["OUTBOX_URL"])) as sql:
+            until(lambda: not sql("TABLE needletail.outbox"), "the outbox does not drain")
 
     def play(self, language, text, seconds=8):
         """What a program prints. One that listens is ended after its first line and a moment."""
@@ -74,4 +93,6 @@ class Place:
     def end(self):
         if self.node:
             self.node.kill()
+        if self.postgres:
+            self.postgres.__exit__()
         shutil.rmtree(self.folder, ignore_errors=True)
