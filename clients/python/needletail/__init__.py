@@ -40,6 +40,8 @@ _AsyncClient = TypeVar("_AsyncClient", bound="AsyncClient")
 
 _LOCAL_NODE = "http://127.0.0.1:6660"
 _PIECE_BYTES = 1 << 16
+# A stream is back this soon after its node, however long the node was down.
+_BACKOFF_SECONDS_MAX = 5
 # Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each stream takes one.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
 
@@ -367,7 +369,7 @@ class _Stream(Generic[_T]):
             return retry_ms / 1000
         self.tries += 1
         # After a restart of the node not all come back in the same moment.
-        return _retry_after(error) + random.random() * min(30, 1 << self.tries - 1)
+        return _retry_after(error) + random.random() * min(_BACKOFF_SECONDS_MAX, 1 << self.tries - 1)
 
 
 class _Log(_Stream[Entry]):

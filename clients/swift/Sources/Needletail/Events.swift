@@ -23,7 +23,7 @@ public struct Events: AsyncSequence, Sendable {
                     try Task.checkCancellation()
                     if let refusal = error as? Refusal, isFinal(refusal) { throw refusal }
                     // After a restart of the node not all come back in the same moment.
-                    let longest = Swift.min(30, Double(1 << Swift.min(failures, 5)))
+                    let longest = Swift.min(5, Double(1 << Swift.min(failures, 3)))
                     failures += 1
                     try await Task.sleep(for: .seconds(Double.random(in: 0...longest)))
                 }
