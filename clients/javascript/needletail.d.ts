@@ -42,12 +42,15 @@ export interface Refusal extends Error {
   record?: NeedletailRecord
   /** The request needed a token, and there was none. */
   isSignedOut: boolean
+  /** The seconds of the header `Retry-After`. */
+  retryAfter?: number
 }
 
 export interface WatchOptions extends Options {
   /**
-   * `live`: connected. `away`: the connection is lost and will be made again.
-   * `refused`: this may not be watched, and the watch is over.
+   * `live`: connected. `away`: not connected, so published messages are missed. Records and logs catch up later.
+   * `away` has no error if the stream was closed on purpose, as in a hidden tab over HTTP/1.1.
+   * `refused`: this may not be watched, even with a fresh token, and the watch is over.
    * Only for `follow`: `closed`, the log has ended; `reset`, entries were dropped, and the oldest that is kept comes next.
    */
   onState?: (state: 'live' | 'away' | 'refused' | 'closed' | 'reset', error?: Error & Partial<Refusal>) => void

@@ -1,71 +1,134 @@
-// Needletail's client for browsers and node.
+// Needletail's client for browsers and Node.js.
 //
 //   import { watch, put } from 'http://127.0.0.1:6660/needletail.js'
 //   const stop = watch('/flights/subscribe', ({ key, value }) => show(key, value?.value))
 //   await put('/flights/key/LH454', { gate: 'B44' }, { token })
 //
-// A path belongs to the node at the option `base`, or else to the node that this file came from. A whole URL reaches any other.
+// A path belongs to the node at the option `base`, or else to the node that this file came from.
+// A whole URL reaches any other node. needletail.d.ts describes every option.
+//
+// The public functions come first. Each call of `watch`, `follow` or `hold` makes a Subscriber.
+// Subscribers with the same node and token share a Feed, which keeps one event stream open.
+// To see why a page reconnects, set breakpoints in `Feed.reconnect` and `Feed.retryLater`.
 
-// `node` is the node's address with a proxy's path prefix, and `route` is what the node itself sees.
-function locate(url, { base } = {}) {
-  const home = (base ? new URL(base, globalThis.location?.href) : new URL('.', import.meta.url)).href.replace(/\/$/, '')
-  const { href, origin } = new URL(/^\/(?!\/)/.test(url) ? home + url : url, `${home}/`)
-  const node = href.startsWith(`${home}/`) ? home : origin
-  return { href, node, route: new URL(`http://node${href.slice(node.length)}`) }
+/** @typedef {import('./needletail.js').Options} Options */
+/** @typedef {import('./needletail.js').WatchOptions} WatchOptions */
+/** @typedef {{ name: string, isPrefix: boolean }} Topic `table/key`, or the start of such names */
+
+const REQUEST_TIMEOUT_MS = 60_000
+/** The longest time between two attempts to connect. A hidden page saves its battery. */
+const RETRY_MS_MAX = 5000
+const HIDDEN_RETRY_MS_MAX = 30_000
+/** A browser may keep six dead sockets to a host. Each quick attempt uses up one of them. */
+const QUICK_ATTEMPTS = 6
+const QUICK_ATTEMPT_MS = 250
+/** A full or stopping node answers 200 and closes. A stream that lasts this long is real. */
+const CONFIRM_MS = 100
+/** A younger stream ignores `expiring`. Otherwise a short token would reconnect it in a loop. */
+const RENEW_AFTER_MS = 5000
+/** How long a hidden page keeps its stream while it asks for the HTTP version. */
+const VERSION_TIMEOUT_MS = 1000
+/** A stream takes 256 topics and 16 holds, and a proxy takes 8 KB of address. */
+const PATH_LENGTH_MAX = 3000
+const HOLDS_MAX = 16
+
+// --- Read and write ------------------------------------------------------------------------------
+
+/** Returns the record, or whatever else the path answers with. Returns undefined for a 404. */
+export async function get(url, options) {
+  try {
+    return await requestJSON('GET', url, options)
+  } catch (error) {
+    if (error.status === 404) return undefined
+    throw error
+  }
 }
 
-const isRenewable = (token) => typeof token === 'function'
-const keyOf = (token) => isRenewable(token) ? token() : token
-
-async function send(url, { base, token, headers }, init) {
-  const key = await keyOf(token)
-  const who = key && (key.startsWith('ntl_') ? { 'X-API-Key': key } : { Authorization: `Bearer ${key}` })
-  const answer = await fetch(locate(url, { base }).href, { ...init, headers: { ...init.headers, ...who, ...headers } })
-  if (answer.ok) return answer
-  const body = await answer.json().catch(() => ({}))
-  const error = new Error(body.error || `${answer.status} ${answer.statusText}`)
-  // A condition that did not hold is answered with the present record.
-  throw Object.assign(error, { status: answer.status, record: body.version && body, isSignedOut: answer.status === 401 && !key })
+/** Writes a record. On another path, such as that of a table's rules, `value` is the whole body. */
+export function put(url, value, options) {
+  const isRecord = locate(url, options).route.pathname.includes('/key/')
+  return requestJSON('PUT', url, options, isRecord ? { value } : value)
 }
 
-const ask = async (method, url, options = {}, body) => (await send(url, options, {
-  method,
-  signal: AbortSignal.timeout(60_000),
-  headers: body === undefined ? {} : { 'Content-Type': 'application/json' },
-  body: JSON.stringify(body),
-})).text().then((text) => text ? JSON.parse(text) : undefined)
+/** Changes fields of an object. Null removes a field. */
+export function patch(url, changes, options) {
+  return requestJSON('PATCH', url, options, changes)
+}
 
-export const get = (url, options) => ask('GET', url, options).catch((error) => {
-  if (error.status !== 404) throw error
-})
-// A record is put by its value. A table's rules are a body as they are.
-export const put = (url, value, options) =>
-  ask('PUT', url, options, locate(url, options).route.pathname.includes('/key/') ? { value } : value)
-export const patch = (url, changes, options) => ask('PATCH', url, options, changes)
-export const post = (url, body, options) => ask('POST', url, options, body)
-export const append = (url, value, options) => post(url, { value }, options)
-export const publish = append
-const remove = (url, options) => ask('DELETE', url, options)
+/** Sends a whole body, such as many values to `/TABLE/store`. */
+export function post(url, body, options) {
+  return requestJSON('POST', url, options, body)
+}
+
+/** Adds an entry to the log at `/TABLE/append/KEY`. */
+export function append(url, value, options) {
+  return post(url, { value }, options)
+}
+
+/** Sends a message that is not stored, at `/TABLE/publish/KEY`. */
+export function publish(url, value, options) {
+  return post(url, { value }, options)
+}
+
+/** Deletes a record, or many with `/TABLE/keys?prefix=P`. */
+function remove(url, options) {
+  return requestJSON('DELETE', url, options)
+}
 export { remove as delete }
 
-export function createClient(base, defaults) {
-  const bind = (call, count) => (...words) =>
-    call(...Array.from({ length: count }, (_, n) => words[n]), { ...defaults, base, ...words[count] })
-  const bindAll = (calls, count) => Object.entries(calls).map(([name, call]) => [name, bind(call, count)])
-  return Object.fromEntries([
-    ...bindAll({ get, delete: remove, hold, notify }, 1),
-    ...bindAll({ put, patch, post, append, publish, watch, follow }, 2),
-  ])
+// --- Subscribe -----------------------------------------------------------------------------------
+
+/**
+ * Calls `onEvent` with the current records, and then with every change.
+ * @param {string | URL} url such as `/TABLE/subscribe` or `/TABLE/subscribe/KEY`
+ * @param {(change: import('./needletail.js').Change) => void} onEvent
+ * @param {WatchOptions} [options]
+ * @returns {() => void} stops the watch
+ */
+export function watch(url, onEvent, options = {}) {
+  return subscribe(new Watcher(url, onEvent, options), options)
 }
 
-export async function notify(topics, { worker = '/service-worker.js', node, wait, unless, ...options } = {}) {
+/**
+ * Calls `onEntry` with each entry of a log, once and in order.
+ * @param {string | URL} url `/TABLE/subscribe/KEY`
+ * @param {(entry: import('./needletail.js').Entry) => void} onEntry
+ * @param {WatchOptions & { from?: string | number }} [options]
+ * @returns {() => void} stops following
+ */
+export function follow(url, onEntry, options = {}) {
+  return subscribe(new Follower(url, onEntry, options), options)
+}
+
+/**
+ * Keeps a record alive while the page is visible, or with `whileHidden` while it is open.
+ * @param {string | URL} url `/TABLE/key/KEY`
+ * @param {WatchOptions & { linger?: string, whileHidden?: boolean }} [options]
+ * @returns {() => void} releases the key
+ */
+export function hold(url, options = {}) {
+  return subscribe(new Holder(url, options), options)
+}
+
+/**
+ * Asks the user for permission, and subscribes this browser to Web Push.
+ * @param {string[]} topics
+ * @param {import('./needletail.js').NotifyOptions} [notifyOptions]
+ */
+export async function notify(topics, notifyOptions = {}) {
+  const { worker = '/service-worker.js', node, wait, unless, ...options } = notifyOptions
   options.base ??= node
-  if (await Notification.requestPermission() !== 'granted') throw new Error('Notifications are not allowed')
-  const { key } = await ask('GET', '/push-key', { base: options.base })
+  const permission = await Notification.requestPermission()
+  if (permission !== 'granted') throw new Error('Notifications are not allowed')
+
+  const { key } = await requestJSON('GET', '/push-key', { base: options.base })
   await navigator.serviceWorker.register(worker)
   const { pushManager } = await navigator.serviceWorker.ready
   const push = await pushManager.subscribe({ userVisibleOnly: true, applicationServerKey: key })
-  const hash = await crypto.subtle.digest('SHA-256', new TextEncoder().encode(push.endpoint + topics))
+
+  // The same browser and topics give the same name, so the next visit renews this hook.
+  const identity = new TextEncoder().encode(push.endpoint + topics)
+  const hash = await crypto.subtle.digest('SHA-256', identity)
   const hook = `/hooks/push-${new BigUint64Array(hash)[0]}`
   await put(hook, { topics, push, wait, unless }, options)
   return {
@@ -74,320 +137,856 @@ export async function notify(topics, { worker = '/service-worker.js', node, wait
   }
 }
 
-export function watch(url, onEvent, options) {
-  const { route } = locate(url, options), { pathname, search } = route
-  // No topic names a private space.
-  const own = pathname.startsWith('/v1/') && pathname + search
-  return add(url, { own, topics: own ? [['', false]] : topicsOf(route) }, onEvent, options)
-}
-
-export function follow(url, onEntry, { from = 'end', ...options } = {}) {
-  const log = nameOf(url, 'subscribe', options)
-  return add(url, { log, from: from === 'start' ? '' : `${from}`, topics: [[log, true]] }, onEntry, options)
-}
-
-export function hold(url, { linger, whileHidden, ...options } = {}) {
-  const page = globalThis.document, wish = { hold: nameOf(url, 'key', options), linger, topics: [] }
-  let release
-  const look = () => {
-    release?.()
-    release = page?.hidden && !whileHidden ? null : add(url, wish, null, options)
-  }
-  look()
-  page?.addEventListener('visibilitychange', look)
-  return () => {
-    page?.removeEventListener('visibilitychange', look)
-    release?.()
+/**
+ * Returns the functions above for the node at `base`.
+ * @param {string | URL} base
+ * @param {WatchOptions} [defaults] options for every call
+ */
+export function createClient(base, defaults) {
+  const merged = (options) => ({ ...defaults, base, ...options })
+  return {
+    get: (url, options) => get(url, merged(options)),
+    put: (url, value, options) => put(url, value, merged(options)),
+    patch: (url, changes, options) => patch(url, changes, merged(options)),
+    post: (url, body, options) => post(url, body, merged(options)),
+    append: (url, value, options) => append(url, value, merged(options)),
+    publish: (url, value, options) => publish(url, value, merged(options)),
+    delete: (url, options) => remove(url, merged(options)),
+    watch: (url, onEvent, options) => watch(url, onEvent, merged(options)),
+    follow: (url, onEntry, options) => follow(url, onEntry, merged(options)),
+    hold: (url, options) => hold(url, merged(options)),
+    notify: (topics, options) => notify(topics, merged(options)),
   }
 }
 
-function nameOf(url, wanted, options) {
-  const { pathname, search } = locate(url, options).route
-  const [, table, word, ...key] = pathname.split('/').map(decodeURIComponent)
-  if (word !== wanted || !key[0] || search) throw new TypeError(`${url} is no /TABLE/${wanted}/KEY`)
-  return `${table}/${key.join('/')}`
-}
+// --- Requests ------------------------------------------------------------------------------------
 
-// Each topic is [text, isWholeName]: a key, or what the names of keys begin with.
-function topicsOf({ pathname, searchParams }) {
-  const [, table, word, ...rest] = pathname.split('/').map(decodeURIComponent)
-  const key = rest.join('/')
-  const isOfAny = table === 'subscribe' && !word
-  if (!isOfAny && word !== 'subscribe') throw new TypeError(`watch: ${pathname} is no /TABLE/subscribe/KEY`)
-  const topics = key ? [[`${table}/${key}`, true]] : []
-  for (const [name, text] of searchParams) {
-    if (isOfAny && name === 'topic') topics.push([text.replace(/\*$/, ''), !text.endsWith('*')])
-    else if (!isOfAny && !key && /^(key|prefix)$/.test(name)) topics.push([`${table}/${text}`, name === 'key'])
-    else throw new TypeError(`watch: unknown parameter ${name}`)
-  }
-  return topics.length ? topics : [[isOfAny ? '' : `${table}/`, false]]
-}
-
-// --- A feed is one connection for all watchers of a node with the same token. ---
-
-const feeds = new Set()
-const newId = () => `needletail ${Math.random()}`
-
-function add(url, wish, onEvent, { base, token, headers, onState = () => {}, silence = 45 } = {}) {
-  const { node } = locate(url, { base })
-  const watcher = { wish: { ...wish, id: newId() }, onEvent, onState, known: new Map(), offsets: new Map() }
-  const same = JSON.stringify([node, wish.own || '', headers, silence])
-  let feed = [...feeds].find((f) => f.same === same && f.token === token && fits([...wishesOf(f), wish]))
-  if (!feed) feeds.add(feed = { same, base: node, token, headers, silence, watchers: new Set(), tries: 0, id: newId() })
-  feed.watchers.add(watcher)
-  update(feed)
-  return () => void (feed.watchers.delete(watcher) && update(feed))
-}
-
-const ownWishes = (feed) => [...feed.watchers].map(({ wish }) => wish)
-const wishesOf = (feed) => [ownWishes(feed), ...feed.guests?.values() ?? []].flat()
-const oldest = (wishes, log) => wishes.filter((wish) => wish.log === log).map(({ from }) => from).sort()[0]
-const isRelative = (from) => /^(end|-)/.test(from)
-
-// A stream takes 256 topics and 16 holds, and a proxy 8 KB of address.
-const fits = (wishes) => addressOf(wishes).length < 3000 && addressOf(wishes).split('hold=').length < 18
-
-const addressOf = (wishes) => wishes[0]?.own || '/subscribe?' + [...new Set(wishes.flatMap(({ topics, log, hold }) => [
-  // A key that ends in a star is found among others.
-  ...topics.map(([text, isWhole]) => `topic=${encodeURIComponent(text)}${isWhole && !text.endsWith('*') ? '' : '*'}`),
-  log && `from=${encodeURIComponent(log)}:${oldest(wishes, log) || 'start'}`,
-  hold && `hold=${encodeURIComponent(hold)}`,
-  hold && wishes.filter(({ linger }) => linger).map(({ linger }) => `linger=${linger}`)[0],
-]))].filter(Boolean).join('&')
-
-function update(feed) {
-  clearTimeout(feed.updating)
-  feed.updating = setTimeout(async () => {
-    await (feed.joined ??= join(feed))
-    if (!feed.watchers.size) feeds.delete(feed)
-    if (feed.guests) connectIn(0, feed)
-    if (!feed.watchers.size) feed.leave?.()
-    else if (!feed.guests) announce(feed)
+async function requestJSON(method, url, options = {}, body) {
+  const response = await request(url, options, {
+    method,
+    signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
+    headers: body === undefined ? {} : { 'Content-Type': 'application/json' },
+    body: JSON.stringify(body),
   })
+  const text = await response.text()
+  return text ? JSON.parse(text) : undefined
 }
 
-// --- Tabs of the same user share a feed. The one with the lock connects, and the others are its guests. ---
+/**
+ * Sends a request with its token. An error response is thrown, with the node's reason.
+ * @param {string | URL} url
+ * @param {Options} options
+ * @param {RequestInit} init
+ */
+async function request(url, options, init) {
+  const token = await tokenOf(options)
+  const headers = { ...init.headers, ...authorization(token), ...options.headers }
+  const response = await fetch(locate(url, options).href, { ...init, headers })
+  if (response.ok) return response
 
-async function join(feed) {
-  try {
-    const { locks } = document.defaultView.navigator, key = await keyOf(feed.token) ?? ''
-    const claims = key.split('.')[1] && JSON.parse(atob(key.split('.')[1].replace(/-/g, '+').replace(/_/g, '/')))
-    const name = feed.same + JSON.stringify(claims ?? key, (name, value) => /^(exp|iat|nbf|jti|sid)$/.test(name) ? 0 : value)
-    const stay = new Promise((resolve) => feed.leave = () => {
-      clearTimeout(feed.patience)
-      feed.channel?.close()
-      feed.channel = resolve()
-    })
-    await new Promise((resolve, reject) => locks.request(feed.id, () => resolve() || stay).catch(reject))
-    feed.channel = new BroadcastChannel(name)
-    feed.channel.onmessage = ({ data }) => hear(feed, ...data)
-    locks.request(name, () => {
-      if (!feed.channel) return
-      feed.channel.postMessage(['who'])
-      lead(feed)
-      return stay
-    })
-  } catch {
-    feed.guests = new Map()
+  const body = await response.json().catch(() => ({}))
+  const error = new Error(body.error || `${response.status} ${response.statusText}`)
+  error.status = response.status
+  error.isSignedOut = response.status === 401 && !token
+  error.retryAfter = Number(response.headers.get('Retry-After')) || undefined
+  // The node answers a failed condition with the current record.
+  if (body.version) error.record = body
+  throw error
+}
+
+function tokenOf({ token }) {
+  return typeof token === 'function' ? token() : token
+}
+
+function authorization(token) {
+  if (!token) return {}
+  if (token.startsWith('ntl_')) return { 'X-API-Key': token }
+  return { Authorization: `Bearer ${token}` }
+}
+
+/** Whether the same request would fail again. */
+function isRefusal(error) {
+  const status = error?.status
+  return status >= 400 && status < 500 && status !== 408 && status !== 429
+}
+
+// --- Addresses -----------------------------------------------------------------------------------
+
+/**
+ * @returns {{ href: string, node: string, route: URL }} the whole URL, the node's address with a
+ *   proxy's path prefix, and the path and query that the node itself sees
+ */
+function locate(url, { base } = {}) {
+  const homeURL = base ? new URL(base, globalThis.location?.href) : new URL('.', import.meta.url)
+  const home = homeURL.href.replace(/\/$/, '')
+  const isPath = /^\/(?!\/)/.test(url)
+  const { href, origin } = new URL(isPath ? home + url : url, `${home}/`)
+  const node = href.startsWith(`${home}/`) ? home : origin
+  return { href, node, route: new URL(`http://node${href.slice(node.length)}`) }
+}
+
+/** Splits `/TABLE/VERB/KEY`. The key may have slashes. */
+function splitPath({ pathname }) {
+  const [table, verb, ...segments] = pathname.slice(1).split('/').map(decodeURIComponent)
+  return { table, verb, key: segments.join('/') }
+}
+
+/** Returns `table/key` for a route that must name exactly one key. */
+function nameOf(route, expectedVerb) {
+  const { table, verb, key } = splitPath(route)
+  if (verb !== expectedVerb || !key || route.search) {
+    throw new TypeError(`${route.pathname}${route.search} is no /TABLE/${expectedVerb}/KEY`)
   }
+  return `${table}/${key}`
 }
 
-function lead(feed) {
-  clearTimeout(feed.patience)
-  feed.guests = new Map()
-  connectIn(0, feed)
-}
-
-// A guest connects by itself if the leader is frozen, or has no room for it.
-function expect(feed, seconds) {
-  clearTimeout(feed.patience)
-  feed.patience = setTimeout(() => feed.leave() || lead(feed), seconds * 1000)
-}
-
-function announce(feed) {
-  feed.isGuest = false
-  feed.channel.postMessage(['wishes', feed.id, ownWishes(feed)])
-  expect(feed, 5)
-}
-
-function hear(feed, what, ...words) {
-  const { guests } = feed, [id, wishes] = words
-  if (!guests) {
-    if (what === 'who') for (const wish of ownWishes(feed)) wish.isOn = false
-    if (what === 'who') announce(feed)
-    if (what === 'welcome' && id === feed.id) feed.isGuest = true
-    if (feed.isGuest) expect(feed, feed.silence + 5)
-    for (const watcher of feed.watchers) news[what]?.(watcher, feed, ...words)
-  } else if (what === 'wishes') {
-    // A tab's lock is free once the tab has gone.
-    if (!guests.delete(id)) navigator.locks.request(id, () => guests.delete(id) && connectIn(0, feed))
-    if (!fits([...wishesOf(feed), ...wishes])) return
-    guests.set(id, wishes)
-    feed.channel.postMessage(['welcome', id])
-    connectIn(0, feed)
+/** @returns {Topic[]} */
+function topicsOf(route) {
+  const { table, verb, key } = splitPath(route)
+  const isAnyTable = table === 'subscribe' && !verb
+  const isOneTable = verb === 'subscribe' && !key
+  if (!isAnyTable && verb !== 'subscribe') {
+    throw new TypeError(`watch: ${route.pathname} is no /TABLE/subscribe/KEY`)
   }
-}
-
-function tell(feed, what, ...words) {
-  if (feed.guests.size) feed.channel?.postMessage([what, ...words])
-  for (const watcher of feed.watchers) news[what](watcher, feed, ...words)
-  if (what === 'entry') for (const wish of [...feed.guests.values()].flat()) wish.isOn && advance(wish, ...words)
-}
-
-// --- The connection ---
-
-function connectIn(ms, feed) {
-  feed.connection?.abort()
-  feed.connection = null
-  clearTimeout(feed.timer)
-  feed.timer = setTimeout(() => feed.watchers.size && connect(feed), ms)
-}
-
-async function connect(feed) {
-  const connection = feed.connection = new AbortController(), wishes = wishesOf(feed)
-  const startedAt = Date.now()
-  let lastByteAt = startedAt, retry
-  const end = (problem) => {
-    clearInterval(watchdog)
-    if (feed.connection !== connection) return
-    tell(feed, 'away', problem?.message, problem?.status, problem?.isSignedOut)
-    // After a restart of the node not all come back in the same moment.
-    connectIn(problem || !retry ? Math.random() * Math.min(30, 2 ** feed.tries++) * 1000 : retry, feed)
-  }
-  // Without heartbeats the network is gone, or the laptop has slept.
-  const watchdog = setInterval(() => {
-    if (Date.now() - lastByteAt > feed.silence * 1000) end(new Error('The node is silent'))
-  }, 1000)
-  try {
-    // A log has one place on a stream, so followers that differ need offsets.
-    const differs = (wish) => wishes.some(({ log, from }) => log === wish.log && from !== wish.from)
-    for (const wish of wishes.filter((wish) => isRelative(wish.from) && differs(wish))) {
-      const path = encodeURIComponent(wish.log).replace('%2F', '/key/')
-      wish.from = (await get(`/${path}?from=${wish.from}`, feed))?.offset ?? ''
+  const topics = []
+  for (const [parameter, text] of route.searchParams) {
+    if (isAnyTable && parameter === 'topic') {
+      topics.push({ name: text.replace(/\*$/, ''), isPrefix: text.endsWith('*') })
+    } else if (isOneTable && (parameter === 'key' || parameter === 'prefix')) {
+      topics.push({ name: `${table}/${text}`, isPrefix: parameter === 'prefix' })
+    } else {
+      throw new TypeError(`watch: unknown parameter ${parameter}`)
     }
-    // A new watcher needs the present state.
-    if (wishes.some(({ hold, isOn }) => !hold && !isOn)) feed.last = ''
-    const answer = await send(addressOf(wishes), feed, {
-      signal: connection.signal, cache: 'no-store', headers: feed.last && { 'Last-Event-ID': feed.last },
+  }
+  if (topics.length > 0) return topics
+  return [{ name: isAnyTable ? '' : `${table}/${key}`, isPrefix: !key }]
+}
+
+/** The path of one stream for all these subscribers. */
+function streamPath(subscribers) {
+  if (subscribers[0].privatePath) return subscribers[0].privatePath
+  const parameters = new Set()
+  for (const { topics, log, heldKey } of subscribers) {
+    for (const { name, isPrefix } of topics) {
+      // The node reads a final star as a prefix, so a key that ends in one needs a second.
+      const star = isPrefix || name.endsWith('*') ? '*' : ''
+      parameters.add(`topic=${encodeURIComponent(name)}${star}`)
+    }
+    if (log) {
+      const from = oldestPosition(subscribers, log) || 'start'
+      parameters.add(`from=${encodeURIComponent(log)}:${from}`)
+    }
+    if (heldKey) parameters.add(`hold=${encodeURIComponent(heldKey)}`)
+  }
+  const linger = subscribers.find((subscriber) => subscriber.linger)?.linger
+  if (linger) parameters.add(`linger=${linger}`)
+  return `/subscribe?${[...parameters].join('&')}`
+}
+
+/** A stream reads each log once, from the position of the follower that is furthest behind. */
+function oldestPosition(subscribers, log) {
+  const followers = subscribers.filter((subscriber) => subscriber.log === log)
+  return followers.map((follower) => follower.position).sort()[0]
+}
+
+// --- Subscribers ---------------------------------------------------------------------------------
+
+/**
+ * One call of `watch`, `follow` or `hold`. The application's callbacks run as microtasks, so one
+ * that throws or subscribes does not disturb the feed.
+ */
+class Subscriber {
+  /** @type {'new' | 'live' | 'away' | 'refused' | 'stopped'} */
+  state = 'new'
+  /** @type {Topic[]} */
+  topics = []
+  /** False until it has everything that existed before it subscribed. */
+  hasCaughtUp = false
+
+  constructor(url, onEvent, options) {
+    this.address = locate(url, options)
+    this.onEvent = onEvent
+    this.onState = options.onState
+  }
+
+  /** Whether it needs the stream now. */
+  get isActive() {
+    return true
+  }
+
+  become(state, error) {
+    if (state === this.state && !error) return
+    this.state = state
+    this.callBack(this.onState, state, error)
+  }
+
+  callBack(callback, ...values) {
+    queueMicrotask(() => {
+      if (this.state !== 'stopped') callback?.(...values)
     })
-    if (!/event-stream/.test(answer.headers.get('Content-Type'))) throw new Error('This is no event stream')
-    for (const wish of wishes) wish.isOn = true
-    tell(feed, 'live', new Map(wishes.map(({ id, from }) => [id, from])))
-    if (!feed.last) tell(feed, 'doubt')
-    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader()
-    let rest = '', message = {}
-    for (let piece; !(piece = await reader.read()).done && feed.connection === connection;) {
-      lastByteAt = Date.now()
-      const lines = piece.value.split('\n')
-      lines[0] = rest + lines[0]
-      rest = lines.pop()
-      for (const line of lines) {
-        const colon = line.indexOf(':')
-        if (colon > 0) message[line.slice(0, colon)] = line.slice(colon + 2)
-        else if (line) tell(feed, 'settle')
-        else {
-          const { event, data, id } = message, said = { event, ...JSON.parse(data || '{}') }
-          const name = `${said.table}/${said.key}`, from = oldest(wishes, name)
-          retry = message.retry || retry
-          message = {}
-          feed.tries = 0
-          if (from !== undefined) tell(feed, 'entry', said, from)
-          if (event === 'reset' && !said.table) tell(feed, 'doubt')
-          // Tokens of a few seconds are left to end, or each connection would begin with this warning.
-          if (event === 'expiring' && isRenewable(feed.token) && Date.now() - startedAt > 5000) connectIn(0, feed)
-          if (event) continue
-          if (said.event) tell(feed, 'change', said)
-          if (id) feed.last = id
-          if (id) tell(feed, 'settle')
-        }
+  }
+}
+
+/** Remembers which versions it has delivered. After a reconnect it delivers only what is new. */
+class Watcher extends Subscriber {
+  /** The version and timestamp of each record, by `table/key`. */
+  records = new Map()
+  /** The last event of each log, as text that sorts in the log's order. */
+  logPositions = new Map()
+  /** While the node sends all current records: the known names that have not come yet. */
+  unconfirmed = null
+
+  constructor(url, onEvent, options) {
+    super(url, onEvent, options)
+    const { route } = this.address
+    if (route.pathname.startsWith('/v1/')) {
+      // No topic names a private space, so it needs a stream of its own.
+      this.privatePath = route.pathname + route.search
+      this.topics = [{ name: '', isPrefix: true }]
+    } else {
+      this.topics = topicsOf(route)
+    }
+  }
+
+  beginSnapshot() {
+    this.unconfirmed = new Set(this.records.keys())
+  }
+
+  /** A record that was not among the current ones was deleted while the client was away. */
+  endSnapshot() {
+    if (!this.unconfirmed) return
+    for (const name of this.unconfirmed) {
+      const [table, ...segments] = name.split('/')
+      this.receive(name, { event: 'Deleted', table, key: segments.join('/') })
+    }
+    this.unconfirmed = null
+    this.hasCaughtUp = true
+  }
+
+  receive(name, change) {
+    const matches = (topic) => topic.isPrefix ? name.startsWith(topic.name) : name === topic.name
+    if (!this.topics.some(matches)) return
+    const isNew = this.remember(name, change)
+    if (!isNew) return
+    const copy = { ...change }
+    if (this.hasCaughtUp) delete copy.initial
+    this.callBack(this.onEvent, copy)
+  }
+
+  /** @returns {boolean} false if the application has this change already */
+  remember(name, change) {
+    if (change.event === 'Published') return true
+    if (change.offset) {
+      // `Closed` has the offset of the last `Appended`, and sorts after it.
+      const position = change.offset + change.event
+      if (position <= (this.logPositions.get(name) ?? '')) return false
+      this.logPositions.set(name, position)
+      return true
+    }
+    const known = this.records.get(name)
+    this.unconfirmed?.delete(name)
+    if (change.event !== 'Updated') {
+      this.records.delete(name)
+      this.logPositions.delete(name)
+      return known !== undefined
+    }
+    // A large hash, set or sorted set comes without its record, and so without a timestamp.
+    const { version, timestamp } = change.value ?? change
+    this.records.set(name, { version, timestamp })
+    if (!known || known.version !== version) return true
+    return known.timestamp !== undefined && known.timestamp !== timestamp
+  }
+}
+
+/** Remembers its position in a log, so that it gets each entry once. */
+class Follower extends Subscriber {
+  isClosed = false
+
+  constructor(url, onEntry, options) {
+    super(url, onEntry, options)
+    const { from = 'end' } = options
+    this.log = nameOf(this.address.route, 'subscribe')
+    this.topics = [{ name: this.log, isPrefix: false }]
+    /** An offset, or at first `end` or `-N`. Offsets compare as text, and '' is the start. */
+    this.position = from === 'start' ? '' : String(from)
+  }
+
+  get needsOffset() {
+    return this.position === 'end' || this.position.startsWith('-')
+  }
+
+  /** `streamPosition` is where the stream was before this event. This follower may be ahead. */
+  receive(entry, streamPosition) {
+    const { event, offset = '' } = entry
+    const isGone = ['Deleted', 'Expired', 'Evicted'].includes(event)
+    const isAhead = this.position > streamPosition && this.position >= offset
+    if (isGone || (event === 'reset' && !isAhead)) {
+      this.position = offset
+      this.isClosed = false
+      this.callBack(this.onState, 'reset')
+      return
+    }
+    if (!['Appended', 'Closed', 'following'].includes(event)) return
+
+    const isNew = this.needsOffset || offset > this.position
+    if (isNew) this.position = offset
+    if (event === 'Appended' && isNew) {
+      this.callBack(this.onEvent, this.hasCaughtUp ? entry : { ...entry, initial: true })
+    } else if (event === 'following') {
+      this.hasCaughtUp = true
+    } else if (event === 'Closed' && !this.isClosed) {
+      this.isClosed = true
+      this.callBack(this.onState, 'closed')
+    }
+  }
+}
+
+/** Holds a key. The record's linger bridges a reconnect, so other users see no change. */
+class Holder extends Subscriber {
+  constructor(url, options) {
+    super(url, null, options)
+    this.heldKey = nameOf(this.address.route, 'key')
+    this.linger = options.linger
+    this.whileHidden = options.whileHidden
+  }
+
+  get isActive() {
+    return this.whileHidden || !isHidden()
+  }
+}
+
+// --- Feeds ---------------------------------------------------------------------------------------
+
+/** @type {Set<Feed>} */
+const feeds = new Set()
+
+/** Adds the subscriber to a feed, and returns the function that removes it. */
+function subscribe(subscriber, { token, headers, silence = 45 }) {
+  observePage()
+  const options = { base: subscriber.address.node, token, headers, silence }
+  const feed = [...feeds].find((feed) => feed.accepts(subscriber, options)) ?? new Feed(options)
+  feed.add(subscriber)
+  return () => {
+    subscriber.state = 'stopped'
+    feed.remove(subscriber)
+  }
+}
+
+const FeedState = Object.freeze({
+  /** A timer will start the next attempt. */
+  waiting: 'waiting',
+  /** Waits for a token, or for the node's response. */
+  connecting: 'connecting',
+  /** The node has answered 200, but may still close at once. */
+  confirming: 'confirming',
+  /** Events arrive. In all other states the subscribers are `away`. */
+  live: 'live',
+  /** The page is hidden, frozen or left, and has given up its stream. */
+  paused: 'paused',
+  /** The last subscriber has gone. */
+  ended: 'ended',
+})
+
+/** Keeps one event stream open for all subscribers with the same node and options. */
+class Feed {
+  state = FeedState.waiting
+  /** @type {Subscriber[]} */
+  subscribers = []
+  /** Owns the requests and timers of the current connection. Aborting it ends them all. */
+  connection = new AbortController()
+  /** Where the next stream resumes. Without it, the node sends all current records. */
+  lastEventID = ''
+  /** The options, with the latest result of the token function as their token. */
+  lastCredentials = null
+  /** Failures since the feed was last live. */
+  failures = 0
+  lastWarning = ''
+  mayHaveDeadSockets = false
+
+  /** @param {WatchOptions} options */
+  constructor(options) {
+    this.options = options
+    this.origin = new URL(options.base).origin
+  }
+
+  get active() {
+    return this.subscribers.filter((subscriber) => subscriber.isActive)
+  }
+
+  get watchers() {
+    return this.subscribers.filter((subscriber) => subscriber instanceof Watcher)
+  }
+
+  get holdsWhileHidden() {
+    return this.subscribers.some((subscriber) => subscriber.whileHidden)
+  }
+
+  get shouldPause() {
+    if (page.isLeft || this.active.length === 0) return true
+    if (this.holdsWhileHidden) return false
+    if (page.isFrozen) return true
+    // A follower must learn where its log ends now, or it would miss the entries of the pause.
+    if (this.subscribers.some((subscriber) => subscriber.needsOffset)) return false
+    // Over HTTP/1.1 a browser allows six connections to a host, for all its tabs together.
+    return isHidden() && httpVersion(this.origin) === 1
+  }
+
+  accepts(subscriber, { base, token, headers, silence }) {
+    const all = [...this.subscribers, subscriber]
+    const heldKeys = new Set(all.map(({ heldKey }) => heldKey).filter(Boolean))
+    return base === this.options.base
+      && token === this.options.token
+      && silence === this.options.silence
+      && JSON.stringify(headers) === JSON.stringify(this.options.headers)
+      && subscriber.privatePath === all[0].privatePath
+      && heldKeys.size <= HOLDS_MAX
+      && streamPath(all).length < PATH_LENGTH_MAX
+  }
+
+  add(subscriber) {
+    feeds.add(this)
+    this.subscribers.push(subscriber)
+    // A new reader needs the current records, or its own position in a log.
+    if (subscriber.topics.length > 0) this.lastEventID = ''
+    this.reconnect()
+  }
+
+  remove(subscriber) {
+    if (!this.subscribers.includes(subscriber)) return
+    this.subscribers = this.subscribers.filter((other) => other !== subscriber)
+    if (this.subscribers.length > 0) {
+      this.reconnect()
+    } else {
+      this.state = FeedState.ended
+      this.connection.abort()
+      feeds.delete(this)
+    }
+  }
+
+  /** The page or the network has changed, so even a stream that looks open may be dead. */
+  wake() {
+    this.failures = 0
+    this.mayHaveDeadSockets = true
+    this.reconnect()
+  }
+
+  hide() {
+    const releasesKeys = this.active.length < this.subscribers.length
+    if (releasesKeys || this.shouldPause) this.reconnect()
+    else if (this.state === FeedState.live) this.learnHTTPVersion()
+  }
+
+  pauseOrResume() {
+    const isPaused = this.state === FeedState.paused
+    if (isPaused !== this.shouldPause) this.reconnect()
+  }
+
+  /**
+   * Closes the stream now, and opens another unless the feed should pause. Calls in the same turn
+   * of the event loop cause one request. Messages are not replayed, so even this gap is `away`.
+   */
+  reconnect(delayMs = 0) {
+    this.connection.abort()
+    this.connection = new AbortController()
+    this.state = FeedState.waiting
+    for (const subscriber of this.subscribers) {
+      if (subscriber.state === 'live') subscriber.become('away')
+    }
+    startTimer(delayMs, this.connection.signal, () => this.connect())
+  }
+
+  /** `advisedMs` is the delay that the node has asked for, if any. */
+  retryLater(error, advisedMs) {
+    const limitMs = isHidden() && !this.holdsWhileHidden ? HIDDEN_RETRY_MS_MAX : RETRY_MS_MAX
+    // The delay is random, so that the clients of a restarted node don't all return together.
+    const backoffMs = Math.random() * Math.min(limitMs, 1000 * 2 ** this.failures)
+    const retryAfterMs = (error?.retryAfter ?? 0) * 1000
+    const delayMs = advisedMs ?? retryAfterMs + backoffMs
+    this.failures += 1
+    this.reportFailure(error)
+    this.reconnect(isVisible() ? Math.min(delayMs, RETRY_MS_MAX) : delayMs)
+  }
+
+  reportFailure(error) {
+    for (const subscriber of this.subscribers) subscriber.become('away', error)
+    const warning = `Needletail: can't connect to ${this.options.base}, and keeps trying. ${error}`
+    if (this.state !== FeedState.live && warning !== this.lastWarning) {
+      this.lastWarning = warning
+      console.warn(warning)
+    }
+  }
+
+  /** The life of one connection, from its request to its end. */
+  async connect() {
+    if (this.shouldPause) {
+      this.state = FeedState.paused
+      for (const subscriber of this.subscribers) subscriber.become('away')
+      return
+    }
+    this.state = FeedState.connecting
+    const { signal } = this.connection
+    const stream = new EventStream()
+    this.checkForSilence(stream)
+    try {
+      const response = await this.firstResponse(signal)
+      signal.throwIfAborted()
+      this.state = FeedState.confirming
+      startTimer(CONFIRM_MS, signal, () => this.confirm())
+      if (!this.lastEventID) this.beginSnapshot()
+      await stream.read(response, signal, (message) => this.receive(message, stream))
+      signal.throwIfAborted()
+      const wasLive = this.state === FeedState.live
+      const error = wasLive ? undefined : new Error('The node is full or stopping')
+      this.retryLater(error, stream.retryMs)
+    } catch (error) {
+      if (!signal.aborted) this.retryLater(error)
+    }
+  }
+
+  /** Reads the clock every second, because one long timer would stand still in a laptop's sleep. */
+  checkForSilence(stream) {
+    if (Date.now() - stream.heardAt > this.options.silence * 1000) {
+      this.mayHaveDeadSockets = true
+      this.retryLater(new Error('The node is silent'))
+    } else {
+      startTimer(1000, this.connection.signal, () => this.checkForSilence(stream))
+    }
+  }
+
+  /**
+   * An attempt without a response may be on a slow link or on a dead socket, and a script can't
+   * tell which. So the first attempt keeps waiting, while a spare one beside it is replaced again
+   * and again. The first response wins.
+   * @returns {Promise<Response>}
+   */
+  async firstResponse(signal) {
+    const first = this.startAttempt(signal)
+    let quickAttemptsLeft = this.mayHaveDeadSockets ? QUICK_ATTEMPTS : 0
+    let spare = null
+    while (true) {
+      const isQuick = quickAttemptsLeft > 0
+      const attempts = spare ? [first, spare] : [first]
+      const timeout = sleep(isQuick ? QUICK_ATTEMPT_MS : RETRY_MS_MAX, signal)
+      const winner = await Promise.race([timeout, ...attempts.map(({ result }) => result)])
+      signal.throwIfAborted()
+      if (winner) {
+        const loser = attempts.find(({ controller }) => controller !== winner.controller)
+        loser?.controller.abort()
+        return winner.response
+      }
+      spare?.controller.abort()
+      if (isQuick) {
+        quickAttemptsLeft -= 1
+        spare = this.startQuickAttempt(signal)
+      } else {
+        this.reportFailure(new Error('The node or the token function does not answer'))
+        spare = this.startAttempt(signal)
       }
     }
-    end()
-  } catch (error) {
-    end(error)
+  }
+
+  startAttempt(connectionSignal) {
+    return attempt(connectionSignal, async (signal) => {
+      try {
+        return await this.openStream(await this.freshCredentials(signal), signal)
+      } catch (error) {
+        if (isRefusal(error) && !signal.aborted) await this.removeRefused(signal)
+        throw error
+      }
+    })
+  }
+
+  /**
+   * Uses the last token, because the token function may hang on a dead socket too. That token may
+   * have expired, so a failure means nothing, and the first attempt decides.
+   */
+  startQuickAttempt(connectionSignal) {
+    if (!this.lastCredentials) return null
+    const waitForever = () => new Promise(() => {})
+    const open = (signal) => this.openStream(this.lastCredentials, signal).catch(waitForever)
+    return attempt(connectionSignal, open)
+  }
+
+  async freshCredentials(signal) {
+    const token = await tokenOf(this.options)
+    signal.throwIfAborted()
+    this.lastCredentials = { ...this.options, token }
+    return this.lastCredentials
+  }
+
+  async openStream(credentials, signal) {
+    await this.resolvePositions(credentials, signal)
+    const headers = this.lastEventID ? { 'Last-Event-ID': this.lastEventID } : {}
+    const init = { signal, headers, cache: 'no-store' }
+    const response = await request(streamPath(this.active), credentials, init)
+    if (!response.headers.get('Content-Type')?.includes('event-stream')) {
+      throw new Error('The response is not an event stream')
+    }
+    return response
+  }
+
+  /** Followers that start at different positions of one log need offsets, which can be compared. */
+  async resolvePositions(credentials, signal) {
+    for (const follower of this.subscribers) {
+      const { log, position } = follower
+      const differs = (other) => other.log === log && other.position !== position
+      if (!follower.needsOffset || !this.subscribers.some(differs)) continue
+      const path = encodeURIComponent(log).replace('%2F', '/key/')
+      const summary = await get(`/${path}?from=${position}`, credentials)
+      signal.throwIfAborted()
+      if (follower.needsOffset) follower.position = summary?.offset ?? ''
+    }
+  }
+
+  /**
+   * One forbidden topic makes the node refuse the whole stream. So each subscriber tries alone,
+   * with a fresh token. Those that are refused again end, and the others go on.
+   */
+  async removeRefused(signal) {
+    const credentials = this.freshCredentials(signal)
+    const refusals = new Map()
+    const tryAlone = async (subscriber) => {
+      try {
+        const init = { signal, cache: 'no-store' }
+        const response = await request(streamPath([subscriber]), await credentials, init)
+        await response.body.cancel()
+      } catch (error) {
+        if (isRefusal(error)) refusals.set(subscriber, error)
+      }
+    }
+    await Promise.all(this.active.map(tryAlone))
+    signal.throwIfAborted()
+    for (const [subscriber, error] of refusals) {
+      const { href } = subscriber.address
+      console.warn(`Needletail: ${href} was refused with ${error.status}. ${error.message}`)
+      subscriber.become('refused', error)
+      this.remove(subscriber)
+    }
+  }
+
+  confirm() {
+    if (this.state !== FeedState.confirming) return
+    this.state = FeedState.live
+    this.failures = 0
+    this.lastWarning = ''
+    this.mayHaveDeadSockets = false
+    for (const subscriber of this.active) subscriber.become('live')
+    if (isHidden()) this.learnHTTPVersion()
+  }
+
+  /**
+   * A browser reveals the HTTP version only of a request that has ended, so this sends a HEAD.
+   * `noteHTTPVersions` gets the result. Without one, HTTP/1.1 is the safe guess.
+   */
+  learnHTTPVersion() {
+    if (httpVersion(this.origin)) return
+    const init = { method: 'HEAD', cache: 'no-store' }
+    request(streamPath(this.active), this.lastCredentials, init).catch(() => {})
+    startTimer(VERSION_TIMEOUT_MS, this.connection.signal, () => {
+      if (!httpVersion(this.origin)) setHTTPVersion(this.origin, 1)
+    })
+  }
+
+  /** @param {Message} message */
+  receive({ event: control, data, id, isHeartbeat }, stream) {
+    // The stream ends after these two, so they don't confirm it.
+    if (control === 'bye' || control === 'expired') return
+    this.confirm()
+    const change = { event: control, ...JSON.parse(data || '{}') }
+    const name = `${change.table}/${change.key}`
+    const streamPosition = oldestPosition(this.subscribers, name)
+    for (const subscriber of this.subscribers) {
+      if (subscriber.log === name) subscriber.receive(change, streamPosition)
+    }
+
+    if (control === 'reset' && !change.table) {
+      this.beginSnapshot()
+    } else if (control === 'following') {
+      this.pauseOrResume()
+    } else if (control === 'expiring') {
+      const canRenew = typeof this.options.token === 'function'
+      if (canRenew && Date.now() - stream.openedAt > RENEW_AFTER_MS) this.reconnect()
+    } else if (!control) {
+      if (id) this.lastEventID = id
+      for (const watcher of this.watchers) {
+        if (change.event) watcher.receive(name, change)
+        // The node sends neither an id nor a heartbeat before the current records are complete.
+        if (id || isHeartbeat) watcher.endSnapshot()
+      }
+    }
+  }
+
+  beginSnapshot() {
+    this.lastEventID = ''
+    for (const watcher of this.watchers) watcher.beginSnapshot()
   }
 }
 
-// --- What a watcher knows. After a lost connection it gets only what is new to it. ---
-
-// After a 401 a function may have a better token, unless it has just had none.
-const isRefusal = ({ status, isSignedOut }, { token }) =>
-  status >= 400 && status < 500 && status !== 408 && status !== 429 && (status !== 401 || isSignedOut || !isRenewable(token))
-const say = ({ onState }, ...words) => queueMicrotask(() => onState(...words))
-const show = (watcher, feed, event) => queueMicrotask(() => feed.watchers.has(watcher) && watcher.onEvent(event))
-
-// Moves a follower's place in its log, and says why. The stream was at `from`, which may be behind it.
-function advance(wish, { event, table, key, offset = '' }, from) {
-  if (wish.log !== `${table}/${key}`) return
-  const isLost = event === 'reset' ? wish.from <= from || wish.from < offset : /Deleted|Expired|Evicted/.test(event)
-  if (!isLost && offset <= (isRelative(wish.from) ? '' : wish.from)) return event === 'Appended' ? '' : event
-  wish.from = offset
-  return isLost ? 'lost' : event
+/** Starts a request that can be aborted alone, and that also ends with its connection. */
+function attempt(connectionSignal, open) {
+  const controller = new AbortController()
+  const untilAborted = { signal: controller.signal }
+  connectionSignal.addEventListener('abort', () => controller.abort(), untilAborted)
+  const result = open(controller.signal).then((response) => ({ response, controller }))
+  return { controller, result }
 }
 
-const news = {
-  live(watcher, feed, places) {
-    const { wish } = watcher, place = places.get(wish.id)
-    if (isRelative(wish.from)) wish.from = place ?? wish.from
-    const isStale = isRelative(place) && place !== wish.from
-    wish.isOn = places.has(wish.id) && !isStale
-    if (isStale) update(feed)
-    if (wish.isOn) say(watcher, 'live')
-  },
+/** Calls `action` after a delay, unless the signal is aborted first. */
+function startTimer(delayMs, signal, action) {
+  const cancel = () => clearTimeout(timer)
+  const timer = setTimeout(() => {
+    signal.removeEventListener('abort', cancel)
+    action()
+  }, delayMs)
+  signal.addEventListener('abort', cancel)
+}
 
-  // One topic that may not be read ends the stream of all. The others go on without it.
-  async away(watcher, feed, message, status, isSignedOut) {
-    say(watcher, 'away', message && Object.assign(new Error(message), { status }))
-    try {
-      if (isRefusal({ status, isSignedOut }, feed)) await (await send(addressOf([watcher.wish]), feed, {})).body.cancel()
-    } catch (error) {
-      if (!isRefusal(error, feed) || !feed.watchers.delete(watcher)) return
-      say(watcher, 'refused', error)
-      update(feed)
+function sleep(delayMs, signal) {
+  return new Promise((resolve) => startTimer(delayMs, signal, resolve))
+}
+
+// --- Server-Sent Events --------------------------------------------------------------------------
+
+/** @typedef {{ event?: string, data?: string, id?: string, isHeartbeat?: boolean }} Message */
+
+/** Reads a node's stream. The browser's EventSource hides heartbeats and the reason of an error. */
+class EventStream {
+  heardAt = Date.now()
+  openedAt = undefined
+  /** How long the node wants the client to wait after the stream's end. */
+  retryMs = undefined
+  /** The fields of the message that is arriving. */
+  fields = {}
+
+  /** Calls `onMessage` with each message, until the stream ends or the signal is aborted. */
+  async read(response, signal, onMessage) {
+    this.openedAt = Date.now()
+    const reader = response.body.getReader()
+    const decoder = new TextDecoder()
+    let partialLine = ''
+    while (true) {
+      this.heardAt = Date.now()
+      const { done, value } = await reader.read()
+      if (done) return
+      const lines = decoder.decode(value, { stream: true }).split('\n')
+      lines[0] = partialLine + lines[0]
+      partialLine = lines.pop()
+      for (const line of lines) {
+        signal.throwIfAborted()
+        this.readLine(line, onMessage)
+      }
     }
-  },
+  }
 
-  entry(watcher, feed, entry, from) {
-    const what = watcher.wish.isOn && advance(watcher.wish, entry, from)
-    if (what === 'Appended') show(watcher, feed, watcher.isCurrent ? entry : { ...entry, initial: true })
-    if (what === 'following') watcher.isCurrent = true
-    if (what === 'Closed' && !watcher.isClosed) say(watcher, 'closed')
-    if (what === 'lost') say(watcher, 'reset')
-    if (what === 'Closed' || what === 'lost') watcher.isClosed = what === 'Closed'
-  },
-
-  change(watcher, feed, event) {
-    const { wish, known, offsets, doubted } = watcher, name = `${event.table}/${event.key}`
-    if (!wish.isOn || wish.log || !wish.topics.some(([text, isWhole]) => isWhole ? name === text : name.startsWith(text))) return
-    if (event.offset) {
-      const place = event.offset + event.event
-      if (place <= offsets.get(name)) return
-      offsets.set(name, place)
-    } else if (event.event !== 'Published') {
-      // A long hash, set or sorted set comes without its value: only its version and what was changed.
-      const { version, timestamp = '' } = event.value || event
-      const stamp = event.event === 'Updated' && `${version} ${timestamp}`
-      doubted?.delete(name)
-      if (stamp ? [stamp, `${version} `].includes(known.get(name)) : !known.has(name)) return
-      if (stamp) known.set(name, stamp)
-      else known.delete(name), offsets.delete(name)
+  readLine(line, onMessage) {
+    if (line === '') {
+      onMessage(this.fields)
+      this.fields = {}
+    } else if (line.startsWith(':')) {
+      onMessage({ isHeartbeat: true })
+    } else {
+      const [name] = line.split(':', 1)
+      const value = line.slice(`${name}: `.length)
+      if (name === 'retry') this.retryMs = Number(value)
+      else this.fields[name] = value
     }
-    const { initial, ...change } = event
-    show(watcher, feed, watcher.isCurrent ? change : event)
-  },
+  }
+}
 
-  // The present state follows, and what is not in it is gone.
-  doubt(watcher) {
-    watcher.doubted = watcher.wish.isOn && !watcher.wish.log && new Set(watcher.known.keys())
-  },
+// --- The page and its network --------------------------------------------------------------------
 
-  settle(watcher, feed) {
-    if (!watcher.doubted) return
-    for (const name of watcher.doubted) {
-      const [table] = name.split('/', 1)
-      news.change(watcher, feed, { event: 'Deleted', table, key: name.slice(table.length + 1) })
+const page = {
+  isObserved: false,
+  isFrozen: false,
+  /** The user has gone to another page. This one may return from the back/forward cache. */
+  isLeft: false,
+  /** @type {Map<string, 1 | 2>} by origin; 2 also stands for HTTP/3 */
+  httpVersions: new Map(),
+}
+
+// Node.js and workers have no document, so they are neither hidden nor visible.
+const isHidden = () => globalThis.document?.hidden === true
+const isVisible = () => globalThis.document?.hidden === false
+
+/** Returns undefined while the version is unknown. Browsers speak HTTP/2 only over TLS. */
+function httpVersion(origin) {
+  return origin.startsWith('http:') ? 1 : page.httpVersions.get(origin)
+}
+
+function setHTTPVersion(origin, version) {
+  if (version === httpVersion(origin)) return
+  page.httpVersions.set(origin, version)
+  pauseOrResumeFeeds()
+}
+
+/** @param {PerformanceObserverEntryList} requests */
+function noteHTTPVersions(requests) {
+  for (const { name, nextHopProtocol } of requests.getEntries()) {
+    // It is empty for a response from another origin that lacks Timing-Allow-Origin.
+    if (!nextHopProtocol) continue
+    setHTTPVersion(new URL(name).origin, nextHopProtocol.startsWith('http/1') ? 1 : 2)
+  }
+}
+
+function pauseOrResumeFeeds() {
+  for (const feed of feeds) feed.pauseOrResume()
+}
+
+function wakeFeeds() {
+  for (const feed of feeds) feed.wake()
+}
+
+/** Begins with the first subscriber, so that importing this file has no side effects. */
+function observePage() {
+  if (page.isObserved) return
+  page.isObserved = true
+  observeNetwork()
+  if (!globalThis.document) return
+
+  document.addEventListener('visibilitychange', () => {
+    for (const feed of feeds) {
+      if (isHidden()) feed.hide()
+      else feed.wake()
     }
-    watcher.doubted = null
-    watcher.isCurrent = true
-  },
+  })
+  document.addEventListener('freeze', () => {
+    page.isFrozen = true
+    pauseOrResumeFeeds()
+  })
+  document.addEventListener('resume', () => {
+    page.isFrozen = false
+    wakeFeeds()
+  })
+  globalThis.addEventListener?.('pagehide', () => {
+    page.isLeft = true
+    pauseOrResumeFeeds()
+  })
+  globalThis.addEventListener?.('pageshow', ({ persisted }) => {
+    page.isLeft = false
+    if (persisted) wakeFeeds()
+  })
+  if (globalThis.PerformanceObserver) {
+    new PerformanceObserver(noteHTTPVersions).observe({ type: 'resource', buffered: true })
+  }
+}
+
+function observeNetwork() {
+  globalThis.addEventListener?.('online', wakeFeeds)
+  // A node on the same machine can still be reached, so an offline page keeps trying.
+  globalThis.addEventListener?.('offline', wakeFeeds)
+
+  const network = globalThis.navigator?.connection
+  if (!network) return
+  const describe = () => ({
+    type: network.type,
+    speed: `${network.effectiveType} ${network.downlink} ${network.rtt}`,
+  })
+  let before = describe()
+  network.addEventListener('change', () => {
+    // The event also comes with each new estimate of the speed, which breaks no socket.
+    const now = describe()
+    const isNewEstimate = now.type === before.type && now.speed !== before.speed
+    before = now
+    if (!isNewEstimate) wakeFeeds()
+  })
 }

@@ -59,7 +59,7 @@ function update({ event, key, value, initial, changes, version }) {
 
 const states = {
   live: 'Listening.',
-  away: 'The node does not answer. This is the last known state; the page reconnects automatically.',
+  away: 'Not connected. This is the last known state; the page reconnects automatically.',
 }
 
 function begin(token) {

@@ -103,9 +103,9 @@ class Browser:
 
 
 @contextlib.contextmanager
-def chromium(_):
+def chromium(_, *flags):
     """A browser for the cases of a program."""
-    browser = complete(Browser().start())
+    browser = complete(Browser().start(*flags))
     try:
         yield browser
     finally:
@@ -119,6 +119,10 @@ class Page:
 
     async def close(self):
         await self.browser.call("Target.closeTarget", targetId=self.target)
+
+    async def show(self):
+        """Makes it the visible tab of its window."""
+        await self.browser.call("Page.bringToFront", self.session)
 
     async def run(self, script):
         result = await self.browser.call(

@@ -234,7 +234,7 @@ async def the_example_pushes_only_what_no_tab_has_shown(browser):
 
 
 @case
-async def ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_event(browser):
+async def ten_tabs_need_one_connection_and_a_switch_or_a_reload_makes_no_presence_event(browser):
     async with example(browser) as (node, tab, _):
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
         bob, tabs = await tab("bob", "desk"), [await tab()]
@@ -244,18 +244,20 @@ async def ten_tabs_are_live_on_one_connection_and_a_reload_makes_no_presence_eve
             tabs.append(await tab())
         await say(bob, "one")
         for page in tabs:
+            await page.show()
             await page.until("inbox.children.length === 1")
         # Alice's, Bob's and this test's.
         await asyncio.to_thread(eventually, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == 3,
-                                "the tabs do not share a connection")
+                                "hidden tabs keep their connections")
         await reload(tabs[-1])
-        # The first tab has the connection. Another takes it over.
         await tabs.pop(0).close()
         await say(bob, "two")
         for page in tabs:
+            await page.show()
             await page.until("inbox.innerText.match(/one|two/g)?.join() === 'two,one'")
         await tabs[3].run("read.click()")
         for page in tabs:
+            await page.show()
             await page.until("document.title === 'Inbox'")
         # Longer than a held key lingers.
         await asyncio.sleep(12)
@@ -294,6 +296,13 @@ def three_nodes():
                 member.kill()
 
 
+#: A script after which the page no longer reports entries as seen.
+REPORT_NOTHING = """{
+    const realFetch = fetch
+    window.fetch = async (url, init) => String(init?.body).includes('"seen"') ? new Response() : realFetch(url, init)
+}"""
+
+
 def time_of_end(member, token):
     """Opens a stream. The future has the time at which the node ends it."""
     link = Connection(member, 120)
@@ -321,13 +330,12 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             bob, phone = await tab("bob", "desk"), await tab("alice", "phone")
             await phone.run("push.click()")
             await phone.until("push.hidden")
-            await phone.run("Object.defineProperty(document, 'hidden', { value: true }) && 0")
-            # The first tab has the connection, and the second signs out.
+            await phone.run(REPORT_NOTHING)
             other_tab, shared = await tab(), await tab()
             await shared.until("push.hidden")
             # No page reports an entry as seen, so each is pushed.
             for page in other_tab, shared:
-                await page.run("Object.defineProperty(document, 'hidden', { value: true }) && 0")
+                await page.run(REPORT_NOTHING)
             await say(bob, "before")
             for device in "/shared", "/phone":
                 await asyncio.to_thread(pushes.wait, device, 1)
@@ -335,6 +343,9 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             eventually(lambda: statuses(old) == [200] * 3, "her token does not work")
 
             ends = [time_of_end(member, old) for member in members]
+            # The visible tab has a stream, and the hidden one signs out.
+            await other_tab.show()
+            await other_tab.until("inbox.children.length === 1")
             await other_tab.run("""new PerformanceObserver((list) => list.getEntries().forEach(({ name }) => {
                 if (name.includes('/subscribe')) sessionStorage.ended ??= Date.now() / 1000 })).observe({ type: 'resource' })""")
             began = time.time()
@@ -344,6 +355,7 @@ async def alice_signs_out_and_bob_signs_in_on_three_nodes(browser):
             ends = [float(await other_tab.run("sessionStorage.ended")), *await asyncio.gather(*ends)]
             print("  the browser's stream, and one on each node, ended after", *(f"{end - began:.2f} s" for end in ends))
             same(statuses(old), [401] * 3)
+            await shared.show()
 
             # Her other device goes on. Nothing goes to the shared browser, with or without Bob's hook there.
             await say(bob, "after")
