@@ -62,7 +62,7 @@ def play(*words, **more):
 
 
 def in_python(program, python):
-    if program in IN_CHROMIUM:
+    if program not in PROGRAMS:
         need(shutil.which("chromium"), "chromium")
     modules = PROGRAMS.get(program, "websockets, httpx")
     need(succeeds(python, "-c", "import " + modules), f"{modules} for Python, and pip finds none")
@@ -71,6 +71,8 @@ def in_python(program, python):
 
 for program in [*PROGRAMS, *IN_CHROMIUM]:
     case(partial(in_python, program), name=program)
+# It asserts times, so it runs alone, with --recovery.
+case(partial(in_python, "recovery"), name="recovery", mode="recovery")
 
 
 @case

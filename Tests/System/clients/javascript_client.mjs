@@ -1,0 +1,376 @@
+// needletail.js with a fake page, network and clock. Arguments choose cases by name.
+import { deepStrictEqual as same, match, ok } from 'node:assert'
+
+const HTTP = 'http://node.test'
+const HTTPS = 'https://node.test'
+
+/** A request of the client. The test plays the node. */
+class Request {
+  constructor(url, { method = 'GET', headers, signal }, resolve, reject) {
+    Object.assign(this, { method, headers, signal, resolve, reject })
+    this.url = decodeURIComponent(url)
+    this.at = Date.now()
+    signal?.addEventListener('abort', () => this.fail(signal.reason))
+  }
+
+  accept() {
+    const body = new ReadableStream({ start: (stream) => { this.stream = stream } })
+    this.resolve({ ok: true, body, headers: new Map([['Content-Type', 'text/event-stream']]) })
+    this.write('retry: 2000\n')
+  }
+
+  refuse(status, error, headers = {}) {
+    this.resolve({ status, headers: new Map(Object.entries(headers)), json: async () => ({ error }) })
+  }
+
+  fail(error = new TypeError('Failed to fetch')) {
+    this.reject(error)
+    this.stream?.error(error)
+  }
+
+  /** One byte at a time, so that every line and character is split. */
+  write(text) {
+    for (const byte of Buffer.from(text)) this.stream.enqueue(Uint8Array.of(byte))
+  }
+
+  send(change, field = 'id: 1') {
+    this.write(`${field}\ndata: ${JSON.stringify({ table: 't', ...change })}\n\n`)
+  }
+}
+
+/** Replaces the globals that the client uses. */
+class World {
+  now = 0
+  timers = new Set()
+  requests = []
+  warnings = []
+  window = new EventTarget()
+  answer = (request) => request.accept()
+
+  constructor(client) {
+    this.client = client
+    const world = this
+    const globals = {
+      document: Object.assign(new EventTarget(), { hidden: false }),
+      navigator: { connection: Object.assign(new EventTarget(), { type: 'wifi', rtt: 50 }) },
+      addEventListener: (name, listener) => this.window.addEventListener(name, listener),
+      setTimeout: (action, delayMs = 0) => {
+        const timer = { action, at: this.now + delayMs }
+        this.timers.add(timer)
+        return timer
+      },
+      clearTimeout: (timer) => this.timers.delete(timer),
+      fetch: (url, init) => new Promise((resolve, reject) => {
+        init.signal?.throwIfAborted()
+        this.requests.push(new Request(url, init, resolve, reject))
+        this.answer(this.last)
+      }),
+      PerformanceObserver: class {
+        constructor(listener) {
+          world.reveal = (nextHopProtocol) => listener({ getEntries: () => [{ name: HTTPS, nextHopProtocol }] })
+        }
+        observe() {}
+      },
+    }
+    for (const [name, value] of Object.entries(globals)) {
+      Object.defineProperty(globalThis, name, { value, configurable: true })
+    }
+    Date.now = () => this.now
+    // Each backoff is as long as it can be.
+    Math.random = () => 1
+    console.warn = (text) => this.warnings.push(text)
+  }
+
+  get last() {
+    return this.requests.at(-1)
+  }
+
+  get open() {
+    return this.requests.filter(({ signal }) => signal && !signal.aborted)
+  }
+
+  get pauses() {
+    return this.requests.slice(1).map(({ at }, index) => at - this.requests[index].at)
+  }
+
+  async pass(ms = 100) {
+    const end = this.now + ms
+    while (true) {
+      await new Promise(setImmediate)
+      const [timer] = [...this.timers].sort((a, b) => a.at - b.at)
+      if (!timer || timer.at > end) break
+      this.timers.delete(timer)
+      this.now = Math.max(this.now, timer.at)
+      timer.action()
+    }
+    this.now = end
+  }
+
+  fire(target, name) {
+    target.dispatchEvent(Object.assign(new Event(name), { persisted: true }))
+    return this.pass()
+  }
+
+  setHidden(isHidden) {
+    document.hidden = isHidden
+    return this.fire(document, 'visibilitychange')
+  }
+
+  async listen(options, path = '/t/subscribe', verb = 'watch') {
+    const events = []
+    const states = []
+    const onState = (state) => states.push(state)
+    const stop = this.client[verb](path, (event) => events.push(event), { base: HTTP, onState, ...options })
+    await this.pass()
+    return { events, states, stop }
+  }
+}
+
+const updated = (key, version) => ({ event: 'Updated', key, value: { version, timestamp: 1 } })
+const hang = () => new Promise(() => {})
+
+const tests = {
+  async 'resumes at once after each event of the browser, and tells of the gap'(world) {
+    const { states } = await world.listen()
+    world.last.send(updated('a', 1), 'id: 7')
+    await world.pass()
+    const events = [
+      [world.window, 'online'], [world.window, 'pageshow'], [navigator.connection, 'change'],
+      [document, 'resume'], [document, 'visibilitychange'],
+    ]
+    for (const [target, name] of events) {
+      states.length = 0
+      await world.fire(target, name)
+      same([name, ...states], [name, 'away', 'live'])
+      same(world.open.map(({ headers }) => headers['Last-Event-ID']), ['7'])
+    }
+  },
+
+  async 'keeps its stream when only the estimate of the speed changes'(world) {
+    const { states } = await world.listen()
+    navigator.connection.rtt = 100
+    await world.fire(navigator.connection, 'change')
+    same(states, ['live'])
+  },
+
+  async 'is away while offline'(world) {
+    const { states } = await world.listen()
+    world.answer = hang
+    await world.fire(world.window, 'offline')
+    same(states, ['live', 'away'])
+  },
+
+  async 'has no stream while the page is frozen or in the back/forward cache'(world) {
+    await world.listen({ base: HTTPS })
+    for (const [target, leave, back] of [[document, 'freeze', 'resume'], [world.window, 'pagehide', 'pageshow']]) {
+      await world.fire(target, leave)
+      same(world.open.length, 0)
+      await world.fire(target, back)
+      same(world.open.length, 1)
+    }
+  },
+
+  async 'retries every 5 s while visible and every 30 s while hidden, and warns once'(world) {
+    world.answer = (request) => request.fail()
+    await world.listen({ base: HTTPS })
+    await world.pass(20_000)
+    same(world.pauses, [1000, 2000, 4000, 5000, 5000])
+    await world.setHidden(true)
+    await world.pass(70_000)
+    same(world.pauses.at(-1), 30_000)
+    same(world.warnings.length, 1)
+  },
+
+  async 'obeys Retry-After, but for at most 5 s while visible'(world) {
+    const seconds = ['3', '60', '60']
+    world.answer = (request) => request.refuse(429, 'Slow down', { 'Retry-After': seconds.shift() })
+    await world.listen({ base: HTTPS })
+    await world.pass(5000)
+    await world.setHidden(true)
+    await world.pass(70_000)
+    same(world.pauses, [4000, 5000, 64_000])
+  },
+
+  async 'retries beside a request that hangs, and still gets through a slow link'(world) {
+    world.answer = (request) => setTimeout(() => request.accept(), 18_000)
+    const { states } = await world.listen()
+    await world.pass(17_000)
+    same(world.pauses, [5000, 5000, 5000])
+    same([world.open.length, states.at(-1)], [2, 'away'])
+    await world.pass(1000)
+    same([world.open.length, states.at(-1)], [1, 'live'])
+  },
+
+  async 'gets past five dead sockets and a hanging token function within 2 s'(world) {
+    const tokens = ['first']
+    const { states } = await world.listen({ token: () => tokens.shift() ?? hang() })
+    world.answer = (request) => {
+      if (world.requests.length > 6) request.accept()
+    }
+    await world.fire(world.window, 'online')
+    await world.pass(1500)
+    same(states, ['live', 'away', 'live'])
+    same(world.open.length, 1)
+  },
+
+  async 'is not refused for its old token while the new one is on its way'(world) {
+    let valid = 'old'
+    world.answer = (request) => {
+      if (request.headers.Authorization === `Bearer ${valid}`) request.accept()
+      else request.refuse(401, 'Expired')
+    }
+    const token = () => new Promise((resolve) => setTimeout(() => resolve(valid), 2000))
+    const { states } = await world.listen({ token })
+    await world.pass(2000)
+    valid = 'new'
+    await world.fire(world.window, 'online')
+    await world.pass(2000)
+    same(states, ['live', 'away', 'live'])
+  },
+
+  async 'calls a token function again that has thrown or hangs'(world) {
+    const calls = [() => { throw new Error('No backend') }, hang, () => 'good']
+    const { states } = await world.listen({ token: () => calls.shift()() })
+    await world.pass(6000)
+    same(states, ['away', 'away', 'live'])
+    match(world.warnings[0], /No backend/)
+  },
+
+  async 'renews a token that is about to expire'(world) {
+    const tokens = ['first', 'second']
+    await world.listen({ token: () => tokens.shift() })
+    await world.pass(6000)
+    world.last.write('event: expiring\ndata: {}\n\n')
+    await world.pass()
+    same(world.open.map(({ headers }) => headers.Authorization), ['Bearer second'])
+  },
+
+  async 'goes on after one 401, and is refused when a fresh token gets it too'(world) {
+    world.answer = (request) => {
+      if (world.requests.length === 1) request.refuse(401, 'Expired')
+      else request.accept()
+    }
+    const { states } = await world.listen({ token: () => 'token' })
+    await world.pass(1000)
+    same(states, ['away', 'live'])
+    world.answer = (request) => request.refuse(401, 'Wrong signature')
+    await world.fire(world.window, 'online')
+    same([states.at(-1), world.timers.size], ['refused', 0])
+  },
+
+  async 'warns of a forbidden topic without onState, and goes on with the others'(world) {
+    world.answer = (request) => {
+      if (request.url.includes('secret')) request.refuse(403, 'Not yours')
+      else request.accept()
+    }
+    const { states } = await world.listen()
+    await world.listen({ onState: undefined }, '/secret/subscribe')
+    same(world.warnings, [`Needletail: ${HTTP}/secret/subscribe was refused with 403. Not yours`])
+    same(states.at(-1), 'live')
+  },
+
+  async 'is not live when a full node answers 200 and closes'(world) {
+    world.answer = (request) => {
+      request.accept()
+      request.stream.close()
+    }
+    const { states } = await world.listen()
+    await world.pass(2000)
+    same([states, world.pauses], [['away', 'away'], [2000]])
+  },
+
+  async 'notices within a second that the machine has slept'(world) {
+    const { states } = await world.listen()
+    Date.now = () => world.now + 60_000
+    await world.pass(1000)
+    same(states, ['live', 'away'])
+  },
+
+  async 'pauses while hidden over HTTP/1.1, and then delivers only what has changed'(world) {
+    const { events, states } = await world.listen()
+    for (const key of ['same', 'é', 'gone']) world.last.send(updated(key, 1))
+    await world.pass()
+    await world.setHidden(true)
+    same([states, world.open.length, world.timers.size], [['live', 'away'], 0, 0])
+    await world.setHidden(false)
+    world.last.write('event: reset\ndata: {}\n\n')
+    world.last.send(updated('same', 1), 'retry: 2000')
+    world.last.send(updated('é', 2))
+    await world.pass()
+    same(events.slice(3).map(({ event, key }) => `${event} ${key}`), ['Updated é', 'Deleted gone'])
+  },
+
+  async 'keeps its stream while hidden over HTTP/2'(world) {
+    const { states } = await world.listen({ base: HTTPS })
+    await world.setHidden(true)
+    same(world.last.method, 'HEAD')
+    world.reveal('h2')
+    await world.pass(5000)
+    same(states, ['live'])
+  },
+
+  async 'pauses a background tab until it knows that the node speaks HTTP/2'(world) {
+    document.hidden = true
+    const { states } = await world.listen({ base: HTTPS })
+    world.reveal('')
+    await world.pass(1000)
+    same(states, ['live', 'away'])
+    for (const [protocol, streams] of [['h2', 1], ['http/1.1', 0]]) {
+      world.reveal(protocol)
+      await world.pass()
+      same(world.open.length, streams)
+    }
+  },
+
+  async 'finds the end of a log before a background tab pauses'(world) {
+    document.hidden = true
+    await world.listen({}, '/t/subscribe/log', 'follow')
+    world.last.send({ key: 'log', offset: '05' }, 'event: following')
+    await world.pass()
+    same(world.open.length, 0)
+    await world.setHidden(false)
+    match(world.last.url, /from=t\/log:05$/)
+  },
+
+  async 'holds a key only while visible'(world) {
+    world.client.hold('/t/key/me', { base: HTTPS })
+    await world.listen({ base: HTTPS })
+    world.reveal('h2')
+    for (const isHidden of [true, false]) {
+      await world.setHidden(isHidden)
+      same(world.open.map(({ url }) => url.includes('hold=t/me')), [!isHidden])
+    }
+  },
+
+  async 'keeps the same stream for a key that is held whileHidden'(world) {
+    world.client.hold('/t/key/me', { base: HTTP, whileHidden: true })
+    await world.listen()
+    await world.setHidden(true)
+    await world.fire(document, 'freeze')
+    same([world.requests.length, world.open.length], [1, 1])
+  },
+
+  async 'leaves no request and no timer when it is stopped'(world) {
+    world.answer = hang
+    const { stop } = await world.listen()
+    await world.pass(6000)
+    ok(world.open.length > 0)
+    stop()
+    await world.fire(world.window, 'online')
+    same([world.open.length, world.timers.size], [0, 0])
+  },
+}
+
+const words = process.argv.slice(2)
+for (const [name, test] of Object.entries(tests)) {
+  if (words.length > 0 && !words.some((word) => name.includes(word))) continue
+  // The query gives each case its own copy of the module.
+  const client = await import(`../../../clients/javascript/needletail.js?${encodeURIComponent(name)}`)
+  try {
+    await test(new World(client))
+    console.log(`ok needletail.js ${name}`)
+  } catch (error) {
+    console.log(`FAILED needletail.js ${name}\n${error.stack}`)
+    process.exitCode = 1
+  }
+}

@@ -1,0 +1,212 @@
+#!/usr/bin/env python3
+"""The orders page in Chromium is never stale: it prints how soon the visible tab shows a change after each trouble.
+
+It asserts the promised times, so `./dev check all` runs it alone.
+"""
+import asyncio
+import contextlib
+import subprocess
+import time
+
+from browser import chromium
+from node import ADMIN
+from shop import STATE, Shop, shows
+
+from harness import until
+from harness.run import binary, case, complete, main, same
+
+AFTER_EVENT_S = 2
+AFTER_READY_S = 6
+
+
+class Window:
+    """Alice's browser, with the orders page in `first`."""
+
+    def __init__(self, shop, browser):
+        self.shop, self.browser = shop, browser
+        self.changes = 0
+        self.first = complete(shop.sign_in(browser, is_private=False))
+
+    async def open_tab(self):
+        tab = await self.browser.open(self.shop.url, is_private=False)
+        await tab.until(f"{STATE} === 'live'")
+        return tab
+
+    async def call(self, tab, method, **parameters):
+        await self.browser.call(method, tab.session, **parameters)
+
+    async def set_offline(self, is_offline):
+        await self.call(self.first, "Network.enable")
+        await self.call(self.first, "Network.emulateNetworkConditions",
+                        offline=is_offline, latency=0, downloadThroughput=-1, uploadThroughput=-1)
+
+    def change(self):
+        self.changes += 1
+        self.shop.change(f"step {self.changes}")
+
+    @contextlib.asynccontextmanager
+    async def catches_up(self, tab, what, seconds=AFTER_EVENT_S):
+        """The time runs from the start of the block until the tab shows the latest change."""
+        began = time.monotonic()
+        yield
+        await tab.until(f"!document.hidden && {STATE} === 'live' && {shows(f'step {self.changes}')}")
+        took = time.monotonic() - began
+        print(f"  {what}: {took:.2f} s", flush=True)
+        assert took < seconds, f"{what} took {took:.2f} s, and the limit is {seconds} s"
+
+    async def has_streams(self, count):
+        node = self.shop.node
+        admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
+        await asyncio.to_thread(until, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == count,
+                                f"the node does not have {count} streams", pause=0.05)
+
+
+def over_http1(_):
+    return Shop("--shards", "2")
+
+
+def over_http2(home):
+    subprocess.run([binary(), "cert", "--out", home], check=True, stdout=subprocess.DEVNULL)
+    return Shop("--shards", "2", "--tls-cert", home + "/cert.pem", "--tls-key", home + "/key.pem", scheme="https")
+
+
+@contextlib.contextmanager
+def new_window(shop):
+    shop.change("new")
+    with chromium(None, "--ignore-certificate-errors") as browser:
+        yield Window(shop, browser)
+        same([event for event in browser.events if event["method"] == "Runtime.exceptionThrown"], [])
+
+
+async def follow_link(tab):
+    await tab.run("document.querySelector('#help').click()")
+    await tab.until("location.pathname === '/help' && document.readyState === 'complete'")
+
+
+async def a_link_is_followed_in_another_tab(window):
+    second = await window.open_tab()
+    await window.first.show()
+    await follow_link(window.first)
+    window.change()
+    async with window.catches_up(second, "the other tab"):
+        await second.show()
+
+
+async def back_and_forward(window):
+    tab = window.first
+    await tab.run("window.isCached = true")
+    await follow_link(tab)
+    for _ in range(2):
+        window.change()
+        async with window.catches_up(tab, "back"):
+            await tab.run("history.back()")
+        assert await tab.run("window.isCached"), "the page did not come from the back/forward cache"
+        await tab.run("history.forward()")
+        await tab.until("location.pathname === '/help'")
+        await window.has_streams(0)
+
+
+async def a_frozen_tab_resumes(window):
+    tab = window.first
+    await tab.run("document.addEventListener('resume', () => window.hasResumed = true)")
+    second = await window.open_tab()
+    await window.call(tab, "Page.setWebLifecycleState", state="frozen")
+    async with window.catches_up(second, "the tab beside it"):
+        window.change()
+    async with window.catches_up(tab, "resumed"):
+        await window.call(tab, "Page.setWebLifecycleState", state="active")
+        await tab.show()
+    assert await tab.run("window.hasResumed")
+
+
+async def count_attempts(tab):
+    """The page asks its backend for a token at each attempt."""
+    await tab.run("""{
+        const realFetch = fetch
+        window.attempts = 0
+        window.fetch = (url, init) => {
+            if (url === '/me') attempts += 1
+            return realFetch(url, init)
+        }
+        // Each backoff is as long as it can be.
+        Math.random = () => 0.999
+    }""")
+
+
+async def offline_and_online(window):
+    tab = window.first
+    await count_attempts(tab)
+    await window.set_offline(True)
+    window.shop.relay.cut()
+    await tab.until(f"attempts >= 3 && {STATE} === 'away'")
+    window.change()
+    async with window.catches_up(tab, "online"):
+        await window.set_offline(False)
+
+
+async def the_network_changes_and_the_browser_closes_its_sockets(window):
+    """Chromium does this when the machine's address changes, and may fire no event."""
+    async with window.catches_up(window.first, "no event"):
+        window.shop.relay.cut()
+        window.change()
+
+
+async def the_network_changes_and_six_sockets_die_silently(window):
+    tab, relay = window.first, window.shop.relay
+    for target, event in ("window", "online"), ("navigator.connection", "change"):
+        await tab.run(f"""Promise.all(Array.from({{ length: 30 }}, () =>
+            fetch('http://127.0.0.1:{relay.port}/health', {{ cache: 'no-store' }}).then((reply) => reply.text())))""")
+        relay.silence()
+        dead = [link for link in list(relay.links) if link.silent]
+        window.change()
+        async with window.catches_up(tab, f"{event}, with {len(dead)} dead sockets"):
+            await tab.run(f"{target}.dispatchEvent(new Event('{event}'))")
+        # One that the client has not used up would stall this test's own requests.
+        for link in dead:
+            link.end()
+
+
+async def the_node_restarts(window):
+    tab, node = window.first, window.shop.node
+    await asyncio.to_thread(node.restart)
+    async with window.catches_up(tab, "a quick restart", AFTER_READY_S):
+        window.change()
+    await count_attempts(tab)
+    node.kill()
+    window.change()
+    await tab.until(f"attempts >= 3 && {STATE} === 'away'")
+    node.start()
+    await asyncio.to_thread(node.wait_ready)
+    async with window.catches_up(tab, "in the longest backoff", AFTER_READY_S):
+        pass
+
+
+async def eight_tabs(window):
+    tabs = [window.first] + [await window.open_tab() for _ in range(7)]
+    await window.has_streams(1)
+    for number, tab in enumerate(tabs, 1):
+        same(await tab.run(STATE), "away")
+        window.change()
+        async with window.catches_up(tab, f"tab {number}"):
+            await tab.show()
+
+
+async def a_hidden_tab_keeps_its_stream(window):
+    tab = window.first
+    await window.open_tab()
+    await tab.until("document.hidden && performance.getEntriesByType('resource').some((one) => one.nextHopProtocol === 'h2')")
+    # The client's timer for an unknown HTTP version fires before this one.
+    await tab.run("new Promise((resolve) => setTimeout(resolve, 1500))")
+    window.change()
+    await tab.until(f"{STATE} === 'live' && {shows('step 1')}")
+    await window.has_streams(2)
+
+
+OVER_BOTH = [a_link_is_followed_in_another_tab, back_and_forward, a_frozen_tab_resumes, offline_and_online,
+             the_network_changes_and_the_browser_closes_its_sockets, the_node_restarts]
+for test in *OVER_BOTH, the_network_changes_and_six_sockets_die_silently, eight_tabs:
+    case(test, name=test.__name__.replace("_", " ") + " over HTTP/1.1", shared=over_http1)
+for test in *OVER_BOTH, a_hidden_tab_keeps_its_stream:
+    case(test, name=test.__name__.replace("_", " ") + " over HTTP/2", shared=over_http2)
+
+main(new_window)
