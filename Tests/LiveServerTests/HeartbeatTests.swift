@@ -2,6 +2,17 @@ import TestClient
 import Testing
 
 @Suite struct Heartbeats {
+    @Test(arguments: ["/default/subscribe", "/default/subscribe/absent"])
+    func `a comment says at once that there is no record`(_ path: String) throws {
+        let server = try NodeShape(io: .epoll, shards: 2).start(["--heartbeat", "1h"])
+        let client = try server.connect()
+        try client.send(Client.request("GET", path))
+        let feed = try Feed(hearing: client)
+        let deadline = Deadline.after(ms: patienceMs)
+        while feed.comments == 0, !deadline.isOver { #expect(try feed.next(withinMs: 5) == nil) }
+        #expect(feed.comments > 0)
+    }
+
     @Test func `no comment comes before the present state is complete`() throws {
         let server = try NodeShape(io: .epoll, shards: 2).start(["--heartbeat", "100ms"])
         let pairs = (0..<200).flatMap { ["k\($0)", "v"] }

@@ -235,7 +235,12 @@ extension Shard {
             let isAwaited = unsafe !stream.pointee.flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])
-            if isAwaited, !isOfLog, head.entryCount == 0 || single { sendID(number) }
+            if isAwaited, !isOfLog, head.entryCount == 0 || single {
+                sendID(number)
+            } else if !isOfLog, head.entryCount == 0 {
+                // Until it learns that nothing more comes, a client shows records that are gone.
+                sendHeartbeat(number)
+            }
         }
         askNext(number)
     }
