@@ -17,7 +17,7 @@ extension Shard {
             if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
                 return unsafe commandWithoutReply(line, session, words)
             }
-            if logsRefusals, !metrics.notes.isOpen {
+            if unsafe session.pointee.logsRefusals, !metrics.notes.isOpen {
                 return unsafe notedCommand(line, session, words)
             }
         }
