@@ -66,6 +66,8 @@ def stall(node, user):
 def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
     with start(home) as node:
         token = customer("51")
+        # This is how the console asks for local mode.
+        same(node.ask("POST", "/auth/admin", {}).status, 400)
         for _ in range(3):
             answer = node.ask("GET", f"/subscribe?topic=orders/51/*&topic=orders/52/*&access_token={token}")
             same(answer.json["error"], NOT_IN_READ_LIST + " (topic orders/52/*)")

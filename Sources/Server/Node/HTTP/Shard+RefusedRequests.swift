@@ -20,8 +20,11 @@ extension Shard {
     @inline(never)
     private mutating func recordPendingRefusal(_ line: Line, _ request: borrowing Request) {
         guard request.fitsHead else { return recordPendingRefusal(of: describe(line)) }
-        // A load balancer asks this all the time, and 503 is one of its two answers.
-        recordPendingRefusal(of: request.path.equals("/ready") ? nil : describe(line, request))
+        // A load balancer asks whether the node is ready, and the console whether it is in local mode.
+        let isProbe =
+            unsafe request.path.equals("/ready")
+            || request.path.equals("/auth/admin") && request.body.elementsEqual("{}".utf8)
+        recordPendingRefusal(of: isProbe ? nil : describe(line, request))
     }
 
     mutating func describe(_ line: Line, _ request: borrowing Request) -> ActivityEvent {
