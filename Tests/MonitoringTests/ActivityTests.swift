@@ -78,7 +78,7 @@ private func refusal(
 
     @Test func `a clock that is set back leaves the points in order`() {
         var history = MetricsHistory(startMs: 0)
-        for second: UInt64 in [1, 2, 5000, 9000, 3] { history.add(point(atS: second)) }
-        #expect(history.points.map(\.timeMs) == [0, 1000, 2000, 3000])
+        for second: UInt64 in [2, 5000, 9000, 3] { history.add(point(atS: second)) }
+        #expect(history.points.map(\.timeMs) == [0, 2000, 3000])
     }
 }

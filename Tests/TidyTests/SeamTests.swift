@@ -43,7 +43,7 @@ private let allowedFolders: [String: [String]] = [
     "mail.revealingAnswers": ["Commit", "RESP"], "mail.postponed": ["HTTP"],
     "mail.prefixRequests": ["HTTP"], "mail.gatherings": ["Spread"],
     "mail.deferringPlace": ["Operations"], "mail.askedReads": ["HTTP"],
-    "mail.deferBuffer": ["HTTP", "Transport"],
+    "mail.deferBuffer": ["HTTP", "Transport"], "mail.sentence": ["Work"],
 
     // A WebSocket is a subscriber in another format.
     "live.subscribers": ["HTTP", "Mail", "Operations", "Transport", "WebSocket"],

@@ -1,4 +1,3 @@
-import Buffers
 import HTTPAPI
 import Pusher
 import Wire
@@ -19,8 +18,6 @@ import Wire
     let aheadReads: UnsafeMutablePointer<PlainRead>
     let aheadHashes: UnsafeMutablePointer<UInt64>
     let healthBody: UnsafeRawBufferPointer
-    /// The text of the last `Outcome` that names a refused key.
-    var sentence = ScratchBuffer()
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
     var okHead: ReplyTemplate

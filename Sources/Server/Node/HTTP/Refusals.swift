@@ -4,6 +4,10 @@ import Machine
 import Wire
 
 extension ErrorText {
+    static var noRoomForStream: ErrorText {
+        "The node has no room for this stream: see --max-connections and --client-memory"
+    }
+
     /// For 401. The token itself is never repeated.
     init(_ fault: TokenFault) {
         switch fault {

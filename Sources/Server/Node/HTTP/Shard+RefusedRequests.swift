@@ -1,5 +1,4 @@
 import Accounts
-import Buffers
 import HTTPAPI
 import Identity
 import Keyspace
@@ -62,52 +61,6 @@ extension Shard {
         }
     }
 
-    // MARK: Topics in errors
-
-    /// Why a client that has signed in may not read a topic.
-    mutating func mayNotRead(_ table: TableNumber, key: [UInt8], isKey: Bool, _ asker: Asker)
-        -> ErrorText
-    {
-        let reason = ErrorText(Store.mayNotRead(store.rules(of: table), asker))
-        return reason.naming(store.text(in: table, key: key, isKey: isKey))
-    }
-
-    /// The error for a write whose table could not be created.
-    @inline(never)
-    mutating func tableRefusal(_ name: [UInt8], _ work: TableWork) -> Outcome {
-        let outcome = unsafe name.withUnsafeBytes { unsafe store.tableRefusal($0, work.asker) }
-        return naming(unsafe TopicText.of(table: name, key: Array(work.key), isKey: true), outcome)
-    }
-
-    /// Adds the key to a 403. The result is valid until the next one.
-    @inline(never)
-    mutating func namingKey(of work: TableWork, _ outcome: Outcome) -> Outcome {
-        naming(unsafe store.text(in: work.table, key: Array(work.key), isKey: true), outcome)
-    }
-
-    /// Call right before the refusal is sent to a shard that no longer knows the request.
-    @inline(never)
-    mutating func explain(_ refusal: Outcome, of work: TableWork, to shard: Int, ticket: UInt64)
-        -> Outcome
-    {
-        // The keys of the node's own tables are no topics, and some are secret.
-        guard work.table >= ReservedTable.count else { return refusal }
-        let topic = unsafe store.text(in: work.table, key: Array(work.key), isKey: true)
-        let asker = work.asker
-        run(on: shard) { $0.expectRefusal(of: asker, topic: topic, ticket: ticket) }
-        return naming(topic, refusal)
-    }
-
-    private mutating func naming(_ topic: String, _ outcome: Outcome) -> Outcome {
-        guard outcome.status == .forbidden, let sentence = outcome.error?.naming(topic).string
-        else { return outcome }
-        let memory = unsafe http.sentence.take(sentence.utf8.count)
-        unsafe memory.copyBytes(from: sentence.utf8)
-        var named = outcome
-        named.body = unsafe .sentence(.init(memory))
-        return named
-    }
-
     // MARK: Origins
 
     /// Whether a page has sent the request that is neither the node's own nor in `--cors-origin`.
@@ -143,11 +96,5 @@ extension Shard {
                 ("hint", "if this page is yours, add its origin to --cors-origin"))
         }
         return "A page of the origin \(origin) may not connect: add it to --cors-origin"
-    }
-}
-
-extension ErrorText {
-    func naming(_ topic: String) -> ErrorText {
-        ErrorText(TopicText.sentence(string, naming: topic))
     }
 }

@@ -45,7 +45,7 @@ extension Shard {
         guard openStream(line, format: format, wanted, listener) else {
             return postponeStream(
                 line, shape, .serviceUnavailable,
-                "The node has no room for this stream: see --max-connections and --client-memory")
+                .noRoomForStream)
         }
         if listener.mustAsk {
             if shape.contains(.crossOrigin),
@@ -243,12 +243,6 @@ extension Shard {
             replyError(line, shape, refusal.status, refusal.sentence)
         }
         settle(line)
-    }
-
-    mutating func refuseStream(_ number: UInt32, forOwnerOf subscription: UInt32) {
-        let topic = store.text(of: live.subscribers.topics.topic(of: subscription))
-        let reason: ErrorText = "Another user owns this record, and only owners may read this table"
-        refuseStream(number, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
     }
 
     // MARK: Counting

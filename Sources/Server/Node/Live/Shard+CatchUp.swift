@@ -1,4 +1,5 @@
 import Accounts
+import HTTPAPI
 import Storage
 import Buffers
 import Cluster
@@ -198,7 +199,9 @@ extension Shard {
         if head.isRefused, case .webSocket(let session) = line.session,
             unsafe session.pointee.purpose == .events
         {
-            return unsafe end(line, session, .policyViolation, "Only its owner may read this")
+            let reason: StaticString = "Only its owner may read this"
+            recordEnding(line, because: "\(reason)")
+            return unsafe end(line, session, .policyViolation, reason)
         }
         sendHeadIfChecked(number)
         if head.entryCount > 0 { unsafe stream.pointee.lastEventMs = turn.wallMs }
@@ -243,6 +246,12 @@ extension Shard {
             }
         }
         askNext(number)
+    }
+
+    private mutating func refuseStream(_ number: UInt32, forOwnerOf subscription: UInt32) {
+        let topic = store.text(of: live.subscribers.topics.topic(of: subscription))
+        let reason: ErrorText = "Another user owns this record, and only owners may read this table"
+        refuseStream(number, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
     }
 
     private mutating func endUnavailableStream(_ line: Line) {

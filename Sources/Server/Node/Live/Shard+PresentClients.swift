@@ -56,6 +56,7 @@ extension Shard {
         guard case .webSocket(let session) = line.session else {
             return refuseStream(stream, refusal)
         }
+        recordEnding(line, because: refusal.sentence.string)
         let isPassing = refusal.status == .serviceUnavailable
         unsafe end(
             line, session, isPassing ? .tryAgainLater : .policyViolation, "The key can't be held")

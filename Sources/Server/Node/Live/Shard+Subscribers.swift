@@ -429,7 +429,7 @@ extension Shard {
         if case .webSocket(let session) = line.session {
             return unsafe goesAway
                 ? sendGoodbye(to: line, session)
-                : beginClose(
+                : end(
                     line, session, .policyViolation, "A valid token is needed to continue reading")
         }
         let stream = unsafe live.subscribers.slots.place(number)

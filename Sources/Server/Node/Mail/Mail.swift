@@ -1,3 +1,4 @@
+import Buffers
 import Machine
 import Pools
 
@@ -12,6 +13,8 @@ import Pools
     /// slot.
     var deferringPlace = PendingReplies.none
     let askedReads: UnsafeMutablePointer<AskedRead>
+    /// The text of the last `Outcome` that names a refused key.
+    var sentence = ScratchBuffer()
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
     var revealingAnswers: [UnsafeMutableRawPointer] = unsafe []
     /// Work that goes on in the next turn: it found a mailbox full, or has had its share of this turn.

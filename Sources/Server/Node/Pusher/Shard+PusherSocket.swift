@@ -40,6 +40,7 @@ extension Shard {
         listener.credential = Credential(asker: .node(.pusher))
         listener.network = unsafe session.pointee.address.network
         guard !isLoading, openTranslatedStream(line, listener) else {
+            if !isLoading { recordRefusal(line, .serviceUnavailable, .noRoomForStream) }
             unsafe end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
             return true
         }
@@ -175,6 +176,7 @@ extension Shard {
     private mutating func close(
         _ connection: PusherConnection, _ why: PusherClose, _ stream: UInt32
     ) {
+        recordEnding(connection.line, because: "\(why.reason)")
         connection.isClosing = true
         if let frame = why.frame { _ = sendTranslated(frame, to: stream) }
         runLater(on: number) { shard in

@@ -25,6 +25,7 @@ extension Shard {
         var listener = listener
         listener.mustAsk = false
         guard let wanted, openStream(line, format: .webSocket, wanted, listener) else {
+            recordRefusal(line, .serviceUnavailable, .noRoomForStream)
             return unsafe end(line, session, .tryAgainLater, "There are too many streams")
         }
         startStream(line, listener)

@@ -321,17 +321,8 @@ extension Shard {
 
     // MARK: Ending
 
-    /// Ends a connection against its client's will.
-    mutating func end(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
-        _ code: WebSocketCode, _ reason: StaticString
-    ) {
-        recordEnding(line, because: "\(reason)")
-        unsafe beginClose(line, session, code, reason)
-    }
-
     /// Sends Close and waits for the client's.
-    mutating func beginClose(
+    mutating func end(
         _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
@@ -373,7 +364,7 @@ extension Shard {
         {
             sendControl(number, "bye")
         }
-        unsafe beginClose(line, session, .goingAway, "The node is draining")
+        unsafe end(line, session, .goingAway, "The node is draining")
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
