@@ -123,6 +123,24 @@ def refusals_from_any_shard_keep_their_user_and_key(home):
 
 
 @case
+def a_shared_connection_blames_no_earlier_user(home):
+    with start(home) as node:
+        http = Connection(node)
+        http.expect(404, "GET", "/orders/key/alice/1", token=customer("alice"))
+        for key in KEYS:
+            for method, path, body in [("POST", "/orders/store", {key: 1}), ("GET", f"/orders/log/{key}", None)]:
+                error = http.expect(403, method, path, body, customer(key)).json["error"]
+                same((error.endswith(f"(topic orders/{key})"), error.count("(topic")), (True, 1))
+            same(activity(node, f"user={key}", "topic"), [(f"orders/{key}",)] * 2)
+        http.expect(403, "PUT", "/file/x/y", b"text", customer("bob"))
+        same(activity(node, "user=bob", "request"), [("PUT /file/x/y",)])
+        http.expect(401, "POST", "/auth/admin", {"secret": "a wrong password"})
+        http.expect(403, "GET", "/ws", headers=["Origin: x (topic orders/alice/1)", *UPGRADE])
+        http.expect(413, "PUT", "/orders/key/long", headers=["Content-Length: 999999999"])
+        same((activity(node, "user=alice"), activity(node, "topic=orders/alice/*")), ([], []))
+
+
+@case
 def a_stream_shows_its_age_its_last_event_and_its_token(home):
     with start(home) as node:
         expiry = int(node.now()) + 3600

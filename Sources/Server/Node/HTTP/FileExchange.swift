@@ -1,6 +1,7 @@
 import Buffers
 import Files
 import HTTPAPI
+import Monitoring
 import Storage
 import Wire
 
@@ -14,6 +15,8 @@ final class FileExchange {
     /// The reply has been written, or the connection is closed.
     var isOver = false
     var tokenRefusal: ErrorText?
+    /// Who asks for which file, should it be refused.
+    var request: ActivityEvent?
     /// Fields that every reply gets, an error too.
     var fields: [(StaticString, String)] = []
     /// The next step that writes to the line. It runs after all earlier replies.
@@ -233,6 +236,7 @@ extension Shard {
         let writer = startHead(
             exchange, line, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [])
         let sentence = failure == .signedOut ? exchange.tokenRefusal : nil
+        if status.isTrouble, let request = exchange.request { expectRefusal(of: request, on: line) }
         finishError(line, exchange.shape, status, sentence ?? ErrorText(failure.sentence), writer)
         endExchange(exchange, line)
     }

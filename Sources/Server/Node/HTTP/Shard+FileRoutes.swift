@@ -30,6 +30,7 @@ extension Shard {
         let exchange = FileExchange(
             line, store.isInCluster && writes ? shape.union(.withToken) : shape)
         if !who.hasSignedIn { exchange.tokenRefusal = tokenRefusal(request, token) }
+        exchange.request = describe(line, request)
         begin(exchange, on: line)
         var address = IPAddress(high: 0, low: 0)
         if !who.hasSignedIn {

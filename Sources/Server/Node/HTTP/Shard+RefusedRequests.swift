@@ -86,7 +86,9 @@ extension Shard {
 
     /// Returns the reason. Browsers show it to no script, so the log gets it once a minute.
     mutating func refuseOrigin(of request: borrowing Request) -> String {
-        let origin = unsafe RequestNote.shown(request.field(.origin).map { unsafe Array($0) } ?? [])
+        let origin = unsafe RequestNote.shown(
+            request.field(.origin).map { unsafe Array($0.prefix { $0 != UInt8(ascii: " ") }) } ?? []
+        )
         let minute = turn.nowMs / 60_000 + 1
         if unsafe state.pointee.originWarningMinute.max(minute, ordering: .relaxed).oldValue
             < minute

@@ -59,6 +59,12 @@ extension Shard {
             line = unsafe transport.line(question.pointee.connection)
         }
         guard let line, line.state == .open else { return }
+        expectRefusal(of: asker, topic: topic, on: line)
+    }
+
+    mutating func expectRefusal(of asker: Asker, topic: String, on line: Line) {
+        // A request that is still being served tells more.
+        guard metrics.refusal.servedLine != line.number else { return }
         var event = describe(line)
         identify(asker, in: &event)
         event.topics = [topic]
@@ -136,23 +142,20 @@ extension Shard {
 
     // MARK: Describing
 
-    /// The client of a line, as far as it is known without a request.
+    /// The client of a line, as far as it is known without a request. The line's payer does not
+    /// count: a proxy or a backend sends the requests of many users on one connection.
     mutating func describe(_ line: Line) -> ActivityEvent {
         var event: ActivityEvent
         if let socket = unsafe line.webSocket {
             event = unsafe ActivityEvent(from: socket.pointee.address)
         } else if case .events(let number) = line.stream {
             event = ActivityEvent(network: live.subscribers[number].network)
-        } else if isProxied(line), payer(of: line).isAddress {
-            event = ActivityEvent(network: payer(of: line).number)
         } else {
             event = ActivityEvent(from: PeerAddress.of(transport.fd(of: line)))
         }
         if let credential = credential(of: line) {
             event.user = userName(of: line)
             event.lists = lists(of: credential.asker(atMs: turn.wallMs))
-        } else if let principal = payer(of: line).principal {
-            event.user = userName(RecordOwner(rawValue: principal))
         }
         return event
     }

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
+import Monitoring
 import Pools
 import Storage
 import Wire
@@ -156,7 +157,7 @@ extension Shard {
     mutating func record(for work: TableWork, _ key: Key) throws(DurableReply) -> Record? {
         let record = store.keyspace.get(key, at: turn.wallMs)
         let refusal = work.kind == .get ? readRefusal(work, record) : accessRefusal(work, record)
-        if let refusal { throw DurableReply(refusal) }
+        if let refusal { throw DurableReply(namingKey(of: work, refusal)) }
         if work.grows, !work.isDraft, store.isHeldBack(work.asker) {
             throw .later("Writes arrive faster than snapshots can compact the journal: try again")
         }
@@ -208,9 +209,12 @@ extension Shard {
 
     mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {
         resume(call) { shard, line in
-            shard.send(
-                reply, body, on: line, call.shape,
-                by: call.credential.asker(atMs: shard.turn.wallMs))
+            let asker = call.credential.asker(atMs: shard.turn.wallMs)
+            if reply.status.isTrouble {
+                let topic = TopicText.of(table: call.name.table, key: call.name.key, isKey: true)
+                shard.expectRefusal(of: asker, topic: topic, on: line)
+            }
+            shard.send(reply, body, on: line, call.shape, by: asker)
         }
     }
 

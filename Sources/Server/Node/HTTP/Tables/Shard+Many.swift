@@ -246,7 +246,8 @@ extension Shard {
                 waitForLock(work, ticket: unsafe awaitPart(slot, of: keysRequest))
                 return true
             }
-            let outcome = runWork(work)
+            var outcome = runWork(work)
+            if outcome.status == .forbidden { outcome = namingKey(of: work, outcome) }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
                 waitForRoom(work, ticket: unsafe awaitPart(slot, of: keysRequest))
@@ -394,6 +395,9 @@ extension Shard {
                 guard let (status, error) = refusal else {
                     return unsafe shard.replyText(line, shape, .ok, keysRequest.pointee.answer)
                 }
+                let work = unsafe keysRequest.pointee.work
+                let topic = shard.store.text(in: work.table, key: [], isKey: false)
+                shard.expectRefusal(of: work.asker, topic: topic, on: line)
                 shard.replyBody(line, shape, status, .none, .error(error))
             }
         }
