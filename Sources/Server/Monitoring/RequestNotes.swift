@@ -26,16 +26,29 @@ public struct RequestNote {
     }
 
     /// A client's bytes as printable ASCII: all others are percent-encoded.
-    public static func shown(_ bytes: [UInt8]) -> String {
+    public static func shown(_ sent: [UInt8]) -> String {
+        let bytes = sent.prefix(min(shownBytesMax, startOfToken(in: sent)))
         var text = ""
-        for byte in bytes.prefix(shownBytesMax) {
+        for byte in bytes {
             if (0x20..<0x7F).contains(byte) {
                 text.unicodeScalars.append(Unicode.Scalar(byte))
             } else {
                 text += (byte < 16 ? "%0" : "%") + String(byte, radix: 16, uppercase: true)
             }
         }
-        return text.isEmpty ? "-" : bytes.count > shownBytesMax ? text + "…" : text
+        return text.isEmpty ? "-" : bytes.count < sent.count ? text + "…" : text
+    }
+
+    /// Where a JWT or an API key seems to begin, or else the end. A typo in a URL makes one part of
+    /// a path or a topic.
+    static func startOfToken(in bytes: [UInt8]) -> Int {
+        let tokenBytesMin = 40
+        let places = bytes.indices.dropLast(tokenBytesMin).prefix(shownBytesMax)
+        let start = places.first { place in
+            bytes[place] == UInt8(ascii: "e") && bytes[place...].starts(with: "eyJ".utf8)
+                || bytes[place] == UInt8(ascii: "n") && bytes[place...].starts(with: "ntl_".utf8)
+        }
+        return start ?? bytes.count
     }
 
     /// An error's sentence without the words that it quotes from the client: those may

@@ -14,7 +14,7 @@ public enum TopicText {
 
     /// Control characters become `?`, so that the text is safe in any protocol's error.
     static func shown(_ name: [UInt8]) -> String {
-        var end = min(name.count, bytesMax)
+        var end = min(RequestNote.startOfToken(in: name), bytesMax)
         while end > 0, end < name.count, UTF8.isContinuation(name[end]) { end -= 1 }
         let bytes = name[..<end].map { $0 < 0x20 ? UInt8(ascii: "?") : $0 }
         return String(decoding: bytes, as: UTF8.self) + (end < name.count ? "*" : "")

@@ -76,7 +76,9 @@ def a_wrong_topic_is_named_beside_the_lists_of_the_token(home):
             same(activity(node, query, "kind user address topic status reason count read write request"), [row])
         for query in ["user=5", "topic=orders/51/7", "topic=order", "topic=orders&user=52"]:
             same(activity(node, query), [])
-        same(token in node.ask("GET", "/admin/activity", token=ADMIN).body.decode(), False)
+        for typo in ["/subscribe?topic=orders/51/*?access_token=", "/orders/subscribe/a&access_token="]:
+            same(node.ask("GET", typo + token).status, 401)
+        same(token[:20] in node.ask("GET", "/admin/activity", token=ADMIN).body.decode(), False)
         same([node.ask("GET", "/admin/activity", token=one).status for one in (None, token, BACKEND)], [401, 403, 403])
         same(node.ask("GET", "/admin/activity?limit=0", token=ADMIN).status, 400)
 

@@ -32,7 +32,9 @@ extension Shard {
         guard Self.refusals.contains(code), transport.flow(of: line) == nil else { return }
         var event = describe(line)
         event.request = command?.rawValue.uppercased()
-        record(.refused, event, because: "\(code) \(RequestNote.shown(reason))")
+        // A script may put a value into an error of its own.
+        let isScript = ["EVAL", "FCALL"].contains { event.request?.hasPrefix($0) == true }
+        record(.refused, event, because: isScript ? code : "\(code) \(RequestNote.shown(reason))")
     }
 
     /// Counts the error that the present command has written, if there is one.
