@@ -45,9 +45,10 @@ public struct ActivityEvent: Equatable, Sendable {
 
     /// About how much memory the event takes.
     var byteCount: Int {
-        var texts = [reason, user ?? "", address, request ?? ""] + topics
-        if let lists { texts += lists.read + lists.write }
-        return texts.reduce(MemoryLayout<Self>.stride) { $0 + 48 + $1.utf8.count }
+        func bytes(_ text: String?) -> Int { text.map { 48 + $0.utf8.count } ?? 0 }
+        let ofClient = bytes(user) + bytes(address) + bytes(lists?.jsonFields)
+        let ofRequest = topics.reduce(bytes(request)) { $0 + bytes($1) }
+        return MemoryLayout<Self>.stride + ofClient + ofRequest + bytes(reason)
     }
 
     /// One line of JSON. It begins with the time, so lines of several nodes can be sorted as text.

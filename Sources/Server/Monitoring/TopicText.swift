@@ -50,21 +50,15 @@ public struct TokenLists: Equatable, Sendable {
     /// A longer list ends with `…`.
     private static let shownMax = 16
 
-    let read: [String]
-    let write: [String]
+    /// The fields `read` and `write`, each behind a comma.
+    public let jsonFields: String
 
     public init(read: [[UInt8]], write: [[UInt8]]) {
-        func shown(_ list: [[UInt8]]) -> [String] {
-            list.prefix(Self.shownMax).map(TopicText.shown)
-                + (list.count > Self.shownMax ? ["…"] : [])
+        func json(_ list: [[UInt8]]) -> String {
+            var topics = list.prefix(Self.shownMax).map(TopicText.shown)
+            if list.count > Self.shownMax { topics.append("…") }
+            return topics.map(Logger.quoted).joined(separator: ",")
         }
-        self.read = shown(read)
-        self.write = shown(write)
-    }
-
-    /// The fields `read` and `write`, each behind a comma.
-    public var jsonFields: String {
-        func json(_ list: [String]) -> String { list.map(Logger.quoted).joined(separator: ",") }
-        return ",\"read\":[\(json(read))],\"write\":[\(json(write))]"
+        jsonFields = ",\"read\":[\(json(read))],\"write\":[\(json(write))]"
     }
 }

@@ -21,6 +21,8 @@ struct RefusalContext {
     var pending: (line: UInt32, status: HTTPStatus, reason: String)?
     /// A request that is about to be refused, described by code that still knew it.
     var expected: (line: UInt32, turn: UInt64, event: ActivityEvent)?
+    /// A flood of refusals has the same token again and again.
+    var lastLists: (grants: Grants, lists: TokenLists)?
 }
 
 /// Records refusals, and streams that lag or are ended, in the node's `Activity`.
@@ -29,6 +31,9 @@ extension Shard {
     private static var lagPeriodS: UInt32 { 10 }
 
     // MARK: Refusals
+
+    /// Recording a refusal takes as long as several requests, so it uses as much of the line's turn.
+    func chargeRefusal(to line: Line) { line.turnRequests = max(0, line.turnRequests - 8) }
 
     /// Call `wasRefused` after the request's handler.
     @inline(__always)
@@ -75,6 +80,7 @@ extension Shard {
     @inline(never)
     mutating func recordRefusal(_ line: Line, _ status: HTTPStatus, _ error: ErrorText?) {
         guard status.isTrouble else { return }
+        chargeRefusal(to: line)
         let reason = error?.string ?? (unsafe String(decoding: status.reason, as: UTF8.self))
         if let expected = metrics.refusal.expected.take(), expected.line == line.number,
             expected.turn == turn.number
@@ -205,7 +211,10 @@ extension Shard {
     mutating func lists(of asker: Asker) -> TokenLists? {
         guard asker.grants != 0, let packed = accounts.grants.list(asker.grants) else { return nil }
         let grants = Grants(packed: packed)
-        return TokenLists(read: grants.topics(for: .read), write: grants.topics(for: .write))
+        if let last = metrics.refusal.lastLists, last.grants == grants { return last.lists }
+        let lists = TokenLists(read: grants.topics(for: .read), write: grants.topics(for: .write))
+        metrics.refusal.lastLists = (grants, lists)
+        return lists
     }
 
     mutating func topics(of line: Line, most: Int) -> [Topic] {

@@ -165,6 +165,7 @@ extension Shard {
             }
         case .notify(let event): hooks.post(event, for: connection.client.payer)
         case .recordRefusal(let channel, let reason, let status):
+            chargeRefusal(to: connection.line)
             var event = describe(connection.line)
             event.status = status
             if let channel { event.topics = [store.text(in: table, key: channel, isKey: true)] }

@@ -30,6 +30,7 @@ extension Shard {
         metrics.shown.countError(of: facts, isRejected: isRejected)
         // The node that has passed a command here records it.
         guard Self.refusals.contains(code), transport.flow(of: line) == nil else { return }
+        chargeRefusal(to: line)
         var event = describe(line)
         event.request = command?.rawValue.uppercased()
         // A script may put a value into an error of its own.
