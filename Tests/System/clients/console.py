@@ -614,6 +614,11 @@ async def the_admin_finds_that_the_backend_wrote_another_key(browser, _):
             await console.click("orders/alice/7")
             await console.sees("orders/alice/7 has no listeners, and was last written", "h1")
 
+            for other in range(60, 70):
+                node.put(f"/orders/key/{other}%2F1", "paid", token)
+            await console.fill(SEARCH, "orders/51/7")
+            await console.sees("similar key: orders/alice/7", "h1 + p")
+
             node.put("/orders/key/51%2F7", "paid", token)
             fill_table(node, "orders", 6000)
             await console.fill(SEARCH, "orders")

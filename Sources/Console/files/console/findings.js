@@ -26,7 +26,8 @@ export async function find(text) {
   // A page from a wrong origin, or a token with a bad signature, is refused before the node knows the user.
   const { events } = await get(`/admin/activity?limit=${eventsMax}`)
   const nameless = events.filter((event) => !event.user && event.kind === 'refused')
-  return { kind: 'user', subject, ...found, nameless }
+  const likely = nameless.find((event) => event.topic && idsOf(event.topic).includes(idsOf(text).at(-1)))
+  return { kind: 'user', subject, ...found, nameless, likely }
 }
 
 // An event's reason may say "this", and mean its topic.
@@ -81,7 +82,7 @@ async function tableNamed(name) {
 }
 
 // The topic's `own` records, and the `others` of its table: a backend may have written one of those by mistake.
-// Each has `records`, newest first, or says why they are `unknown`.
+// Each has `records`, the likeliest first, or says why they are `unknown`.
 async function changesOf(topic) {
   const [name] = topic.split('/')
   const key = topic.slice(name.length + 1)
@@ -97,12 +98,21 @@ async function changesOf(topic) {
     const isOwn = (record) => isPrefix ? record.key.startsWith(prefix) : record.key === key
     return {
       own: { records: whole.records.filter(isOwn) },
-      others: { records: whole.records.filter((record) => !isOwn(record)) },
+      others: { records: similarFirst(whole.records.filter((record) => !isOwn(record)), key) },
     }
   }
   if (isPrefix) return { own: await readPrefix(table, prefix), others: whole }
   return { own: newestFirst(table, await ask('POST', `/${name}/keys`, [key])), others: whole }
 }
+
+// A wrong key mostly has some ids of the right one, as 7/51 or alice/7 for 51/7. `sharedIDs` counts them.
+function similarFirst(records, key) {
+  const wanted = idsOf(key)
+  for (const record of records) record.sharedIDs = idsOf(record.key).filter((id) => wanted.includes(id)).length
+  return records.sort((a, b) => b.sharedIDs - a.sharedIDs)
+}
+
+const idsOf = (key) => key.toLowerCase().match(/[\p{L}\p{N}]+/gu) ?? []
 
 async function readPrefix(table, prefix) {
   const query = `prefix=${encodeURIComponent(prefix)}`

@@ -31,7 +31,10 @@ function answerForAddress({ subject, connections, events: [last] }) {
   ]
 }
 
-function answerForUser({ subject, streams, events: [last] }) {
+function answerForUser({ subject, streams, likely, events: [last] }) {
+  if (likely && !last) {
+    return [`${subject} is not listening.`, `A refusal without a user may be theirs. ${explain(likely)}`]
+  }
   if (!streams.length && !last) {
     return [`${subject} is not listening.`, 'The node remembers no refusal of this user. Type the whole id, as in the token’s sub.']
   }
@@ -58,7 +61,8 @@ function answerForTopic(found) {
   const other = others?.records?.[0]
   const heading = last ? `${has}, and was last written at ${moment(last.timestamp)}.` : `${has}, and no record.`
   if (other && other.timestamp > (last?.timestamp ?? 0)) {
-    return [heading, `The table’s last write went to another key: ${other.table}/${other.key}, at ${moment(other.timestamp)}.`]
+    const what = other.sharedIDs ? 'A write went to a similar key' : 'The table’s last write went to another key'
+    return [heading, `${what}: ${other.table}/${other.key}, at ${moment(other.timestamp)}.`]
   }
   return [heading, 'Messages and deleted keys leave no record, so they do not show here.']
 }
@@ -85,7 +89,7 @@ export function show(place, { signal, path }) {
     'One of these may be theirs. With a wrong origin, a bad signature or no token, the node can’t tell who asks.')
   const connections = connectionList(start)
   const ownChanges = changeList('Last written in this topic', 'No key matches it.')
-  const otherChanges = changeList('Last written elsewhere in its table', 'The table has no other key.')
+  const otherChanges = changeList('Similar and recent keys of its table', 'The table has no other key.')
   // The box comes first, so that it stays in place while the heading changes.
   place.append(search, h('div.stack', head, gaps), lists)
 
