@@ -421,8 +421,8 @@ def pusher_js_is_back_soon_after_a_restart_and_gets_the_longest_event(node, path
             whole = [json.loads(line) for line in lines if line.endswith("\n")]
         return [report for report in whole if report["name"] == name]
     until(lambda: reports("pusher:subscription_succeeded"), "pusher-js does not subscribe")
-    # This client never answers the Close, like a phone that has lost its network.
-    with joined(node, "news"):
+    # These clients never answer or close, like phones that have lost their network.
+    with joined(node, "news"), closing(Socket(node)), closing(Stream(node, "/default/subscribe")):
         node.drain()
     node.start()
     back = until(lambda: reports("pusher:subscription_succeeded")[1:], "pusher-js does not come back")[0]

@@ -54,6 +54,9 @@ import Wire
     static let loadingWaitMs: UInt64 = 600_000
     /// How long a peer may take to read our last reply and close (RFC 9112 9.6).
     static let lingerMs: UInt64 = 2_000
+    /// The same for a listener while the node stops. pusher-js tries again after 1 s, and then only
+    /// after 15 s. So a sleeping phone must not keep the next process from listening by then.
+    static let hurriedLingerMs: UInt64 = 200
     /// The most bytes that are read and discarded from a stream, or a connection that is turned away.
     static let lingerBytesMax: Int32 = 1 << 20
     /// A client still gets its refusal if its body is this much longer than `--max-value`.

@@ -289,7 +289,8 @@ extension Shard {
             line.flags.remove(.receivePaused)
             transport.receive(line)
         }
-        setDeadline(line, .linger, after: waitMs)
+        let isHurried = acceptsNoMoreRequests && transport.bills[Int(line.number)].isListener
+        setDeadline(line, .linger, after: isHurried ? ShardSettings.hurriedLingerMs : waitMs)
     }
 
     /// Closes, and discards what the kernel has not sent. Use it for a client that does not read.

@@ -328,8 +328,8 @@ extension Shard {
     ) {
         guard unsafe session.pointee.ending.begin() else { return }
         guard sendClose(line, code, reason) else { return close(line) }
-        let isHurried = unsafe session.pointee.purpose == .pusher && acceptsNoMoreRequests
-        let waitMs = isHurried ? WebSocketSession.hurriedCloseMs : WebSocketSession.closeMs
+        let waitMs =
+            acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : WebSocketSession.closeMs
         unsafe session.pointee.beatMs = turn.nowMs + waitMs
         settle(line)
     }

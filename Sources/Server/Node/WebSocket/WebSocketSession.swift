@@ -74,9 +74,6 @@ import Wire
     static let messageBytesFirst = 4096
     /// A client has this long to answer our Close.
     static let closeMs: UInt64 = 2_000
-    /// The same for Pusher's clients at a stop. pusher-js tries again after 1 s, and then only after
-    /// 15 s. So one silent client must not keep the next process from listening by then.
-    static let hurriedCloseMs: UInt64 = 200
 }
 
 /// A pending operation on `/ws`: its connection, and the request id for its answer.
