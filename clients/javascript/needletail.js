@@ -19,12 +19,12 @@ const REQUEST_TIMEOUT_MS = 60_000
 /** The longest time between two attempts to connect. A hidden page saves its battery. */
 const RETRY_MS_MAX = 5000
 const HIDDEN_RETRY_MS_MAX = 30_000
-/** A browser may keep six dead sockets to a host. Each quick attempt uses up one of them. */
-const QUICK_ATTEMPTS = 6
-const QUICK_ATTEMPT_MS = 250
+/** A browser may keep six dead sockets to a host. A live one usually answers within this time. */
+const SOCKETS_MAX = 6
+const ANSWER_MS = 500
 /** A full or stopping node answers 200 and closes. A stream that lasts this long is real. */
 const CONFIRM_MS = 100
-/** A younger stream ignores `expiring`. Otherwise a short token would reconnect it in a loop. */
+/** A younger stream defers `expiring`. Otherwise a short token would reconnect it nonstop. */
 const RENEW_AFTER_MS = 5000
 /** How long a hidden page keeps its stream while it asks for the HTTP version. */
 const VERSION_TIMEOUT_MS = 1000
@@ -660,13 +660,17 @@ class Feed {
    * @returns {Promise<Response>}
    */
   async firstResponse(signal) {
-    const first = this.startAttempt(signal)
-    let quickAttemptsLeft = this.mayHaveDeadSockets ? QUICK_ATTEMPTS : 0
-    let spare = null
+    const open = (attemptSignal) => this.open(attemptSignal)
+    const openOnNewSocket = async (attemptSignal) => {
+      await sleep(ANSWER_MS, attemptSignal)
+      await closeDeadSockets(this.options.base, attemptSignal)
+      return open(attemptSignal)
+    }
+    const first = attempt(signal, open)
+    let spare = this.mayHaveDeadSockets ? attempt(signal, openOnNewSocket) : null
     while (true) {
-      const isQuick = quickAttemptsLeft > 0
       const attempts = spare ? [first, spare] : [first]
-      const timeout = sleep(isQuick ? QUICK_ATTEMPT_MS : RETRY_MS_MAX, signal)
+      const timeout = sleep(RETRY_MS_MAX, signal)
       const winner = await Promise.race([timeout, ...attempts.map(({ result }) => result)])
       signal.throwIfAborted()
       if (winner) {
@@ -675,36 +679,19 @@ class Feed {
         return winner.response
       }
       spare?.controller.abort()
-      if (isQuick) {
-        quickAttemptsLeft -= 1
-        spare = this.startQuickAttempt(signal)
-      } else {
-        this.reportFailure(new Error('The node or the token function does not answer'))
-        spare = this.startAttempt(signal)
-      }
+      this.reportFailure(new Error('The node or the token function does not answer'))
+      spare = attempt(signal, open)
     }
   }
 
-  startAttempt(connectionSignal) {
-    return attempt(connectionSignal, async (signal) => {
-      try {
-        return await this.openStream(await this.freshCredentials(signal), signal)
-      } catch (error) {
-        if (isRefusal(error) && !signal.aborted) await this.removeRefused(signal)
-        throw error
-      }
-    })
-  }
-
-  /**
-   * Uses the last token, because the token function may hang on a dead socket too. That token may
-   * have expired, so a failure means nothing, and the first attempt decides.
-   */
-  startQuickAttempt(connectionSignal) {
-    if (!this.lastCredentials) return null
-    const waitForever = () => new Promise(() => {})
-    const open = (signal) => this.openStream(this.lastCredentials, signal).catch(waitForever)
-    return attempt(connectionSignal, open)
+  /** Never reuses a token, because it may have expired, or its user may have signed out. */
+  async open(signal) {
+    try {
+      return await this.openStream(await this.freshCredentials(signal), signal)
+    } catch (error) {
+      if (isRefusal(error) && !signal.aborted) await this.removeRefused(signal)
+      throw error
+    }
   }
 
   async freshCredentials(signal) {
@@ -805,7 +792,8 @@ class Feed {
       this.pauseOrResume()
     } else if (control === 'expiring') {
       const canRenew = typeof this.options.token === 'function'
-      if (canRenew && Date.now() - stream.openedAt > RENEW_AFTER_MS) this.reconnect()
+      const delayMs = Math.max(0, stream.openedAt + RENEW_AFTER_MS - Date.now())
+      if (canRenew) startTimer(delayMs, this.connection.signal, () => this.reconnect())
     } else if (!control) {
       if (id) this.lastEventID = id
       for (const watcher of this.watchers) {
@@ -829,6 +817,17 @@ function attempt(connectionSignal, open) {
   connectionSignal.addEventListener('abort', () => controller.abort(), untilAborted)
   const result = open(controller.signal).then((response) => ({ response, controller }))
   return { controller, result }
+}
+
+/** Sends a request on each idle HTTP/1.1 socket. Aborting one that hangs closes its socket. */
+async function closeDeadSockets(base, signal) {
+  const probe = (probeSignal) => {
+    const init = { method: 'HEAD', cache: 'no-store', signal: probeSignal }
+    return request('/health', { base }, init).catch(() => {})
+  }
+  const probes = Array.from({ length: SOCKETS_MAX }, () => attempt(signal, probe))
+  await sleep(ANSWER_MS, signal)
+  for (const { controller } of probes) controller.abort()
 }
 
 /** Calls `action` after a delay, unless the signal is aborted first. */

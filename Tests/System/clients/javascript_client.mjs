@@ -128,6 +128,7 @@ class World {
 
 const updated = (key, version) => ({ event: 'Updated', key, value: { version, timestamp: 1 } })
 const hang = () => new Promise(() => {})
+const after = (delayMs, value) => new Promise((resolve) => setTimeout(() => resolve(value), delayMs))
 
 const tests = {
   async 'resumes at once after each event of the browser, and tells of the gap'(world) {
@@ -201,31 +202,40 @@ const tests = {
     same([world.open.length, states.at(-1)], [1, 'live'])
   },
 
-  async 'gets past five dead sockets and a hanging token function within 2 s'(world) {
-    const tokens = ['first']
-    const { states } = await world.listen({ token: () => tokens.shift() ?? hang() })
+  async 'gets past five dead sockets and a call of the token function that hangs within 2 s'(world) {
+    const tokens = ['old', hang(), 'new']
+    const { states } = await world.listen({ token: () => tokens.shift() })
     world.answer = (request) => {
       if (world.requests.length > 6) request.accept()
     }
     await world.fire(world.window, 'online')
     await world.pass(1500)
     same(states, ['live', 'away', 'live'])
-    same(world.open.length, 1)
+    same(world.open.map(({ headers }) => headers.Authorization), ['Bearer new'])
   },
 
-  async 'is not refused for its old token while the new one is on its way'(world) {
-    let valid = 'old'
-    world.answer = (request) => {
-      if (request.headers.Authorization === `Bearer ${valid}`) request.accept()
-      else request.refuse(401, 'Expired')
-    }
-    const token = () => new Promise((resolve) => setTimeout(() => resolve(valid), 2000))
-    const { states } = await world.listen({ token })
+  async 'never sends its old token while a slow function fetches the new one'(world) {
+    let current = 'old'
+    const { states } = await world.listen({ token: () => after(2000, current) })
     await world.pass(2000)
-    valid = 'new'
+    current = 'new'
+    await world.fire(world.window, 'online')
+    await world.pass(5000)
+    same(states, ['live', 'away', 'live'])
+    same(world.requests.flatMap(({ headers }) => headers.Authorization ?? []), ['Bearer old', 'Bearer new'])
+  },
+
+  async 'does not go live again when a slow function says that the user has signed out'(world) {
+    world.answer = (request) => {
+      if (request.headers.Authorization || request.url.endsWith('/health')) request.accept()
+      else request.refuse(401, 'Sign in')
+    }
+    const tokens = ['old']
+    const { states } = await world.listen({ token: () => after(600, tokens.shift()) })
+    await world.pass(1000)
     await world.fire(world.window, 'online')
     await world.pass(2000)
-    same(states, ['live', 'away', 'live'])
+    same([states, world.open.length, world.timers.size], [['live', 'away', 'refused'], 0, 0])
   },
 
   async 'calls a token function again that has thrown or hangs'(world) {
@@ -243,6 +253,14 @@ const tests = {
     world.last.write('event: expiring\ndata: {}\n\n')
     await world.pass()
     same(world.open.map(({ headers }) => headers.Authorization), ['Bearer second'])
+  },
+
+  async 'renews after 5 s a token that was about to expire from the start'(world) {
+    const tokens = ['first', 'second']
+    await world.listen({ token: () => tokens.shift() })
+    world.last.write('event: expiring\ndata: {}\n\n')
+    await world.pass(20_000)
+    same([world.pauses, world.last.headers.Authorization], [[5000], 'Bearer second'])
   },
 
   async 'goes on after one 401, and is refused when a fresh token gets it too'(world) {
