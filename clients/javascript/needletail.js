@@ -26,6 +26,8 @@ const ANSWER_MS = 500
 const CONFIRM_MS = 100
 /** A younger stream defers `expiring`. Otherwise a short token would reconnect it nonstop. */
 const RENEW_AFTER_MS = 5000
+/** A node answers 401 until it has a login service's new key. That takes it up to 65 s. */
+const NEW_KEY_MS_MAX = 70_000
 /** How long a hidden page keeps its stream while it asks for the HTTP version. */
 const VERSION_TIMEOUT_MS = 1000
 /** A stream takes 256 topics and 16 holds, and a proxy takes 8 KB of address. */
@@ -500,6 +502,8 @@ class Feed {
   lastCredentials = null
   /** Failures since the feed was last live. */
   failures = 0
+  /** When the first of these failures with a 401 came. */
+  unauthorizedAt = null
   lastWarning = ''
   mayHaveDeadSockets = false
 
@@ -515,6 +519,10 @@ class Feed {
 
   get watchers() {
     return this.subscribers.filter((subscriber) => subscriber instanceof Watcher)
+  }
+
+  get canRenew() {
+    return typeof this.options.token === 'function'
   }
 
   get holdsWhileHidden() {
@@ -566,6 +574,7 @@ class Feed {
   /** The page or the network has changed, so even a stream that looks open may be dead. */
   wake() {
     this.failures = 0
+    this.unauthorizedAt = null
     this.mayHaveDeadSockets = true
     this.reconnect()
   }
@@ -603,6 +612,7 @@ class Feed {
     const retryAfterMs = (error?.retryAfter ?? 0) * 1000
     const delayMs = advisedMs ?? retryAfterMs + backoffMs
     this.failures += 1
+    if (error?.status === 401) this.unauthorizedAt ??= Date.now()
     this.reportFailure(error)
     this.reconnect(isVisible() ? Math.min(delayMs, RETRY_MS_MAX) : delayMs)
   }
@@ -686,12 +696,24 @@ class Feed {
 
   /** Never reuses a token, because it may have expired, or its user may have signed out. */
   async open(signal) {
+    let credentials
     try {
-      return await this.openStream(await this.freshCredentials(signal), signal)
+      credentials = await this.freshCredentials(signal)
+      return await this.openStream(credentials, signal)
     } catch (error) {
-      if (isRefusal(error) && !signal.aborted) await this.removeRefused(signal)
+      if (this.isFinal(error, credentials) && !signal.aborted) await this.removeRefused(signal)
       throw error
     }
+  }
+
+  /**
+   * A token with a new key gets the same 401 as one with a wrong secret. Only time tells them
+   * apart. There are no `credentials` if the token function itself has thrown the error.
+   */
+  isFinal(error, credentials) {
+    const mayBeNewKey = error?.status === 401 && this.canRenew && credentials?.token
+    if (!mayBeNewKey) return isRefusal(error)
+    return this.unauthorizedAt !== null && Date.now() - this.unauthorizedAt > NEW_KEY_MS_MAX
   }
 
   async freshCredentials(signal) {
@@ -730,15 +752,17 @@ class Feed {
    * with a fresh token. Those that are refused again end, and the others go on.
    */
   async removeRefused(signal) {
-    const credentials = this.freshCredentials(signal)
+    const pendingCredentials = this.freshCredentials(signal)
     const refusals = new Map()
     const tryAlone = async (subscriber) => {
+      let credentials
       try {
+        credentials = await pendingCredentials
         const init = { signal, cache: 'no-store' }
-        const response = await request(streamPath([subscriber]), await credentials, init)
+        const response = await request(streamPath([subscriber]), credentials, init)
         await response.body.cancel()
       } catch (error) {
-        if (isRefusal(error)) refusals.set(subscriber, error)
+        if (this.isFinal(error, credentials)) refusals.set(subscriber, error)
       }
     }
     await Promise.all(this.active.map(tryAlone))
@@ -755,6 +779,7 @@ class Feed {
     if (this.state !== FeedState.confirming) return
     this.state = FeedState.live
     this.failures = 0
+    this.unauthorizedAt = null
     this.lastWarning = ''
     this.mayHaveDeadSockets = false
     for (const subscriber of this.active) subscriber.become('live')
@@ -791,9 +816,8 @@ class Feed {
     } else if (control === 'following') {
       this.pauseOrResume()
     } else if (control === 'expiring') {
-      const canRenew = typeof this.options.token === 'function'
       const delayMs = Math.max(0, stream.openedAt + RENEW_AFTER_MS - Date.now())
-      if (canRenew) startTimer(delayMs, this.connection.signal, () => this.reconnect())
+      if (this.canRenew) startTimer(delayMs, this.connection.signal, () => this.reconnect())
     } else if (!control) {
       if (id) this.lastEventID = id
       for (const watcher of this.watchers) {

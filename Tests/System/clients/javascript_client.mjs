@@ -263,17 +263,37 @@ const tests = {
     same([world.pauses, world.last.headers.Authorization], [[5000], 'Bearer second'])
   },
 
-  async 'goes on after one 401, and is refused when a fresh token gets it too'(world) {
-    world.answer = (request) => {
-      if (world.requests.length === 1) request.refuse(401, 'Expired')
-      else request.accept()
-    }
+  async 'outlasts the 65 s in which a node may lack a new key, at each rotation'(world) {
     const { states } = await world.listen({ token: () => 'token' })
-    await world.pass(1000)
-    same(states, ['away', 'live'])
+    for (const rotation of [1, 2]) {
+      world.answer = (request) => request.refuse(401, 'Wrong signature')
+      world.last.fail()
+      await world.pass(66_000)
+      world.answer = (request) => request.accept()
+      await world.pass(5100)
+      same([rotation, states.at(-1)], [rotation, 'live'])
+    }
+  },
+
+  async 'warns of a wrong secret at once, and is refused after 70 s of trying'(world) {
     world.answer = (request) => request.refuse(401, 'Wrong signature')
-    await world.fire(world.window, 'online')
-    same([states.at(-1), world.timers.size], ['refused', 0])
+    const { states } = await world.listen({ token: () => 'token' })
+    match(world.warnings[0], /keeps trying.*Wrong signature/)
+    await world.setHidden(true)
+    await world.pass(100_000)
+    await world.setHidden(false)
+    same(states.at(-1), 'away')
+    await world.pass(75_000)
+    same([states.at(-1), world.timers.size, world.warnings.length], ['refused', 0, 2])
+    match(world.warnings[1], /refused with 401. Wrong signature/)
+  },
+
+  async 'is refused at once by a 401 for a fixed token, for none, or from the token function'(world) {
+    world.answer = (request) => request.refuse(401, 'No')
+    for (const token of ['fixed', () => null, () => Promise.reject({ status: 401 })]) {
+      const { states } = await world.listen({ token })
+      same(states, ['refused'])
+    }
   },
 
   async 'warns of a forbidden topic without onState, and goes on with the others'(world) {
