@@ -610,11 +610,12 @@ class Feed {
     // The delay is random, so that the clients of a restarted node don't all return together.
     const backoffMs = Math.random() * Math.min(limitMs, 1000 * 2 ** this.failures)
     const retryAfterMs = (error?.retryAfter ?? 0) * 1000
-    const delayMs = advisedMs ?? retryAfterMs + backoffMs
+    let delayMs = advisedMs ?? retryAfterMs + backoffMs
+    if (isVisible() && delayMs > RETRY_MS_MAX) delayMs = RETRY_MS_MAX * (1 + Math.random()) / 2
     this.failures += 1
     if (error?.status === 401) this.unauthorizedAt ??= Date.now()
     this.reportFailure(error)
-    this.reconnect(isVisible() ? Math.min(delayMs, RETRY_MS_MAX) : delayMs)
+    this.reconnect(delayMs)
   }
 
   reportFailure(error) {

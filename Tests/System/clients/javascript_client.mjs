@@ -192,6 +192,21 @@ const tests = {
     same(world.pauses, [4000, 5000, 64_000])
   },
 
+  async 'draws a delay of 2.5 to 5 s when the node advises a longer one'(world) {
+    const draws = [0, 0.5, 0.2, 1]
+    world.answer = (request) => {
+      const draw = draws.shift()
+      Math.random = () => draw
+      if (world.requests.length === 1) return request.refuse(429, 'Slow down', { 'Retry-After': '60' })
+      request.accept()
+      request.write('retry: 9000\n')
+      request.stream.close()
+    }
+    await world.listen()
+    await world.pass(10_000)
+    same(world.pauses, [2500, 3750, 3000])
+  },
+
   async 'retries beside a request that hangs, and still gets through a slow link'(world) {
     world.answer = (request) => setTimeout(() => request.accept(), 18_000)
     const { states } = await world.listen()
