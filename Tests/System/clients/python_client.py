@@ -5,6 +5,7 @@
 `own_clients.py` has the cases with restarts and a broken network.
 """
 import asyncio
+import contextlib
 import importlib.util
 import os
 import pathlib
@@ -13,8 +14,9 @@ import subprocess
 import sys
 import time
 from functools import partial
+from unittest import mock
 
-from node import ADMIN, Node
+from node import ADMIN, Node, free_port
 
 from harness import TOP, Failure
 from harness.receiver import Receiver
@@ -44,6 +46,20 @@ def with_both(test):
 
 def address(node):
     return f"http://{node.address}"
+
+
+@case
+def a_stream_backs_off_for_at_most_5_s():
+    class Enough(Exception):
+        pass
+
+    with mock.patch.object(needletail, "time", wraps=time) as clock, mock.patch.object(needletail, "random") as dice:
+        # Each backoff is as long as it can be.
+        dice.random.return_value = 1
+        clock.sleep.side_effect = [None] * 5 + [Enough]
+        with Client(f"http://127.0.0.1:{free_port()}") as client, contextlib.suppress(Enough):
+            next(client.watch("t"))
+    same([call.args[0] for call in clock.sleep.call_args_list], [1, 2, 4, 5, 5, 5])
 
 
 @with_both
