@@ -10,7 +10,7 @@ import time
 
 from browser import chromium
 from node import ADMIN
-from shop import STATE, Shop, shows
+from shop import ROWS, STATE, Shop, shows
 
 from harness import until
 from harness.run import binary, case, complete, main, same
@@ -45,20 +45,24 @@ class Window:
         self.shop.change(f"step {self.changes}")
 
     @contextlib.asynccontextmanager
-    async def catches_up(self, tab, what, seconds=AFTER_EVENT_S):
-        """The time runs from the start of the block until the tab shows the latest change."""
+    async def catches_up(self, tab, what, seconds=AFTER_EVENT_S, is_current=None):
+        """The time runs from the start of the block until the tab shows the latest change, or the script `is_current` holds."""
         began = time.monotonic()
         yield
-        await tab.until(f"!document.hidden && {STATE} === 'live' && {shows(f'step {self.changes}')}")
+        is_current = is_current or shows(f"step {self.changes}")
+        await tab.until(f"!document.hidden && {STATE} === 'live' && {is_current}")
         took = time.monotonic() - began
         print(f"  {what}: {took:.2f} s", flush=True)
         assert took < seconds, f"{what} took {took:.2f} s, and the limit is {seconds} s"
 
     async def has_streams(self, count):
+        await self.node_reports("/stats", "active_sse_connections", count)
+
+    async def node_reports(self, path, field, value):
         node = self.shop.node
         admin = node.ask("POST", "/auth/admin", {"secret": ADMIN})[1]["token"]
-        await asyncio.to_thread(until, lambda: node.ask("GET", "/stats", None, admin)[1]["active_sse_connections"] == count,
-                                f"the node does not have {count} streams", pause=0.05)
+        await asyncio.to_thread(until, lambda: node.ask("GET", path, None, admin)[1][field] == value,
+                                f"{field} of {path} is not {value}", pause=0.05)
 
 
 def over_http1(_):
@@ -181,6 +185,23 @@ async def the_node_restarts(window):
         pass
 
 
+async def the_last_order_is_deleted_while_the_page_is_away(window):
+    """The restarted node has no event for it, so the page must learn that its snapshot is empty."""
+    tab, shop = window.first, window.shop
+    await tab.until(shows("new"))
+    await window.set_offline(True)
+    await tab.until(f"{STATE} === 'away'")
+    shop.sql("DELETE FROM orders WHERE customer_id = 1")
+    try:
+        await window.node_reports("/orders/count?prefix=1/", "count", 0)
+        await asyncio.to_thread(shop.node.restart)
+        assert await tab.run(shows("new"))
+        async with window.catches_up(tab, "no order is left", is_current=f"{ROWS}.length === 0"):
+            await window.set_offline(False)
+    finally:
+        shop.sql("INSERT INTO orders (id, customer_id, item) OVERRIDING SYSTEM VALUE VALUES (1, 1, 'tea')")
+
+
 async def eight_tabs(window):
     tabs = [window.first] + [await window.open_tab() for _ in range(7)]
     await window.has_streams(1)
@@ -203,7 +224,8 @@ async def a_hidden_tab_keeps_its_stream(window):
 
 
 OVER_BOTH = [a_link_is_followed_in_another_tab, back_and_forward, a_frozen_tab_resumes, offline_and_online,
-             the_network_changes_and_the_browser_closes_its_sockets, the_node_restarts]
+             the_network_changes_and_the_browser_closes_its_sockets, the_node_restarts,
+             the_last_order_is_deleted_while_the_page_is_away]
 for test in *OVER_BOTH, the_network_changes_and_six_sockets_die_silently, eight_tabs:
     case(test, name=test.__name__.replace("_", " ") + " over HTTP/1.1", shared=over_http1)
 for test in *OVER_BOTH, a_hidden_tab_keeps_its_stream:
