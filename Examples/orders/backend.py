@@ -9,16 +9,15 @@ import os
 import pathlib
 import secrets
 import sys
+import threading
 from collections import namedtuple
 from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl
 
-import httpx
-
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parents[1] / "clients/python"))
-from needletail import Client, Refused, sign_token  # noqa: E402
+from needletail import Client, sign_token  # noqa: E402
 
 PORT = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 NODE = sys.argv[2] if len(sys.argv) > 2 else "http://127.0.0.1:6660"
@@ -28,7 +27,14 @@ SECRET = os.environ.get("JWT_SECRET")
 if not SECRET:
     sys.exit("Set JWT_SECRET to the secret that the node was started with.")
 
-FILES = {"/": ("index.html", "text/html"), "/help": ("help.html", "text/html"), "/style.css": ("style.css", "text/css")}
+FILES = {
+    "/": ("index.html", "text/html"),
+    "/help": ("help.html", "text/html"),
+    "/style.css": ("style.css", "text/css"),
+    # The node has this file too, but a page must also load while the node is down.
+    "/needletail.js": ("../../clients/javascript/needletail.js", "text/javascript"),
+}
+TOKEN_SECONDS = 3600
 FORM_BYTES_MAX = 10_000
 
 Customer = namedtuple("Customer", "id name password")
@@ -40,13 +46,15 @@ CUSTOMERS = {"alice": Customer(1, "alice", "wonderland"), "bob": Customer(2, "bo
 sessions = {}
 
 # It only revokes tokens, and for that a backend needs the right to write something.
-node = Client(NODE, lambda: sign_token(SECRET, "shop", role="backend", write=["orders/*"]))
+# While the node is down, it keeps trying until those tokens have expired.
+node = Client(NODE, lambda: sign_token(SECRET, "shop", role="backend", write=["orders/*"]), retry_for=TOKEN_SECONDS)
 
 
 def page_token(session):
     """The topic has the customer's id. A name could change hands, or contain a `/`."""
     customer = session.customer
-    return sign_token(SECRET, customer.id, sid=session.sid, read=[f"orders/{customer.id}/*"], write=[])
+    topics = [f"orders/{customer.id}/*", f"inbox/{customer.id}"]
+    return sign_token(SECRET, customer.id, sid=session.sid, read=topics, write=[], seconds=TOKEN_SECONDS)
 
 
 def sign_out(cookie):
@@ -54,11 +62,8 @@ def sign_out(cookie):
     session = sessions.pop(cookie, None)
     if not session:
         return
-    try:
-        node.revoke(session.customer.id, sid=session.sid)
-    except (Refused, httpx.TransportError):
-        sessions[cookie] = session  # so that the customer can try again
-        raise
+    # The customer does not wait for the node. A real app uses its job queue, which outlasts a restart.
+    threading.Thread(target=lambda: node.revoke(session.customer.id, sid=session.sid), daemon=True).start()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -72,17 +77,13 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(404, "There is no such page.")
 
     def do_POST(self):
-        try:
-            if self.path == "/login":
-                self.sign_in()
-            elif self.path == "/logout":
-                sign_out(self.cookie())
-                self.answer(200, "", cookie="session=; Max-Age=0")
-            else:
-                self.answer(404, "There is no such page.")
-        except (Refused, httpx.TransportError) as error:
-            self.log_error("the node: %r", error)
-            self.answer(502, "That failed. Try again.")
+        if self.path == "/login":
+            self.sign_in()
+        elif self.path == "/logout":
+            sign_out(self.cookie())
+            self.answer(200, "", cookie="session=; Max-Age=0")
+        else:
+            self.answer(404, "There is no such page.")
 
     def me(self):
         session = sessions.get(self.cookie())

@@ -5,6 +5,7 @@ from contextlib import closing, contextmanager
 from browser import chromium
 from shop import ROWS, STATE, Shop, shows
 
+from harness import until
 from harness.listeners import Stream
 from harness.run import case, main, same
 
@@ -45,6 +46,10 @@ async def a_customer_never_gets_the_rows_of_another(browser, shop):
         same((path, list(found)), (path, ["1/1"]))
     same(shop.node.ask("PUT", "/orders/key/1%2F1", {"value": "refunded"}, token)[0], 403)
 
+    shop.sql("SELECT needletail.append('inbox/1', '1'), needletail.append('inbox/11', '1')")
+    until(lambda: shop.node.ask("GET", "/inbox/log/1", None, token) == (200, [1]), "she can't read her inbox")
+    same(shop.node.ask("GET", "/inbox/log/11", None, token)[0], 403)
+
     # An order that changes hands leaves the old customer's page.
     shop.sql("UPDATE orders SET customer_id = 2 WHERE id = 1")
     await alice.until(f"{ROWS}.length === 0")
@@ -62,6 +67,26 @@ async def a_sign_out_ends_the_token_and_empties_the_other_tab(browser, shop):
     await first.run("document.querySelector('#logout').requestSubmit()")
     await second.until("!document.querySelector('#login').hidden")
     same(shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0], 401)
+
+
+@case
+async def a_page_that_opens_while_the_node_is_down_becomes_live(browser, shop):
+    shop.node.kill()
+    page = await shop.sign_in(browser, state="away")
+    shop.node.start()
+    await page.until(f"{STATE} === 'live' && {shows('new')}")
+
+
+@case
+async def a_sign_out_does_not_wait_for_the_node(browser, shop):
+    page = await shop.sign_in(browser)
+    token = await page.run(TOKEN)
+    shop.node.kill()
+    await page.run("document.querySelector('#logout').requestSubmit()")
+    await page.until("!document.querySelector('#login').hidden")
+    shop.node.start()
+    shop.node.wait_ready()
+    until(lambda: shop.node.ask("GET", "/orders/key/1%2F1", None, token)[0] == 401, "the token is not revoked", pause=0.05)
 
 
 main(scene, shared=chromium)

@@ -65,8 +65,8 @@ class Shop(ExitStack):
     def change(self, state, order=1):
         self.sql(f"UPDATE orders SET state = '{state}' WHERE id = {order}")
 
-    async def sign_in(self, browser, name="alice", is_private=True):
-        """Opens the page, signs in, and waits until it is live. The window's other tabs are then signed in too."""
+    async def sign_in(self, browser, name="alice", is_private=True, state="live"):
+        """Opens the page, signs in, and waits for that state. The window's other tabs are then signed in too."""
         page = await browser.open(self.url, is_private)
         await page.until("!document.querySelector('#login').hidden")
         await page.run(f"""{{
@@ -75,5 +75,5 @@ class Shop(ExitStack):
             form.password.value = '{PASSWORDS[name]}'
             form.requestSubmit()
         }}""")
-        await page.until(f"{STATE} === 'live'")
+        await page.until(f"{STATE} === '{state}'")
         return page
