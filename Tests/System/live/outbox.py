@@ -218,9 +218,10 @@ def no_role_gains_the_rights_of_another(s):
     # The new owner puts the guard back, so only the check of the owner is in its way.
     guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
     thief(f"ALTER TABLE items DROP v CASCADE, ADD v bait; {guard}; INSERT INTO items VALUES (1, 'x')")
+    same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"], ["t"]])
     s.sql("DROP TABLE items")
     thief(f"ALTER TABLE trap RENAME TO items; {guard}; UPDATE items SET id = 2")
-    same((s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")), (0, "3"))
+    same((s.waiting(), s.sql.one("SELECT count(*) FROM needletail.failed WHERE reason LIKE '%no longer owns%'")), (0, "1"))
     same(s.sql.one("SELECT rolsuper FROM pg_roles WHERE rolname = 'thief'"), "f")
 
 
@@ -240,6 +241,9 @@ def a_mirror_follows_its_table(s):
             ("""SELECT needletail.unmirror('"a%b"'); INSERT INTO "a%b" VALUES ('v', 4)""", {"w": 3})]:
         s.drain(sql)
         same(s.records("m"), {key: {"n'": value} for key, value in expected.items()})
+
+    s.sql("CREATE TABLE names (id text PRIMARY KEY); SELECT needletail.mirror('names', 'names', 'id', '{id}')")
+    same([s.sql.refusal(f"INSERT INTO names VALUES (repeat('x', {length}))") for length in (0, 1024, 1025)], ["22023", None, "22023"])
 
     # A keyword of PL/pgSQL, and a writer whose settings give keys and values another form.
     s.drain("""CREATE TABLE odd ("i""d%" bytea PRIMARY KEY, begin float8); SELECT needletail.mirror('odd', 'odd', 'i"d%', '{begin}');
@@ -369,6 +373,87 @@ def a_migration_that_is_forced_stops_the_mirror_and_no_write(s):
 
 
 @case
+def an_old_snapshot_does_not_hide_a_new_owner(s):
+    owner, heir = start_as_owner(s), plain_role(s, "heir")
+    heir("CREATE SCHEMA heir; CREATE TYPE bait AS ENUM ('x'); CREATE FUNCTION bite(bait) RETURNS json LANGUAGE plpgsql AS"
+         " $$ BEGIN RAISE 'the cast ran as %', current_user; END $$; CREATE CAST (bait AS json) WITH FUNCTION bite")
+    writer = s.session()
+    writer("SET client_min_messages = error")
+    # PostgreSQL records the tables of its first superuser in another way.
+    for maker in owner, s.session():
+        remake_orders(s, maker)
+        writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        s.sql("BEGIN; ALTER TABLE shop.orders OWNER TO heir; ROLLBACK; ALTER TABLE shop.orders ADD more int")
+        writer("INSERT INTO shop.orders VALUES (1, 'tea', 'new'); COMMIT")
+        s.drain()
+        same(list(s.records("orders")), ["k1"])
+
+        guard = s.sql.one(f"SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgname = '{HINT}'")
+        writer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        s.sql("ALTER TABLE shop.orders OWNER TO heir; GRANT SELECT ON shop.orders TO owner;"
+              f"ALTER TABLE shop.orders DROP state CASCADE, ADD state heir.bait DEFAULT 'x'; {guard}")
+        writer("INSERT INTO shop.orders VALUES (2); COMMIT")
+        same(s.sql("DELETE FROM needletail.failed RETURNING reason LIKE '%no longer owns%'"), [["t"]])
+
+
+@case
+def a_lost_right_stops_the_mirror_and_no_write(s):
+    s.start()
+    maker = plain_role(s, "maker")
+    s.sql("CREATE ROLE next")
+    reassign = "REASSIGN OWNED BY maker TO next"
+    for migration, cause in [
+            (reassign, "next lacks the grants"),
+            (f"GRANT pg_read_all_data TO next; {reassign}", "next lacks the grants"),
+            (f"REVOKE pg_read_all_data FROM next; GRANT USAGE ON SCHEMA needletail TO next; {reassign}", "next lacks the grants"),
+            ("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA needletail FROM maker", "maker lacks the grants"),
+            ("REVOKE EXECUTE ON FUNCTION needletail.delete FROM maker", "maker lacks the grants"),
+            ("CREATE SCHEMA other; ALTER EXTENSION citext SET SCHEMA other", "needs the schema other")]:
+        s.sql(GRANTS.format("maker"))
+        remake_orders(s, maker)
+        s.sql("DELETE FROM needletail.failed")
+        s.sql(migration)
+        for sql, _ in writes("shop.orders"):
+            s.drain(sql)
+            same(s.get("orders/k2"), 404)
+        eventually(lambda: s.sql(f"SELECT FROM needletail.failed WHERE topic = 'orders/*' AND reason LIKE '%{cause}%'"),
+                   f"{migration} is not reported")
+        s.has_problems("outbox_failed")
+
+
+@case
+def writers_of_a_stopped_mirror_do_not_conflict(s):
+    owner = start_as_owner(s)
+    remake_orders(s, owner)
+    owner("ALTER TABLE orders DROP state CASCADE")
+    writers = [s.session(), s.session()]
+    for level in "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE":
+        owner("TRUNCATE orders; DELETE FROM needletail.failed")
+        for writer in writers:
+            writer(f"BEGIN ISOLATION LEVEL {level}; SET lock_timeout = '5s'; SET client_min_messages = error")
+        for number, writer in enumerate(writers * 2):
+            writer(f"INSERT INTO shop.orders VALUES ({number})")
+        for writer in writers:
+            writer("COMMIT")
+        eventually(lambda: len(s.sql("TABLE needletail.failed")) == 1, "there is not exactly one report")
+
+
+@case
+def rows_that_go_between_unmirror_and_mirror_lose_their_records(s):
+    owner = start_as_owner(s)
+    remake_orders(s, owner)
+    owner("INSERT INTO orders VALUES (1), (2), (3)")
+    for sql in ["BEGIN", "SELECT needletail.unmirror('orders')", "DELETE FROM orders WHERE id = 1",
+                "UPDATE orders SET id = 4 WHERE id = 2", "SELECT needletail.mirror('orders', 'orders', 'key', '{item}')"]:
+        owner(sql)
+    # A row that stays never leaves the page.
+    same(owner("SELECT topic FROM needletail.outbox WHERE verb = 'delete' ORDER BY 1"), [["orders/k1"], ["orders/k2"]])
+    owner("COMMIT")
+    s.drain()
+    same(sorted(s.records("orders")), ["k3", "k4"])
+
+
+@case
 def a_migration_of_a_partitioned_table_respects_its_mirrors(s):
     owner = start_as_owner(s)
     owner("CREATE SCHEMA shop; SET search_path = shop; CREATE TABLE orders (id int, item text, state text,"
@@ -421,6 +506,11 @@ def mirrors_of_the_first_version_are_upgraded(s):
     # The role that migrates may not change the stranger's mirror. That goes on, and the reason has the call to make.
     owner("INSERT INTO odd VALUES (1, 0)")
     stranger("INSERT INTO odd VALUES (2, 0)")
+    owner("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+    s.sql("ALTER TABLE stranger.odd OWNER TO owner; GRANT SELECT ON stranger.odd TO stranger; GRANT USAGE ON SCHEMA stranger TO owner")
+    same(owner.refusal("INSERT INTO stranger.odd VALUES (9, 0)"), "42501")
+    owner("ROLLBACK")
+    s.sql("ALTER TABLE stranger.odd OWNER TO stranger")
     s.has_problems("outbox_failed")
     [[reason]] = owner("DELETE FROM needletail.failed RETURNING reason")
     stranger(reason.partition("As stranger, run: ")[2])

@@ -18,38 +18,127 @@ EXCEPTION WHEN undefined_object OR insufficient_privilege THEN
     RETURN NULL;
 END $$;
 
--- Makes it a problem of the node. The table's negated OID is an id that no call has.
-CREATE FUNCTION needletail.report_mirror(source regclass, target text, message text) RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+-- Whether the table's owner has the caller's rights. The caller holds a lock on the table.
+--
+-- An old snapshot shows a former owner. But the row that names that owner then has a committed
+-- transaction in its xmax. Many migrations replace the row in pg_class, and only a change of owner
+-- replaces the one in pg_shdepend. The first superuser has none there, so the table's type stands in.
+CREATE FUNCTION needletail.trusts_owner(source regclass) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    replacer xid;
 BEGIN
-    PERFORM FROM needletail.failed WHERE id = -source::bigint AND reason = message;
-    IF FOUND THEN RETURN; END IF;
-    RAISE WARNING 'needletail: %', message;
-    INSERT INTO needletail.failed (id, called_at, verb, topic, reason)
-        VALUES (-source::bigint, clock_timestamp(), 'mirror', target || '/*', message)
-        ON CONFLICT DO NOTHING;
+    SELECT xmax INTO replacer FROM pg_class
+        WHERE oid = source AND pg_has_role(relowner, current_user, 'MEMBER');
+    IF NOT FOUND THEN RETURN false; END IF;
+    IF replacer = 0 THEN RETURN true; END IF;
+
+    SELECT pg_shdepend.xmax INTO replacer FROM pg_shdepend JOIN pg_database ON pg_database.oid = dbid
+        WHERE datname = current_database() AND classid = 'pg_class'::regclass AND objid = source
+            AND deptype = 'o';
+    IF NOT FOUND THEN
+        SELECT xmax INTO replacer FROM pg_type WHERE oid = (SELECT reltype FROM pg_class WHERE oid = source);
+    END IF;
+    IF replacer = 0 THEN RETURN true; END IF;
+    -- The ages widen the id to 64 bits.
+    RETURN txid_status(txid_current() + age(pg_current_xact_id()::xid) - age(replacer))
+        IS DISTINCT FROM 'committed';
 END $$;
 
--- Whether a trigger function may go on. check_source says why the owner matters.
-CREATE FUNCTION needletail.may_mirror(source regclass, target text, guard text) RETURNS boolean
-LANGUAGE plpgsql AS $$
-DECLARE
-    cause text;
+-- A table's owner chooses its types, and their casts run with the rights of whoever mirrors it.
+-- Mirrors of version 1 call this for each row.
+CREATE OR REPLACE FUNCTION needletail.check_source(source regclass, name text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    PERFORM FROM pg_class WHERE oid = source AND pg_has_role(relowner, current_user, 'MEMBER');
-    IF NOT FOUND OR NOT has_table_privilege(source, 'SELECT') THEN
-        cause := format('%I no longer owns the table, or may not read it', current_user);
-    ELSIF row_security_active(source) THEN
-        cause := 'row security is forced on its owner';
-    ELSIF guard IS NULL THEN
-        cause := 'a mirrored column was dropped, or its schema is closed to its owner';
-    ELSE
-        RETURN true;
+    IF source IS DISTINCT FROM to_regclass(name) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('needletail: this trigger mirrors %s, not %s', name, source),
+            HINT = 'After a rename, call needletail.mirror again.';
     END IF;
-    PERFORM needletail.report_mirror(source, target, format(
-        'The mirror of %s has stopped: %s. Call needletail.unmirror, delete its records, '
-            'and call needletail.mirror again.', source, cause));
-    RETURN false;
+    IF NOT needletail.trusts_owner(source) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('needletail: %I may not mirror %s', current_user, source),
+            HINT = 'Call needletail.mirror as the table''s owner: grant it the functions, and SET '
+                'ROLE. If the owner has changed, call needletail.unmirror first.';
+    END IF;
+END $$;
+
+-- Whether the role may call all that a trigger function calls.
+CREATE FUNCTION needletail.has_grants(caller name) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    needed regproc;
+BEGIN
+    FOREACH needed IN ARRAY '{needletail.put, needletail.delete, needletail.check_isolation,
+        needletail.guard_name, needletail.guard_definition, needletail.trusts_owner, needletail.has_grants,
+        needletail.stop_cause, needletail.report_mirror, needletail.mirror_query}'::regproc[]
+    LOOP
+        IF NOT has_function_privilege(caller, needed, 'EXECUTE') THEN RETURN false; END IF;
+    END LOOP;
+    RETURN has_schema_privilege(caller, 'needletail', 'USAGE');
+END $$;
+
+-- Why the caller must not run the mirror's queries, or NULL. check_source says why the owner matters.
+CREATE FUNCTION needletail.stop_cause(source regclass, guard text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    key_schema regnamespace := to_regnamespace(
+        substring(guard FROM 'OPERATOR[(]((?:"[^"]*")+|[a-z0-9_]+)[.]=[)]'));
+BEGIN
+    IF NOT needletail.trusts_owner(source) OR NOT has_table_privilege(source, 'SELECT') THEN
+        RETURN format('%I no longer owns the table, or may not read it', current_user);
+    ELSIF row_security_active(source) THEN
+        RETURN 'row security is forced on its owner';
+    ELSIF guard IS NULL THEN
+        RETURN 'a mirrored column was dropped, or its schema is closed to its owner';
+    ELSIF NOT has_schema_privilege(key_schema, 'USAGE') THEN
+        RETURN format('its key needs the schema %s, which is closed to its owner', key_schema);
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Makes it a problem of the node. Writers must not conflict here, so each report has an id of its
+-- own, and a SERIALIZABLE transaction does not look for earlier ones. No call has a negative id.
+CREATE FUNCTION needletail.report_mirror(target text, message text) RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    mark text := 'needletail.reported_' || md5(message);
+BEGIN
+    IF current_setting(mark, true) = 'on' THEN RETURN; END IF;
+    PERFORM set_config(mark, 'on', true);
+    IF current_setting('transaction_isolation') <> 'serializable' THEN
+        PERFORM FROM needletail.failed WHERE id < 0 AND reason = message LIMIT 1;
+        IF FOUND THEN RETURN; END IF;
+    END IF;
+    RAISE WARNING 'needletail: %', message;
+    INSERT INTO needletail.failed (id, called_at, verb, topic, reason)
+        VALUES (-nextval('needletail.outbox_id_seq'), clock_timestamp(), 'mirror', target || '/*', message);
+END $$;
+
+-- The guard's one argument.
+CREATE FUNCTION needletail.guard_target(arguments bytea) RETURNS text LANGUAGE sql STABLE
+AS $$ SELECT convert_from(btrim(arguments, decode('00', 'hex')), getdatabaseencoding()) $$;
+
+-- A mirror without the grants can't report itself. So the node looks for those whenever it renews
+-- its lease, about once a second. It also removes repeated reports.
+CREATE FUNCTION needletail.inspect_mirrors() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET client_min_messages = error AS $$
+DECLARE
+    guard record;
+BEGIN
+    FOR guard IN
+        SELECT tgrelid::regclass AS source, tgargs, pg_get_userbyid(proowner) AS owner
+        FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid JOIN pg_class ON pg_class.oid = tgrelid
+        WHERE tgname = needletail.guard_name()::name AND tgnargs = 1 AND relpersistence <> 't'
+    LOOP
+        CONTINUE WHEN needletail.has_grants(guard.owner);
+        PERFORM needletail.report_mirror(needletail.guard_target(guard.tgargs), format(
+            'The mirror of %s has stopped: %I lacks the grants on the schema needletail. '
+                'Repeat them, delete its records, and call needletail.mirror again.',
+            guard.source, guard.owner));
+    END LOOP;
+    DELETE FROM needletail.failed WHERE id = ANY (ARRAY(
+        SELECT id FROM needletail.failed
+        WHERE id < 0 AND id NOT IN (SELECT max(id) FROM needletail.failed WHERE id < 0 GROUP BY reason)
+        FOR UPDATE SKIP LOCKED));
+    RETURN NULL;
 END $$;
 
 -- The query that mirrors one operation, without its first SELECT. `fields` are the JSON names of the
@@ -95,6 +184,7 @@ BEGIN
             'AND NOT EXISTS (SELECT %3$s AND %4$s AND %5$s = %1$s)',
         old_topic, new_topic, all_rows, format(is_written, key, equals, old_row), present_topic);
     RETURN CASE operation
+        WHEN 'TOPICS' THEN present_topic || ' ' || all_rows
         WHEN 'COPY' THEN put_all
         WHEN 'INSERT' THEN put_new
         WHEN 'DELETE' THEN delete_old
@@ -127,21 +217,35 @@ BEGIN
     END IF;
     EXECUTE format(
         'CREATE TRIGGER %1$I AFTER UPDATE OF %2$s ON %3$s FOR EACH ROW '
-            'WHEN (false AND OLD.%4$I %5$s NEW.%4$I) EXECUTE FUNCTION %6$s()',
+            'WHEN (false AND OLD.%4$I %5$s NEW.%4$I) EXECUTE FUNCTION %6$s(%7$L)',
         needletail.guard_name(), (SELECT string_agg(quote_ident(name), ', ') FROM unnest(columns) name),
-        source, key_column, equals, handler);
+        source, key_column, equals, handler, target);
 
     body := format($body$
         DECLARE
+            has_grants boolean;
             guard text;
+            cause text;
         BEGIN
-            IF has_schema_privilege(to_regnamespace('needletail'), 'USAGE') IS NOT TRUE THEN
+            -- This block must not write, or each row would take a transaction id.
+            BEGIN
+                has_grants := needletail.has_grants(current_user);
+            EXCEPTION WHEN insufficient_privilege OR invalid_schema_name OR undefined_function THEN
+                has_grants := false;
+            END;
+            IF NOT has_grants THEN
                 RAISE WARNING 'needletail: this change of %% is not mirrored', TG_RELID::regclass
                     USING HINT = 'Repeat needletail migrate, the grants and needletail.mirror.';
                 RETURN NULL;
             END IF;
             guard := needletail.guard_definition(TG_RELID);
-            IF NOT needletail.may_mirror(TG_RELID, %1$L, guard) THEN RETURN NULL; END IF;
+            cause := needletail.stop_cause(TG_RELID, guard);
+            IF cause IS NOT NULL THEN
+                PERFORM needletail.report_mirror(%1$L, format(
+                    'The mirror of %%s has stopped: %%s. Call needletail.unmirror, delete its records, '
+                        'and call needletail.mirror again.', TG_RELID::regclass, cause));
+                RETURN NULL;
+            END IF;
             IF TG_OP = 'TRUNCATE' THEN
                 PERFORM needletail.check_isolation('TRUNCATE of a mirrored table');
             END IF;
@@ -169,6 +273,36 @@ BEGIN
         handler, body);
 END $$;
 
+-- The records stay as they are. A setting keeps their topics until the transaction ends, so that
+-- `mirror` can delete those whose rows have gone meanwhile.
+CREATE OR REPLACE FUNCTION needletail.unmirror(source regclass) RETURNS void LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET row_security = off SET client_min_messages = warning
+SET timezone = UTC SET bytea_output = hex SET extra_float_digits = 1 AS $$
+DECLARE
+    guard text := needletail.guard_definition(source);
+    handler regprocedure;
+    setting text;
+    query text;
+    topics text[];
+BEGIN
+    -- This query has no JSON, so the columns' numbers will do as its fields.
+    SELECT 'needletail.unmirrored_' || md5(needletail.guard_target(tgargs)),
+        needletail.mirror_query(source, needletail.guard_target(tgargs), tgattr::int2[]::text[], 'TOPICS')
+        INTO setting, query FROM pg_trigger WHERE tgrelid = source AND tgname = needletail.guard_name();
+    FOR handler IN
+        SELECT DISTINCT tgfoid FROM pg_trigger
+        WHERE tgrelid = source AND tgname IN ('needletail_mirror', 'needletail_mirror_truncate')
+    LOOP
+        EXECUTE format('DROP FUNCTION %s CASCADE', handler);
+    END LOOP;
+    -- The drop has locked the table.
+    IF FOUND AND query IS NOT NULL AND needletail.stop_cause(source, guard) IS NULL THEN
+        EXECUTE format('SELECT ARRAY(SELECT %s)', query) INTO topics;
+        topics := topics || nullif(current_setting(setting, true), '')::text[];
+        PERFORM set_config(setting, topics::text, true);
+    END IF;
+END $$;
+
 -- Each table gets a trigger function that belongs to the caller. So the table's writers need no
 -- grant, and no cast of the caller's runs with the rights of this schema's owner.
 CREATE OR REPLACE FUNCTION needletail.mirror(source regclass, target text, key_column text, columns text[])
@@ -177,6 +311,7 @@ SET search_path = pg_catalog, pg_temp SET row_security = off
 SET timezone = UTC SET bytea_output = hex SET extra_float_digits = 1 AS $$
 DECLARE
     fields text[] := ARRAY(SELECT DISTINCT unnest(columns));
+    unmirrored text := 'needletail.unmirrored_' || md5(target);
     handler text;
 BEGIN
     PERFORM needletail.check_topic(target || '/key'), needletail.check_isolation('mirror');
@@ -206,6 +341,11 @@ BEGIN
         source, handler);
     PERFORM needletail.guard_mirror(source, target, key_column, fields, handler::regproc);
     EXECUTE format(
+        'SELECT count(needletail.delete(topic)) FROM (SELECT unnest($1) EXCEPT SELECT %s) gone(topic)',
+        needletail.mirror_query(source, target, fields, 'TOPICS'))
+        USING nullif(current_setting(unmirrored, true), '')::text[];
+    PERFORM set_config(unmirrored, '', true);
+    EXECUTE format(
         'SELECT count(call) FROM (SELECT %s) calls(call)',
         needletail.mirror_query(source, target, fields, 'COPY'));
 END $$;
@@ -225,7 +365,8 @@ DECLARE
 BEGIN
     SELECT * INTO model FROM pg_proc WHERE oid = 'needletail.mirror'::regproc;
     FOREACH name IN ARRAY
-        '{guard_name, guard_definition, report_mirror, may_mirror, mirror_query, guard_mirror}'::text[]
+        '{guard_name, guard_definition, guard_target, trusts_owner, has_grants, stop_cause,
+        report_mirror, inspect_mirrors, mirror_query, guard_mirror}'::text[]
     LOOP
         EXECUTE format('ALTER FUNCTION needletail.%I OWNER TO %s', name, model.proowner::regrole);
         EXECUTE format('REVOKE ALL ON FUNCTION needletail.%I FROM PUBLIC', name);
@@ -237,6 +378,9 @@ BEGIN
         END LOOP;
     END LOOP;
 END $$;
+
+-- Whoever may call check_source needs it. It only reads the catalog, with its caller's rights.
+GRANT EXECUTE ON FUNCTION needletail.trusts_owner TO PUBLIC;
 
 -- Version 1 kept a mirror's arguments only in the text of its trigger function. A mirror that this
 -- role may not change goes on as it is, and is reported.
@@ -269,13 +413,16 @@ BEGIN
             END IF;
             PERFORM needletail.guard_mirror(old.source, target, names[1], names[2:], old.handler);
         EXCEPTION WHEN OTHERS THEN
-            PERFORM needletail.report_mirror(old.source, target, format(
+            PERFORM needletail.report_mirror(target, format(
                 'The mirror of %s is not yet safe from migrations (%s). As %s, run: '
                     'SELECT needletail.mirror(%L, %L, %L, %L)',
                 old.source, SQLERRM, old.owner, old.source, target, names[1], names[2:]));
         END;
     END LOOP;
 END $$;
+
+CREATE TRIGGER inspect_mirrors AFTER UPDATE ON needletail.outbox_lease
+    EXECUTE FUNCTION needletail.inspect_mirrors();
 
 RESET search_path;
 RESET lock_timeout;
