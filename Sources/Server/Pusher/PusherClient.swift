@@ -26,7 +26,7 @@ public struct PusherClient {
         /// Its webhook follows, or else `refusalOfEvent`.
         case publish(ChannelName, ChannelEvent)
         case notify(WebhookEvent)
-        /// For the operator. The client is told with `send`.
+        /// Records the refusal for the operator. A separate `send` tells the client.
         case recordRefusal(channel: [UInt8]?, reason: String, status: Int?)
         case close(PusherClose)
     }
