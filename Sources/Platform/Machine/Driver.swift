@@ -222,6 +222,14 @@ public struct Waker: Sendable {
         _ = unsafe write(fd, &one, 8)
     }
 
+    /// Sleeps until a call of `wake`, or until the socket is readable. For a thread without a driver.
+    public func wait(ms: UInt64, orFor socket: Int32 = -1) {
+        var wanted = [fd, socket].map { pollfd(fd: $0, events: Int16(POLLIN), revents: 0) }
+        guard unsafe poll(&wanted, 2, Int32(ms)) > 0, wanted[0].revents != 0 else { return }
+        var count: UInt64 = 0
+        _ = unsafe read(fd, &count, 8)
+    }
+
     /// Call it only when no thread can wake or wait any more.
     public func close() { Glibc.close(fd) }
 }

@@ -122,6 +122,7 @@ public final class EngineLink {
 
     /// Where to connect from now on. An open connection is kept.
     public func use(_ addresses: [Address]) {
+        if addresses != self.addresses { reconnectMs = Self.reconnectMsMin }
         self.addresses = addresses
         nextAddress = 0
         if case .away = phase { phase = .away(untilMs: 0) }

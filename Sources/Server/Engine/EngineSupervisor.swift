@@ -292,9 +292,8 @@ public final class EngineSupervisor {
     }
 
     /// Sets the addresses of the other members' engines. A running engine connects to them at once.
-    /// `advertise` is this engine's new address, if it has one.
-    public func change(routes: [String], advertise: String? = nil) {
-        let advertise = advertise ?? settings.advertise
+    /// `advertise` is this engine's own address.
+    public func change(routes: [String], advertise: String) {
         guard routes != settings.routes || advertise != settings.advertise else { return }
         settings.advertise = advertise
         settings.routes = routes
@@ -347,12 +346,11 @@ public final class EngineSupervisor {
         }
     }
 
-    /// Deletes all of the engine's data. Call after `stop`, when the node is alone again or the
-    /// data is damaged. To rejoin the same cluster, the engine needs a new name, because the others
+    /// Deletes all of the engine's data. Call after `stop`, when the data is damaged.
+    /// To rejoin the same cluster, the engine needs a new name, because the others
     /// still rely on promises made under the old one. `tend` removes the old name.
-    public func wipe(newName: String? = nil) {
+    public func wipe(newName: String) {
         guard !isRunning else { return }
-        guard let newName else { return FileBytes.removeAll(below: folder) }
         // Save the new name first. After a power cut, the engine must not vote under the old one.
         formerNames.append(nodeName)
         settings.nodeName = newName

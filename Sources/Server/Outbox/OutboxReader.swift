@@ -124,7 +124,7 @@ public final class OutboxReader: @unchecked Sendable {
                 recover()
             } catch {
                 lose(error)
-                if !isLast { wait(ms: Self.reconnectAfterMs) }
+                if !isLast { waker.wait(ms: Self.reconnectAfterMs) }
             }
         }
         postgres.disconnect()
@@ -187,7 +187,7 @@ public final class OutboxReader: @unchecked Sendable {
             while round.state.withLock({ $0.left > 0 }), case let nowMs = Clock.monotonicMs(),
                 nowMs < deadlineMs + ReaderState.marginMs
             {
-                wait(ms: deadlineMs + ReaderState.marginMs - nowMs)
+                waker.wait(ms: deadlineMs + ReaderState.marginMs - nowMs)
             }
             batch.finishRound(round.state.withLock { $0.results })
             if Clock.monotonicMs() >= endMs { break }
@@ -202,18 +202,9 @@ public final class OutboxReader: @unchecked Sendable {
 
     private func awaitCalls() throws(Postgres.Failure) {
         let pauseMs = state.pauseMs(at: Clock.monotonicMs())
-        guard state.hasLease else { return wait(ms: pauseMs) }
+        guard state.hasLease else { return waker.wait(ms: pauseMs) }
         // The last statement may have read a notification from the socket.
-        if try !postgres.takeNotifications() { wait(ms: pauseMs, orFor: postgres.socket) }
-    }
-
-    private func wait(ms: UInt64, orFor socket: Int32 = -1) {
-        var wanted = [waker.descriptor, socket].map {
-            pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
-        }
-        guard unsafe poll(&wanted, 2, Int32(ms)) > 0, wanted[0].revents != 0 else { return }
-        var count: UInt64 = 0
-        _ = unsafe Glibc.read(wanted[0].fd, &count, 8)
+        if try !postgres.takeNotifications() { waker.wait(ms: pauseMs, orFor: postgres.socket) }
     }
 
     // MARK: Problems

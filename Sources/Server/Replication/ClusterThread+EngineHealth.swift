@@ -38,6 +38,7 @@ public struct EngineWatch: Sendable {
     public var leaderChanges: UInt64 = 0
     fileprivate var dueMs: Int64 = 0
     fileprivate var trouble: String?
+    fileprivate var port: UInt16 = 0
 }
 
 /// Watches the engine, finds the cluster's leader, and replaces an engine whose data is damaged.
@@ -46,28 +47,37 @@ extension ClusterThread {
 
     var isLeader: Bool { leader == journal.next.membership[journal.next.origin]?.engineName }
 
+    /// Takes over what the supervisor's thread has found.
+    func readEngineStatus() {
+        guard let status = supervisor?.status else { return }
+        watch.isHealthy = status.health.isHealthy
+        watch.memoryBytes = status.health.memoryBytes
+        note(leader: status.health.leader)
+        removals.removeAll { $0 == status.removed }
+        if status.address.port != watch.port { connect(to: status.address) }
+    }
+
+    private func connect(to address: EngineLink.Address) {
+        watch.port = address.port
+        link?.use([address])
+    }
+
     /// Called once a second.
     func tendEngine() {
-        if let line = supervisor?.tend(areOthersHealthy: survey.areAllHealthy) {
-            log.warn("engine", ("event", line))
-        }
         guard let link else { return }
-        if let supervisor { link.use([supervisor.address]) }
+        let status = supervisor?.status
+        if let status { connect(to: status.address) }
         guard nowMs >= watch.dueMs else { return }
         // If the engine is not connected yet, check it again soon.
         if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
-        if let supervisor { watchOwn(supervisor) } else { watchShared(link) }
+        if let status { watchOwn(status) } else { watchShared(link) }
     }
 
-    private func watchOwn(_ supervisor: EngineSupervisor) {
-        let health = supervisor.health()
-        watch.isHealthy = health.isHealthy
-        watch.memoryBytes = health.memoryBytes
-        note(leader: health.leader)
-        guard health.isHealthy else { return surveyOthers() }
+    private func watchOwn(_ status: EngineThread.Status) {
+        guard status.health.isHealthy else { return surveyOthers() }
         // A replaced engine has a new name, under which `CLUSTER FORGET` must remove it.
         var membership = journal.next.membership
-        if membership.renameEngine(of: journal.next.origin, to: supervisor.nodeName) {
+        if membership.renameEngine(of: journal.next.origin, to: status.nodeName) {
             append(membership, for: nil)
         }
     }

@@ -226,16 +226,10 @@ extension ClusterThread {
 
     /// The engine of a removed member counts for majorities until it is removed, too.
     func removeEngines() {
-        // Without a leader the call would hold up this thread for seconds.
-        guard isConnected, !leader.isEmpty, !removals.contains(leader), let supervisor,
-            let name = removals.first
+        // Without a leader the request would hold up the supervisor for seconds.
+        guard isConnected, !leader.isEmpty, !removals.contains(leader), let name = removals.first
         else { return }
-        do throws(EngineFailure) {
-            try supervisor.remove(nodeName: name)
-            removals.removeFirst()
-        } catch {
-            log.debug("engine not removed", ("name", name), ("error", error.description))
-        }
+        supervisor?.remove(nodeName: name)
     }
 
     /// Applies a newer version of the membership document.
@@ -261,7 +255,7 @@ extension ClusterThread {
             moves.forget(origin)
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
-        supervisor?.change(routes: routes)
+        supervisor?.change(routes: routes, advertise: settings.engineAddress)
         if now != before { (provideDueMs, provideSoonUntilMs) = (0, nowMs + 3000) }
     }
 
@@ -297,7 +291,8 @@ extension ClusterThread {
         }
         guard isConnected else { return }
         for case .replicaCheck in asked.values { return }
-        link?.checkReplicas(on: supervisor.nodeName, of: count, ticket: ticket(for: .replicaCheck))
+        link?.checkReplicas(
+            on: supervisor.status.nodeName, of: count, ticket: ticket(for: .replicaCheck))
     }
 
     // MARK: The published view

@@ -91,7 +91,7 @@ extension ClusterThread {
         link = nil
         isConnected = false
         supervisor?.stop()
-        supervisor?.wipe()
+        EngineSupervisor.wipe(directory: settings.directory)
         let file = journal.next.regrouped(as: membership, after: stamp)
         guard save(file) else { return }
         journal = ReplicaJournal(file, shards: exchange.shardCount)

@@ -59,7 +59,8 @@ final class ClusterThread {
         }
     }
     var members: Cluster.Members
-    var supervisor: EngineSupervisor?
+    /// nil with shared engines.
+    var supervisor: EngineThread?
     var link: EngineLink?
     var isConnected = false
 
@@ -359,14 +360,14 @@ final class ClusterThread {
             return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
         case .own(let path):
             let binary = try EngineBinary.find(path, directory: settings.directory)
-            let supervisor = EngineSupervisor(
+            let supervisor = try EngineThread.start(
                 EngineSupervisor.Settings(
                     binary: binary, directory: settings.directory, nodeName: me.engineName,
                     clusterID: file.clusterID, keys: keys, listen: settings.engineListen,
-                    advertise: settings.engineAddress, routes: routes))
-            try supervisor.start()
+                    advertise: settings.engineAddress, routes: routes),
+                log, areOthersHealthy: { [survey] in survey.areAllHealthy })
             self.supervisor = supervisor
-            return EngineLink([supervisor.address], clusterID: file.clusterID)
+            return EngineLink([supervisor.status.address], clusterID: file.clusterID)
         }
     }
 
@@ -444,6 +445,7 @@ final class ClusterThread {
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + (awaitsReplicasUntilMs > 0 && !isClosed ? Self.soonMs : 100)
             takesMinorityWrites = settings.options().minorityWrites
+            readEngineStatus()
             checkReplicas()
             publishView()
         }
