@@ -24,6 +24,8 @@ public import Synchronization
         case open(after: Stamp)
         /// Records from other nodes, to be merged.
         case merge([Entry])
+        /// Later parcels wait until `fileWriter` has ended the write of this version.
+        case awaitFile(number: UInt64)
         /// The shard replies `synced` once all earlier changes are durable.
         case sync(number: UInt64)
         /// Requests the next slice of a scan of the shard's records. The first request starts the
@@ -153,6 +155,7 @@ public import Synchronization
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
     let files = Guarded<OwnFiles?>(nil)
+    public let fileWriter = ClusterFileWriter()
     /// Set when the thread starts.
     let keys = Guarded<ClusterKeys?>(nil)
     /// The node must not take part in its cluster, so it stops with the status 1.

@@ -142,8 +142,9 @@ extension ClusterThread {
 
     private func undoFounding(_ before: ClusterSettings) {
         if let alone = before.alone {
-            guard save(alone) else { return }
+            guard saveAndWait(alone) else { return }
         } else {
+            abandonSaves()
             _ = unsafe unlink(settings.directory + "/" + ClusterFile.name)
         }
         settings = before
@@ -159,7 +160,7 @@ extension ClusterThread {
         file.isAlone = true
         file.inventory = nil
         flush()
-        guard save(file) else { return }
+        guard saveAndWait(file) else { return }
         settings.alone = file
         becomeSingle()
         log.warn("members removed by force", ("left", 1))

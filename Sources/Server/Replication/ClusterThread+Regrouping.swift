@@ -93,7 +93,7 @@ extension ClusterThread {
         supervisor?.stop()
         EngineSupervisor.wipe(directory: settings.directory)
         let file = journal.next.regrouped(as: membership, after: stamp)
-        guard save(file) else { return }
+        guard saveAndWait(file) else { return }
         journal = ReplicaJournal(file, shards: exchange.shardCount)
         regrouping = nil
         for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }

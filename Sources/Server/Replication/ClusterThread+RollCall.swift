@@ -249,9 +249,9 @@ extension ClusterThread {
             "to join again, start the node with an empty --dir and another node's address: "
             + "needletail \(settings.address) \(address) --dir EMPTY"
         log.error("\(why.rawValue)", ("hint", cure))
-        var file = journal.written
+        var file = journal.latest
         file.refusal = "\(why.rawValue); \(cure)"
-        save(file)
+        saveAndWait(file)
         quit()
     }
 
@@ -265,21 +265,11 @@ extension ClusterThread {
     }
 
     func stopEngine() {
+        savings = []
         replica = nil
         link = nil
         isConnected = false
         supervisor?.stop()
         supervisor = nil
-    }
-
-    @discardableResult
-    func save(_ file: ClusterFile) -> Bool {
-        do throws(SystemError) {
-            try journal.write(file, settings.directory)
-            return true
-        } catch {
-            log.error("cluster file", ("error", "\(error)"))
-            return false
-        }
     }
 }

@@ -89,7 +89,7 @@ final class ClusterThread {
     var health = MemberHealth()
     var fitness = Fitness()
 
-    // A sync of all shards that is in progress.
+    /// A sync that is in progress: first of all shards, then of the cluster file.
     struct Syncing {
         var number: UInt64
         var point: Replica.SyncPoint
@@ -100,6 +100,9 @@ final class ClusterThread {
         var opens: Bool
     }
     var syncing: Syncing?
+    var savings: [Saving] = []
+    /// The next epoch is on its way to the disk. A sync would overwrite it with the present one.
+    var isSavingEpoch = false
     var lastSync: UInt64 = 0
     var nextSyncMs: Int64 = 0
     /// All local changes up to `stamp` are in the chain at or before `position`.
@@ -229,6 +232,7 @@ final class ClusterThread {
             noticeStall()
             for parcel in exchange.takeForThread() { take(parcel) }
             for event in events { take(event) }
+            finishSaves()
             turn()
             tendRollCall()
             tendAdmissions()
@@ -275,7 +279,8 @@ final class ClusterThread {
     /// Begins an epoch and starts the engine.
     func enter() {
         let file = journal.next
-        guard beginEpoch() else { return }
+        guard saveAndWait(journal.withNextEpoch) else { return quit() }
+        beginEpoch()
         beginStrong()
         beginFlows()
         members = Cluster.Members(file.origin, silenceMaxMs: settings.silenceMaxMs)
@@ -291,17 +296,11 @@ final class ClusterThread {
             ("members", file.membership.members.map(\.address).joined(separator: ",")))
     }
 
-    /// False: the node stops. The next start would take its directory for an outdated copy, if the
-    /// members had seen an epoch that is not on its disk.
-    private func beginEpoch() -> Bool {
+    /// The epoch must be on the disk, or else the node must stop. The next start would take its
+    /// directory for an outdated copy, if the members had seen an epoch that the directory lacks.
+    private func beginEpoch() {
         journal.next.epoch += 1
-        do throws(SystemError) {
-            try journal.writeEpoch(settings.directory)
-        } catch {
-            log.error("cluster file", ("error", "\(error)"))
-            quit()
-            return false
-        }
+        invariant(journal.written.epoch == journal.next.epoch, "an epoch began before it was saved")
         let file = journal.next
         let found = file.recovered
         replica = Replica(
@@ -311,7 +310,16 @@ final class ClusterThread {
         syncing = nil
         copying = nil
         isRepeatDue = found.repeats
-        return true
+    }
+
+    private func limitOutbox() {
+        guard replica?.outboxBytes ?? 0 > Self.outboxBytesMax, !isSavingEpoch else { return }
+        isSavingEpoch = true
+        syncing = nil
+        save(journal.withNextEpoch) { thread, isSaved in
+            thread.isSavingEpoch = false
+            if isSaved { thread.letGoOfOutbox() } else { thread.quit() }
+        }
     }
 
     /// Drops the outbox when the engine accepts no appends, for example without a majority. The
@@ -323,7 +331,7 @@ final class ClusterThread {
             walks[number] = nil
         }
         journal.next.last = ownReplica.end
-        guard beginEpoch() else { return }
+        beginEpoch()
         isHoldingBack = true
         hasDroppedOutbox = true
         for place in receiptWaits.indices { receiptWaits[place].mark = nil }
@@ -387,11 +395,9 @@ final class ClusterThread {
             usleep(50_000)
             // Remote changes since the last sync are no longer merged. The engine still stores
             // them.
-            do throws(SystemError) {
-                try journal.writeEnd(ownReplica.end, settings.directory)
-            } catch {
-                log.error("cluster file", ("error", "\(error)"))
-            }
+            var file = journal.latest
+            file.last = ownReplica.end
+            saveAndWait(file)
         }
         supervisor?.stop()
     }
@@ -400,7 +406,7 @@ final class ClusterThread {
 
     private func turn() {
         if replica != nil { tendRegrouping() }
-        if replica?.outboxBytes ?? 0 > Self.outboxBytesMax { letGoOfOutbox() }
+        limitOutbox()
         if replica != nil {
             tendStrong()
             carryOut(ownReplica.tick(at: nowMs, &journal))
@@ -414,7 +420,7 @@ final class ClusterThread {
             tendMoves()
             continueWalks()
             continueCopy()
-            if syncing == nil, nowMs >= nextSyncMs { beginSync() }
+            if syncing == nil, !isSavingEpoch, nowMs >= nextSyncMs { beginSync() }
             provideStreams()
         }
         tendFlows()
@@ -455,11 +461,9 @@ final class ClusterThread {
     /// Sends the shards the records that they must merge.
     func flush() {
         if journal.isEpochNew {
-            do throws(SystemError) {
-                try journal.writeEpochs(settings.directory)
-            } catch {
-                log.error("cluster file", ("error", "\(error)"))
-            }
+            journal.isEpochNew = false
+            let number = save(journal.withEpochs(journal.latest))
+            exchange.sendAll(.awaitFile(number: number))
         }
         if journal.hasMerges {
             for (shard, entries) in journal.takeMerges().enumerated() where !entries.isEmpty {
@@ -542,63 +546,5 @@ final class ClusterThread {
             "record too long for the cluster", ("bytes", entry.value.count),
             ("hint", "it stays on this node alone: split it into records of at most 14 MiB"))
         return false
-    }
-
-    // MARK: Syncs
-
-    /// Asks the shards to sync, so that the cluster file can record their progress.
-    func beginSync() {
-        invariant(syncing == nil, "a sync began during another one")
-        guard var replica else { return }
-        defer { self.replica = replica }
-        if let covered, replica.stored.position >= covered.position,
-            replica.stored.epoch == replica.epoch
-        {
-            journal.next.storedStamp = covered.stamp
-            self.covered = nil
-        }
-        nextSyncMs = nowMs + Self.syncEveryMs
-        lastSync += 1
-        var file = journal.next
-        file.last = replica.end
-        syncing = Syncing(
-            number: lastSync, point: replica.beginSync(at: wallMs), file: file,
-            left: exchange.shardCount, opens: isClosed && !replica.isNew)
-        exchange.sendAll(.sync(number: lastSync))
-    }
-
-    private func synced(_ number: UInt64, _ stamp: Stamp) {
-        guard var sync = syncing, sync.number == number else { return }
-        sync.clock = min(sync.clock, stamp)
-        sync.left -= 1
-        syncing = sync
-        guard sync.left == 0 else { return }
-        syncing = nil
-        invariant(sync.file.epoch == ownReplica.epoch, "a sync would store an earlier epoch")
-        // The tombstones of strong tables stay until every member has read the log up to them.
-        sync.point.limit(to: sync.file.agreedStamp)
-        sync.point.reach(sync.clock)
-        if covered == nil, !ownReplica.isRepeating {
-            covered = (ownReplica.end.position, sync.clock)
-        }
-        sync.file.claim = sync.point.claim
-        sync.file.complete = sync.point.complete
-        sync.file.reserved = sync.point.reserved
-        journal.next.claim = sync.point.claim
-        journal.next.complete = sync.point.complete
-        journal.next.reserved = sync.point.reserved
-        journal.next.last = sync.file.last
-        do throws(SystemError) {
-            try journal.write(sync.file, settings.directory)
-            ownReplica.synced(sync.point)
-        } catch {
-            log.error("cluster file", ("error", "\(error)"))
-        }
-        if sync.opens, isClosed {
-            isClosed = false
-            exchange.sendAll(.open(after: ownReplica.newestClaim))
-            viewDueMs = 0
-            log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
-        }
     }
 }

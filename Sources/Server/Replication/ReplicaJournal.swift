@@ -9,13 +9,15 @@ struct ReplicaJournal: Records {
     /// The state that the next sync will save.
     var next: ClusterFile
     /// The state that the file has now.
-    private(set) var written: ClusterFile
+    var written: ClusterFile
+    /// The state that the file has once the writes in progress have ended.
+    var latest: ClusterFile
     /// The records to merge, for each shard.
     private(set) var merges: [[Entry]]
     private(set) var hasMerges = false
     /// This node has begun to follow a new epoch of a member. The file must record that before any
     /// record of the epoch is merged.
-    private(set) var isEpochNew = false
+    var isEpochNew = false
     /// The entries that are written now come from this node's own shards.
     var isOwn = false
     var mergedCount: UInt64 = 0
@@ -33,6 +35,7 @@ struct ReplicaJournal: Records {
     init(_ file: ClusterFile, shards: Int) {
         next = file
         written = file
+        latest = file
         merges = Array(repeating: [], count: shards)
     }
 
@@ -83,7 +86,7 @@ struct ReplicaJournal: Records {
     mutating func commit(_ entry: Entry) { if !isOwn { merge(entry) } }
 
     mutating func keep(_ cursor: Cluster.Cursor, of origin: Origin) {
-        if cursor.reached.epoch > written.cursors[origin]?.begun.epoch ?? 0 { isEpochNew = true }
+        if cursor.reached.epoch > latest.cursors[origin]?.begun.epoch ?? 0 { isEpochNew = true }
         next.cursors[origin] = cursor
     }
 
@@ -107,9 +110,13 @@ struct ReplicaJournal: Records {
 
     // MARK: The file
 
-    /// Saves the members and their epochs to the file, without other pending changes.
-    mutating func writeEpochs(_ directory: String) throws(SystemError) {
-        var file = written
+    /// Adds the epochs that this node has begun to follow since `file`, and no other changes.
+    func withEpochs(_ file: ClusterFile) -> ClusterFile {
+        let lacksEpoch = next.cursors.contains { origin, cursor in
+            cursor.reached.epoch > file.cursors[origin]?.reached.epoch ?? 0
+        }
+        guard lacksEpoch else { return file }
+        var file = file
         // Save the members too. At the next start, a cursor without a member would look like a
         // removed member.
         file.membership = next.membership
@@ -118,34 +125,15 @@ struct ReplicaJournal: Records {
             file.cursors[origin, default: Cluster.Cursor()].begun = Mark(cursor.reached.epoch, .max)
         }
         if next.owesRelay { file.owesRelay = true }
-        try write(file, directory)
-        isEpochNew = false
+        return file
     }
 
-    /// Saves this node's new epoch to the file, without other pending changes.
-    mutating func writeEpoch(_ directory: String) throws(SystemError) {
-        var file = written
-        file.epoch = next.epoch
+    /// The file with this node's next epoch, and no other changes.
+    var withNextEpoch: ClusterFile {
+        var file = latest
+        file.epoch = next.epoch + 1
         if next.owesRelay { file.owesRelay = true }
-        try write(file, directory)
-    }
-
-    /// Records a clean shutdown: all local changes are durable, so this node has lost none.
-    mutating func writeEnd(_ last: Mark, _ directory: String) throws(SystemError) {
-        var file = written
-        file.last = last
-        try write(file, directory)
-    }
-
-    mutating func write(_ file: ClusterFile, _ directory: String) throws(SystemError) {
-        var file = file
-        for origin in file.cursors.keys {
-            let epoch = file.cursors[origin]!.reached.epoch
-            file.cursors[origin]!.begun = Mark(epoch, .max)
-        }
-        guard file != written else { return }
-        try file.write(directory)
-        written = file
+        return file
     }
 
     mutating func takeMerges() -> [[Entry]] {

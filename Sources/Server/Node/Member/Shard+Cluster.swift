@@ -110,6 +110,7 @@ extension Shard {
             measureKeyspace()
             resumeAwaitingStreams()
         case .merge(let entries): return merge(entries, until: endNs)
+        case .awaitFile(let number): return awaitClusterFile(number)
         case .sync(let number): beginSync(number)
         case .walk(let request):
             guard case .sweep(let groups, let stamp) = request.scope else {
@@ -186,6 +187,12 @@ extension Shard {
             }
         }
         return true
+    }
+
+    private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
+        if peers.exchange.fileWriter.hasEnded(number) { return true }
+        peers.retryMs = turn.nowMs + 1
+        return false
     }
 
     // MARK: Merging

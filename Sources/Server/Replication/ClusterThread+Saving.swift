@@ -1,0 +1,122 @@
+import Cluster
+import Keyspace
+import Machine
+
+/// Keeps the cluster file up to date, without waiting for the disk.
+extension ClusterThread {
+    /// What follows the write of a version of the file.
+    struct Saving {
+        var number: UInt64
+        var then: (ClusterThread, _ isSaved: Bool) -> Void
+    }
+
+    /// Begins to replace the file, and returns the number of the new version.
+    @discardableResult
+    func save(
+        _ file: ClusterFile, then: @escaping (ClusterThread, _ isSaved: Bool) -> Void = { _, _ in }
+    ) -> UInt64 {
+        var file = file
+        for (origin, cursor) in file.cursors {
+            file.cursors[origin]?.begun = Mark(cursor.reached.epoch, .max)
+        }
+        journal.latest = file
+        let writer = exchange.fileWriter
+        writer.write(file, in: settings.directory) { [exchange] in exchange.wakeThread() }
+        savings.append(Saving(number: writer.lastNumber, then: then))
+        return writer.lastNumber
+    }
+
+    /// Only for a node that enters or leaves its cluster, because it sends no heartbeats meanwhile.
+    @discardableResult
+    func saveAndWait(_ file: ClusterFile) -> Bool {
+        abandonSaves()
+        var isSaved = false
+        save(file) { isSaved = $1 }
+        exchange.fileWriter.waitUntilIdle()
+        finishSaves()
+        return isSaved
+    }
+
+    /// Waits for the writes in progress, and drops what was to follow them.
+    func abandonSaves() {
+        savings = []
+        syncing = nil
+        isSavingEpoch = false
+        exchange.fileWriter.waitUntilIdle()
+        finishSaves()
+    }
+
+    /// Once a turn.
+    func finishSaves() {
+        for outcome in exchange.fileWriter.takeOutcomes() {
+            if let failure = outcome.failure {
+                log.error("cluster file", ("error", "\(failure)"))
+            } else {
+                journal.written = outcome.file
+            }
+            if outcome.number == exchange.fileWriter.lastNumber { journal.latest = journal.written }
+            while let first = savings.first, first.number <= outcome.number {
+                savings.removeFirst()
+                first.then(self, outcome.failure == nil)
+            }
+        }
+    }
+
+    // MARK: Syncs
+
+    /// Asks the shards to sync, so that the cluster file can record their progress.
+    func beginSync() {
+        invariant(syncing == nil, "a sync began during another one")
+        guard var replica else { return }
+        defer { self.replica = replica }
+        if let covered, replica.stored.position >= covered.position,
+            replica.stored.epoch == replica.epoch
+        {
+            journal.next.storedStamp = covered.stamp
+            self.covered = nil
+        }
+        nextSyncMs = nowMs + Self.syncEveryMs
+        lastSync += 1
+        var file = journal.next
+        file.last = replica.end
+        syncing = Syncing(
+            number: lastSync, point: replica.beginSync(at: wallMs), file: file,
+            left: exchange.shardCount, opens: isClosed && !replica.isNew)
+        exchange.sendAll(.sync(number: lastSync))
+    }
+
+    func synced(_ number: UInt64, _ stamp: Stamp) {
+        guard var sync = syncing, sync.number == number else { return }
+        sync.clock = min(sync.clock, stamp)
+        sync.left -= 1
+        syncing = sync
+        guard sync.left == 0 else { return }
+        invariant(sync.file.epoch == ownReplica.epoch, "a sync would store an earlier epoch")
+        // The tombstones of strong tables stay until every member has read the log up to them.
+        sync.point.limit(to: sync.file.agreedStamp)
+        sync.point.reach(sync.clock)
+        if covered == nil, !ownReplica.isRepeating {
+            covered = (ownReplica.end.position, sync.clock)
+        }
+        sync.file.claim = sync.point.claim
+        sync.file.complete = sync.point.complete
+        sync.file.reserved = sync.point.reserved
+        journal.next.claim = sync.point.claim
+        journal.next.complete = sync.point.complete
+        journal.next.reserved = sync.point.reserved
+        journal.next.last = sync.file.last
+        save(journal.withEpochs(sync.file)) { [sync] in $0.endSync(sync, isSaved: $1) }
+    }
+
+    private func endSync(_ sync: Syncing, isSaved: Bool) {
+        guard syncing?.number == sync.number else { return }
+        syncing = nil
+        if isSaved { ownReplica.synced(sync.point) }
+        if sync.opens, isClosed {
+            isClosed = false
+            exchange.sendAll(.open(after: ownReplica.newestClaim))
+            viewDueMs = 0
+            log.info("cluster joined", ("ms", Int(nowMs - startedMs)))
+        }
+    }
+}
