@@ -155,6 +155,8 @@ public import Synchronization
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
     let files = Guarded<OwnFiles?>(nil)
+    /// A sync of this member's disk has waited for so long that the node is not ready.
+    public let isDiskStalled = Atomic(false)
     public let fileWriter = ClusterFileWriter()
     /// Set when the thread starts.
     let keys = Guarded<ClusterKeys?>(nil)
@@ -362,6 +364,8 @@ public struct ClusterView: Sendable {
     public var waitsFor: StaticString = ""
     /// Why the node should get no clients, whether it has caught up or not.
     public var trouble: StaticString?
+    /// From this time of the kernel's monotonic clock on, the view is too old to be trusted.
+    public var expiresNs = UInt64.max
     public var isClockFar = false
     /// The engines have agreed on nothing for some seconds.
     public var isLogStalled = false

@@ -7,6 +7,7 @@ import Synchronization
 struct MemberHealth {
     /// The shards whose disk takes no writes.
     var fullShards: Set<Int> = []
+    var isDiskStalled = false
     var behindSinceMs: Int64?
     var own = Health.well
     var ballot = Ballot(isFit: false)
@@ -22,6 +23,8 @@ struct MemberHealth {
     var hasNamedAbsent = false
     var lostCount: UInt64 = 0
     var lostDueMs: Int64 = 0
+
+    var cannotWrite: Bool { isDiskStalled || !fullShards.isEmpty }
 }
 
 /// Keeps the time, exchanges reports of health, and warns the operator.
@@ -86,10 +89,18 @@ extension ClusterThread {
     // MARK: Reports
 
     private var ownHealth: Health {
-        if !health.fullShards.isEmpty { return .diskFull }
+        if health.cannotWrite { return .diskFull }
         if clock.isFar { return .clock }
         if lease.isOverdue(at: nowMs) || groupLeases.isOverdue(at: nowMs) { return .overdue }
         return health.behindSinceMs.map { nowMs - $0 >= Self.behindMs } == true ? .behind : .well
+    }
+
+    /// Heartbeats go on during a stall. So the node has to say that it is sick, or the other members
+    /// would wait for it.
+    func watchDisk() {
+        let isStalled = exchange.isDiskStalled.load(ordering: .relaxed)
+        if health.isDiskStalled, !isStalled { fallBehind() }
+        health.isDiskStalled = isStalled
     }
 
     func sendHealth() {
@@ -121,7 +132,7 @@ extension ClusterThread {
         switch reported {
         case .well, .catchingUp: return log.info("member", address, ("status", "well"))
         case .behind: why = "it applies changes too slowly, or cannot get them"
-        case .diskFull: why = "its disk refuses writes"
+        case .diskFull: why = "its disk refuses writes, or has stalled"
         case .clock: why = "its clock is wrong"
         case .overdue: why = "it does not hand over the write lease: is a script running there?"
         }

@@ -366,6 +366,7 @@ extension ClusterThread {
         view.copies = copyCount
         view.movedBytes = moves.copiedBytes
         view.isLogStalled = nowMs - max(startedMs, strong.lastMessageMs) > Self.stalledMs
+        view.expiresNs = Clock.kernelMonotonicNs() + UInt64(settings.silenceMaxMs) * 1_000_000
         let before = exchange.view.withLock { $0?.nodes ?? [] }
         reportProblems(view)
         exchange.view.withLock { $0 = view }

@@ -190,7 +190,7 @@ extension ClusterThread {
 
     func tendLease() {
         let trouble: WriteBlock? =
-            standing ?? (clock.isFar ? .clock : health.fullShards.isEmpty ? nil : .diskFull)
+            standing ?? (clock.isFar ? .clock : health.cannotWrite ? .diskFull : nil)
         if let replica {
             let outlook = outlook(replica, isSick: trouble != nil)
             tendGroupLeases(outlook, replica)

@@ -424,6 +424,7 @@ final class ClusterThread {
             provideStreams()
         }
         tendFlows()
+        watchDisk()
         sendHealth()
         tendLease()
         tendReceipts()

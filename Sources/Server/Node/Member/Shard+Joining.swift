@@ -81,6 +81,9 @@ extension ClusterExchange {
             return nowMs < expectedUntilMs.load(ordering: .relaxed)
                 ? "The node runs alone, but a cluster lists its address: see its log" : nil
         }
+        if Clock.kernelMonotonicNs() > view.expiresNs {
+            return "The node's cluster thread has been silent for longer than --ttl"
+        }
         if let trouble = view.trouble { return ErrorText(trouble) }
         return view.isCaughtUp ? nil : "The node is catching up with its cluster: \(view.waitsFor)"
     }

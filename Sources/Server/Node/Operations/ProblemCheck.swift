@@ -13,13 +13,30 @@ import Synchronization
     private struct Seen {
         var refusedForMemory: UInt64 = 0
         var oldestLock: UInt64 = 0
-        var pendingSync: UInt64 = 0
+        var journalSync = PendingSync()
     }
+
+    /// The sync that was in progress at the last look.
+    private struct PendingSync {
+        private var number: UInt64 = 0
+        private var sinceMs: UInt64 = 0
+
+        /// How long the sync with this number has been seen; 0 stands for none.
+        mutating func waitedMs(_ number: UInt64, at nowMs: UInt64) -> UInt64 {
+            if number == 0 || number != self.number { sinceMs = nowMs }
+            self.number = number
+            return nowMs - sinceMs
+        }
+    }
+
+    /// A member gives up sooner than a single node, because its clients can use another one.
+    private static let memberSyncMsMax: UInt64 = 5000
 
     private let state: UnsafeMutablePointer<NodeState>
     private let durability: Durability
     private let exchange: ClusterExchange
     private let seen: Guarded<[Seen]>
+    private let clusterFileSync = Guarded(PendingSync())
     private let unfairRefusals = Guarded([PoolName: UInt64]())
 
     init(
@@ -33,25 +50,49 @@ import Synchronization
         seen = Guarded(Array(repeating: Seen(), count: count))
     }
 
-    /// Why the node should get no clients, apart from its disk. nil: it is ready.
+    /// Why the node should get no clients, apart from a disk that refuses writes. nil: it is ready.
     var whyNotReady: ErrorText? {
         if unsafe state.pointee.stage.load(ordering: .relaxed) != .serving {
             return "The node is shutting down"
         }
         if !durability.isReady { return "The node is still loading" }
+        if exchange.isDiskStalled.load(ordering: .relaxed) {
+            return "A sync of the node's disk has waited for over 5 s"
+        }
         return exchange.refusal(atMs: Clock.monotonicMs())
     }
 
     func run() {
         seen.withLock { seen in
+            let isMember = exchange.view.withLock { $0 != nil }
+            checkSyncs(&seen, isMember: isMember)
             let reason = whyNotReady
             problems.set(.notReady, reason.map { "Not ready. " + $0.string + "." })
-            // This may end without a turn of any shard.
-            if reason != nil { problems.checkSoon() }
+            // This may end without a turn of any shard. On a member it may also begin so.
+            if reason != nil || isMember { problems.checkSoon() }
             for shard in seen.indices { check(shard, &seen[shard]) }
             checkPools()
             checkTCPMemory()
         }
+    }
+
+    private func checkSyncs(_ seen: inout [Seen], isMember: Bool) {
+        let nowMs = Clock.monotonicMs()
+        var waitedMs = clusterFileSync.withLock {
+            $0.waitedMs(exchange.fileWriter.writingNumber, at: nowMs)
+        }
+        for shard in seen.indices {
+            let number = unsafe state.pointee.metrics[shard].counters.pendingSync
+            if number != 0 { problems.checkSoon() }
+            waitedMs = max(waitedMs, seen[shard].journalSync.waitedMs(number, at: nowMs))
+        }
+        let limitMs = isMember ? Self.memberSyncMsMax : Problem.stallMs
+        let isStalled = waitedMs >= limitMs
+        exchange.isDiskStalled.store(isStalled && isMember, ordering: .relaxed)
+        guard isStalled else { return problems.end(.syncStalled) }
+        problems.begin(
+            .syncStalled,
+            "A sync has taken over \(limitMs / 1000) s, so new writes are not on the disk.")
     }
 
     private func checkPools() {
@@ -97,20 +138,12 @@ import Synchronization
                 .memoryFull, "Writes were refused for lack of memory in the last minute.",
                 source: -1, forMs: Problem.recentMs)
         }
-        watch(
-            counters.oldestLock, &seen.oldestLock, shard, .lockStalled,
-            "Keys have been locked for over 30 s, and their requests wait.")
-        watch(
-            counters.pendingSync, &seen.pendingSync, shard, .syncStalled,
-            "A sync of the journal has taken over 30 s, so new writes are not on the disk.")
-    }
-
-    /// `work` numbers what is in progress, or is 0. It has stalled if the number stays the same.
-    private func watch(
-        _ work: UInt64, _ seen: inout UInt64, _ shard: Int, _ problem: Problem, _ message: String
-    ) {
-        guard work != seen else { return }
-        seen = work
-        problems.set(problem, work == 0 ? nil : message, source: shard, afterMs: Problem.stallMs)
+        // A lock has stalled if the number of the oldest one stays the same.
+        guard counters.oldestLock != seen.oldestLock else { return }
+        seen.oldestLock = counters.oldestLock
+        let message = "Keys have been locked for over 30 s, and their requests wait."
+        problems.set(
+            .lockStalled, counters.oldestLock == 0 ? nil : message, source: shard,
+            afterMs: Problem.stallMs)
     }
 }
