@@ -85,7 +85,7 @@ extension ClusterThread {
             batch.origin != journal.next.origin
         else { return }
         noteAlive(batch.origin)
-        heard[batch.origin] = (wallMs, batch.complete)
+        heard[batch.origin] = (wallMs, batch.claim)
         unread.remove(batch.origin)
         guard !isCrowded, !holdsBack(batch) else { return }
         taking(from: batch.origin) { ownReplica.receiveLive(batch, &journal) }

@@ -13,6 +13,8 @@ struct MemberHealth {
     var ballot = Ballot(isFit: false)
     var sendDueMs: Int64 = 0
     var others: [Origin: Health] = [:]
+    /// When each entry of `others` last changed.
+    var changedMs: [Origin: Int64] = [:]
     /// What the shards and the log were last told.
     var block: WriteBlock?
     /// The members whose changes wait because of their stamps.
@@ -127,6 +129,7 @@ extension ClusterThread {
         // Every member that returns catches up, so that is worth no warning.
         let shown = reported == .catchingUp ? .well : reported
         guard health.others.updateValue(shown, forKey: origin) ?? .well != shown else { return }
+        health.changedMs[origin] = nowMs
         let address = ("addr", journal.next.membership[origin]?.address ?? "")
         let why: String
         switch reported {
@@ -137,6 +140,17 @@ extension ClusterThread {
         case .overdue: why = "it does not hand over the write lease: is a script running there?"
         }
         log.warn("member falls behind", address, ("why", why))
+    }
+
+    /// The age of the member's last sync, or the time for which it has said that it lacks changes.
+    /// Its `complete` stamp would not do, because one slow member holds that back on all.
+    func lagMs(of origin: Origin) -> Int64 {
+        let claimMs = heard[origin]?.claim.milliseconds ?? 0
+        let unsyncedMs = claimMs == 0 ? 0 : max(0, wallMs - claimMs)
+        guard health.others[origin] == .behind, let sinceMs = health.changedMs[origin] else {
+            return unsyncedMs
+        }
+        return max(unsyncedMs, nowMs - sinceMs + Self.behindMs)
     }
 
     // MARK: Warnings

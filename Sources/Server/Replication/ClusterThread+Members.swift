@@ -315,12 +315,7 @@ extension ClusterThread {
                     nodeID: member.nodeID, isAlive: isAlive,
                     lastHeardMs: isMe ? wallMs : last?.atMs ?? 0,
                     isLeader: !leader.isEmpty && member.engineName == leader,
-                    lagMs: isMe
-                        ? 0
-                        : last.map {
-                            $0.complete.rawValue == 0
-                                ? 0 : max(0, wallMs - $0.complete.milliseconds)
-                        } ?? 0,
+                    lagMs: isMe ? 0 : lagMs(of: member.origin),
                     zone: moves.announced[member.origin]?.zone ?? ""))
         }
         // Wait for a message from every member. After a timeout, silent members count as dead.

@@ -25,7 +25,7 @@ extension ClusterThread {
         let nodes = view?.nodes ?? []
         let dead = nodes.filter { !$0.isAlive && !$0.isMe }
         report(.memberDead, dead, "unreachable")
-        // Nobody has a dead member's latest changes for certain, so all others seem to lag then.
+        // A member that restarts claims nothing new while another one is dead, so it seems to lag.
         let behind = nodes.filter { dead.isEmpty && $0.lagMs > Self.lagMsMax }
         let full = nodes.filter { health.others[$0.origin] == .diskFull }
         if full.isEmpty {

@@ -180,7 +180,7 @@ final class ClusterThread {
     let survey = EngineSurvey()
     private var tidyDueMs: Int64 = 0
     var alive: Set<Origin> = []
-    var heard: [Origin: (atMs: Int64, complete: Stamp)] = [:]
+    var heard: [Origin: (atMs: Int64, claim: Stamp)] = [:]
     var startedMs: Int64 = 0
     var sentCount: UInt64 = 0
     var sentBytes: UInt64 = 0
