@@ -68,7 +68,7 @@ public enum Problem: String, CaseIterable, Sendable {
             "Start the unreachable nodes, free memory and disk on the others, or add a node."
         case .memberBehind: "Check its disk and its load."
         case .mapKeepsChanging: "The log names the unstable node. Fix or stop it."
-        case .slowTurn: "The node's log names the command and its user."
+        case .slowTurn: "The node's log names the command and its user, or the thread."
         case .fewConnections: "Raise --max-connections and the limit of open files."
         case .webhookStalled:
             "GET /admin/hooks shows the error. Fix the receiver, and PUT the hook to retry at once."

@@ -147,6 +147,7 @@ public struct ClusterBootstrap {
     /// node has accepted all its options.
     public func open(
         _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
+        turnNsMax: UInt64,
         options: @escaping @Sendable () -> Configuration,
         spreadExceptions: @escaping @Sendable () -> Set<[UInt8]>
     ) throws(SystemError) {
@@ -163,7 +164,7 @@ public struct ClusterBootstrap {
             },
             options: options, spreadExceptions: spreadExceptions,
             silenceMaxMs: Int64(configuration.silenceMaxMs),
-            heartbeatMs: Int64(configuration.memberHeartbeatMs))
+            heartbeatMs: Int64(configuration.memberHeartbeatMs), turnNsMax: turnNsMax)
         settings.join = configuration.join.map { "\($0)" }
         settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
         settings.alone = alone

@@ -84,6 +84,8 @@ public import Synchronization
         case checkEmpty(table: [UInt8])
         /// An audit found this record to differ here, with the stamp `seen`.
         case mend(Entry, seen: Stamp, drops: Bool)
+        /// The cluster thread had a slow turn. Shard 0 counts it.
+        case slowTurn
         /// The node is a single node again. Nothing waits for the cluster any longer.
         case alone
     }

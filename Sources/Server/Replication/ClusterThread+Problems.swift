@@ -75,6 +75,17 @@ extension ClusterThread {
         problems.begin(problem, "\(names) \(nodes.count == 1 ? "is" : "are") \(state).")
     }
 
+    func reportIfSlow(_ turn: TurnCheck) {
+        guard
+            let ms = turn.slowMs(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.processorNs())
+        else { return }
+        exchange.send(.slowTurn, to: 0)
+        log.warn("slow turn", ("ms", ms), ("thread", "cluster"))
+        problems.begin(
+            .slowTurn, "The cluster thread sent no heartbeats for \(ms) ms.",
+            forMs: Problem.recentMs)
+    }
+
     func sendProblems(_ id: UInt64, to asker: Origin) {
         let all = problems.all
         let text = Array(Problems.rows(all, node: settings.address).utf8)

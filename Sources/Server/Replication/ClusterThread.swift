@@ -26,6 +26,8 @@ struct ClusterSettings: Sendable {
     /// A member that is silent for this long is considered dead.
     var silenceMaxMs: Int64 = 1500
     var heartbeatMs: Int64
+    /// See `TurnCheck`.
+    var turnNsMax: UInt64
     /// The member's address from the command line.
     var join: String?
     /// The node listens on all addresses, and the machine no longer has the one that it advertised.
@@ -218,6 +220,7 @@ final class ClusterThread {
         takesMinorityWrites = settings.options().minorityWrites
         health.block = .starting
         if journal.next.origin > 0 { beginRollCall() }
+        var turnCheck = TurnCheck(turnNsMax: settings.turnNsMax)
         while !hasEnded, !admissions.isOver {
             var events: [EngineEvent] = []
             if let link {
@@ -228,6 +231,7 @@ final class ClusterThread {
                     fd: exchange.waker.descriptor, events: Int16(POLLIN), revents: 0)
                 _ = unsafe poll(&descriptor, 1, journal.next.origin > 0 ? 100 : 1000)
             }
+            turnCheck.begin(atNs: Clock.kernelMonotonicNs(), processorNs: Clock.processorNs())
             readClocks()
             noticeStall()
             for parcel in exchange.takeForThread() { take(parcel) }
@@ -236,6 +240,8 @@ final class ClusterThread {
             turn()
             tendRollCall()
             tendAdmissions()
+            // A turn that starts or stops the engine may wait.
+            if isConnected { reportIfSlow(turnCheck) }
         }
         end()
         return endMs == nil
@@ -251,7 +257,10 @@ final class ClusterThread {
         let isIdle = replica.outbox.isEmpty && asked.isEmpty && receiptWaits.isEmpty
         let isHurried =
             awaitsReplicasUntilMs > 0 || nowMs < max(provideSoonUntilMs, fitness.patientUntilMs)
-        return isIdle && copying == nil && !isHurried ? 100 : Int(Self.soonMs)
+        let pauseMs = isIdle && copying == nil && !isHurried ? 100 : Self.soonMs
+        let dueMs = min(nowMs + pauseMs, health.sendDueMs)
+        // Without a wait the link would not read.
+        return Int(max(1, dueMs - nowMs))
     }
 
     func ticket(for what: Asked) -> UInt64 {

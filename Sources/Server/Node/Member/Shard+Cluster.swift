@@ -6,6 +6,7 @@ import Identity
 import Journal
 import Keyspace
 import Machine
+import Monitoring
 import Options
 import RedisCommands
 import Replication
@@ -167,6 +168,7 @@ extension Shard {
             draft(round: round, after: stamp)
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
         case .mend(let entry, let seen, let drops): mend(entry, seen: seen, drops: drops)
+        case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
         case .topology:
             publishTopology()

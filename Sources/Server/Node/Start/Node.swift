@@ -159,6 +159,7 @@ import Synchronization
         let (options, registry) = (unsafe state.pointee.options, parts.registry)
         try setup.bootstrap.open(
             parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
+            turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
             options: { options.current }, spreadExceptions: { registry.spreadExceptions })
         setup.logWhoGetsIn(parts.settings, options)
         setup.logWhatStrangersRead(registry)
