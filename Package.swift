@@ -128,7 +128,8 @@ let package = Package(
         module("Sources/Core/Compression", ["Invariant", "CZlib", "CZstd"], links: ["z", "zstd"]),
         module("Sources/Core/Cluster", ["Invariant", "Keyspace"], small),
         module(
-            "Sources/Server/Engine", ["Cluster", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
+            "Sources/Server/Engine",
+            ["Cluster", "Identity", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
             small),
         module("Sources/Core/Options", [], small),
         module("Sources/Server/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),

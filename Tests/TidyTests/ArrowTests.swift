@@ -14,7 +14,7 @@ private let arrows: [String: Set<String>] = [
     "HTTP2": ["Invariant", "CNghttp2", "Glibc"],
     "Compression": ["Invariant", "CZlib", "CZstd", "Glibc"],
     "Cluster": ["Invariant", "Keyspace", "Glibc"],
-    "Engine": ["Cluster", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
+    "Engine": ["Cluster", "Identity", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
     "Options": [],
     "Reference": [],
     "Buffers": ["Pools", "Machine", "Wire", "Keyspace", "Compression", "Synchronization"],

@@ -26,6 +26,10 @@ public struct Members: Sendable {
     }
 
     public func isAlive(_ origin: Origin, at now: Int64) -> Bool {
-        origin == me || lastReceivedMs[origin].map { now - $0 <= silenceMaxMs } ?? false
+        wasHeard(origin, since: now - silenceMaxMs)
+    }
+
+    public func wasHeard(_ origin: Origin, since time: Int64) -> Bool {
+        origin == me || lastReceivedMs[origin].map { $0 >= time } ?? false
     }
 }

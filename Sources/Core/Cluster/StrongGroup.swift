@@ -80,6 +80,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         var expected: UInt64
         var operations: [Waiting]
         var answers: [Answer]
+        var firstSentMs: Int64
     }
 
     /// How many operations go into one proposal.
@@ -113,11 +114,25 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         waiting.append(Waiting(ticket: ticket, operation: operation))
     }
 
-    /// Call when an engine is about to stop. A leader drops appends without a reply while it hands
-    /// over, so appends are repeated sooner for the next second.
+    /// When the proposal in flight was first sent; nil if there is none, or if another one is known
+    /// to have come first.
+    public var unansweredSinceMs: Int64? {
+        guard let inFlight, known <= inFlight.expected else { return nil }
+        return inFlight.firstSentMs
+    }
+
+    /// Sends the proposal in flight again at the next tick, whatever its size.
+    public mutating func repeatAppend() { appendDueMs = 0 }
+
+    /// Call when the engines are about to change their leader. Appends get no reply meanwhile, so
+    /// they are repeated sooner for the next second.
     public mutating func expectHandover(at now: Int64) {
         handoverUntilMs = now + Self.replyWaitMs
-        appendDueMs = min(appendDueMs, now + Self.handoverWaitMs)
+        if isProposalSmall { appendDueMs = min(appendDueMs, now + Self.handoverWaitMs) }
+    }
+
+    private var isProposalSmall: Bool {
+        inFlight?.proposal.entries.reduce(0) { $0 + $1.size } ?? 0 <= Self.handoverBytesMax
     }
 
     /// Once a turn: proposes waiting operations and repeats unanswered requests.
@@ -144,7 +159,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
             let id = Proposal.ID(origin: origin, epoch: epoch, number: number)
             inFlight = InFlight(
                 proposal: Proposal(id: id, entries: decision.entries), expected: records.sequence,
-                operations: operations, answers: decision.answers)
+                operations: operations, answers: decision.answers, firstSentMs: now)
             appendDueMs = now
             if flaw == .answeredEarly
                 || (flaw == .readsOwnState && decision.entries.isEmpty)
@@ -160,9 +175,7 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
             invariant(inFlight.expected == records.sequence, "a proposal rests on old records")
             // Repeating is safe: with the same expected sequence, a proposal can be stored only
             // once.
-            let isUrgent =
-                now < handoverUntilMs
-                && inFlight.proposal.entries.reduce(0) { $0 + $1.size } <= Self.handoverBytesMax
+            let isUrgent = now < handoverUntilMs && isProposalSmall
             appendDueMs = now + (isUrgent ? Self.handoverWaitMs : Self.replyWaitMs)
             outputs.append(.append(inFlight.proposal, expecting: inFlight.expected))
         }

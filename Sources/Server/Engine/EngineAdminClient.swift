@@ -125,7 +125,7 @@ final class EngineAdminClient {
     }
 
     /// The id of a server in NATS' Raft groups: eight bytes of its name's SHA-256, each modulo 62.
-    private static func peerID(of nodeName: String) -> String {
+    static func peerID(of nodeName: String) -> String {
         let digits = Array("0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz")
         let name = Array(nodeName.utf8)
         var digest = [UInt8](repeating: 0, count: 32)

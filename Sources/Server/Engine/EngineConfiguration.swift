@@ -1,5 +1,6 @@
 /// Generates the configuration file of `nats-server`.
 enum EngineConfiguration {
+    static let account = "NEEDLETAIL"
     static let user = "needletail"
     static let systemUser = "system"
 
@@ -52,7 +53,7 @@ enum EngineConfiguration {
             }
             accounts {
                 SYSTEM { users: [ { user: \(systemUser), password: "\(keys.systemPassword)" } ] }
-                NEEDLETAIL {
+                \(account) {
                     jetstream: \(settings.isTrial ? "disabled" : "enabled")
                     users: [ { user: \(user), password: "\(keys.accountPassword)" } ]
                 }

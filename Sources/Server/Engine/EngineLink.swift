@@ -150,6 +150,13 @@ public final class EngineLink {
             prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload, to: &socket!.output)
     }
 
+    /// Sends a message to a subject of NATS' own, at once. It is dropped like a live message.
+    func request(_ subject: String, _ payload: [UInt8], replyTo inbox: String) {
+        guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
+        NATSWriter.publish(subject, replyTo: prefix + inbox, payload, to: &socket!.output)
+        if case .closed(let why) = socket!.send() { lose(why: why) }
+    }
+
     /// Returns a new subject that only this link receives. Messages to it arrive as `message`
     /// events.
     public func newInbox() -> String {
@@ -282,6 +289,16 @@ public final class EngineLink {
         }
         defer { events = [] }
         return events
+    }
+
+    /// Reads what has arrived, and returns its events without waiting.
+    func takeEvents() -> [EngineEvent] {
+        var count: Int
+        repeat {
+            count = events.count
+            _ = sleep(until: 0, -1)
+        } while events.count > count
+        return wait(timeoutMs: 0, alsoReadable: -1)
     }
 
     private var nextDueMs: UInt64 {

@@ -182,6 +182,10 @@ public struct MetricsText {
         counter(
             "needletail_cluster_elections", "Times that this node has found a leader.",
             cluster.engine.leaderChanges)
+        counter(
+            "needletail_cluster_early_elections",
+            "Times that this node has made NATS elect a new leader of the strong log.",
+            cluster.engine.earlyElections)
         gauge(
             "needletail_cluster_pending_changes", "Changes that NATS has not stored yet.",
             cluster.unstored)

@@ -42,7 +42,7 @@ extension ClusterThread {
             if let membership = Membership(packed: stored.payload) {
                 adopt(membership, stored.sequence)
             }
-        case .appended(let ticket, let result): appended(asked.removeValue(forKey: ticket), result)
+        case .appended(let ticket, let result): appended(ticket, result)
         case .read(let ticket, let messages, let isWhole):
             read(asked.removeValue(forKey: ticket), messages, isWhole: isWhole)
         case .readFailed(let ticket, _):
@@ -91,8 +91,8 @@ extension ClusterThread {
         taking(from: batch.origin) { ownReplica.receiveLive(batch, &journal) }
     }
 
-    private func appended(_ what: Asked?, _ result: Appended) {
-        switch what {
+    private func appended(_ ticket: UInt64, _ result: Appended) {
+        switch asked.removeValue(forKey: ticket) {
         case .batch:
             if case .stored = result {
                 appends.acknowledged(atNs: Clock.monotonicNs())
@@ -101,7 +101,10 @@ extension ClusterThread {
             }
             carryOut(ownReplica.appended(result, at: nowMs, &journal))
         case .membership(let membership, let request): changed(membership, request, result)
-        case .strong: carryOut(strong: strong.group.appended(result, &journal))
+        case .strong:
+            // An election leaves many attempts to time out. Each would repeat a later proposal.
+            if case .unknown = result, ticket != strong.ticket { return }
+            carryOut(strong: strong.group.appended(result, &journal))
         case nil, .end, .chain, .proposals, .members, .provision, .replicaCheck, .tidying: break
         }
     }

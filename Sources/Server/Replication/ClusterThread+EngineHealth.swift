@@ -36,6 +36,7 @@ public struct EngineWatch: Sendable {
     public var isHealthy = false
     public var memoryBytes = 0
     public var leaderChanges: UInt64 = 0
+    public var earlyElections: UInt64 = 0
     fileprivate var dueMs: Int64 = 0
     fileprivate var trouble: String?
     fileprivate var port: UInt16 = 0
@@ -60,6 +61,7 @@ extension ClusterThread {
     private func connect(to address: EngineLink.Address) {
         watch.port = address.port
         link?.use([address])
+        elections?.link.use(address)
     }
 
     /// Called once a second.

@@ -271,5 +271,6 @@ extension ClusterThread {
         isConnected = false
         supervisor?.stop()
         supervisor = nil
+        elections = nil
     }
 }

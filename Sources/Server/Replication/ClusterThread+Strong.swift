@@ -31,6 +31,8 @@ public struct StrongLog {
     /// waiting.
     var waitingSince: UInt64?
     var claimedAt: UInt64?
+    /// The ticket of the last append.
+    var ticket: UInt64 = 0
     var lastMessageMs: Int64 = 0
     /// The last sequence of the log that each member has on its disk.
     var synced: [Origin: UInt64] = [:]
@@ -136,9 +138,9 @@ extension ClusterThread {
         for output in outputs {
             switch output {
             case .append(let proposal, let expected):
+                strong.ticket = ticket(for: .strong)
                 link?.append(
-                    StrongLog.subject, proposal.packed, expecting: expected,
-                    ticket: ticket(for: .strong))
+                    StrongLog.subject, proposal.packed, expecting: expected, ticket: strong.ticket)
             case .read: readStrong()
             case .askCopy: if let origin = living.randomElement() { askCopy(of: origin) }
             case .answer(_, let outcome):

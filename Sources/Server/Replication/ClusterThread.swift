@@ -63,6 +63,7 @@ final class ClusterThread {
     var members: Cluster.Members
     /// nil with shared engines.
     var supervisor: EngineThread?
+    var elections: Elections?
     var link: EngineLink?
     var isConnected = false
 
@@ -258,7 +259,7 @@ final class ClusterThread {
         let isHurried =
             awaitsReplicasUntilMs > 0 || nowMs < max(provideSoonUntilMs, fitness.patientUntilMs)
         let pauseMs = isIdle && copying == nil && !isHurried ? 100 : Self.soonMs
-        let dueMs = min(nowMs + pauseMs, health.sendDueMs)
+        let dueMs = min(nowMs + pauseMs, health.sendDueMs, electionDueMs ?? .max)
         // Without a wait the link would not read.
         return Int(max(1, dueMs - nowMs))
     }
@@ -374,6 +375,7 @@ final class ClusterThread {
         }
         switch settings.engine {
         case .shared(let addresses):
+            logSlowFailover(why: "--engine names NATS servers that the node does not run")
             return EngineLink(addresses, clusterID: file.clusterID, isShared: true)
         case .own(let path):
             let binary = try EngineBinary.find(path, directory: settings.directory)
@@ -384,6 +386,7 @@ final class ClusterThread {
                     advertise: settings.engineAddress, routes: routes),
                 log, areOthersHealthy: { [survey] in survey.areAllHealthy })
             self.supervisor = supervisor
+            elections = Elections(ElectionLink(clusterID: file.clusterID, keys: keys))
             return EngineLink([supervisor.status.address], clusterID: file.clusterID)
         }
     }
@@ -417,6 +420,7 @@ final class ClusterThread {
         if replica != nil { tendRegrouping() }
         limitOutbox()
         if replica != nil {
+            tendElection()
             tendStrong()
             carryOut(ownReplica.tick(at: nowMs, &journal))
             flush()

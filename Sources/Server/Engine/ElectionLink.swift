@@ -1,0 +1,115 @@
+public import Cluster
+internal import Identity
+
+/// Carries out an `EarlyElection` over a connection to the engine's system account. No call blocks.
+///
+/// This is the only place that uses a private message of NATS: the vote request of its Raft.
+public final class ElectionLink {
+    private static let peerIDBytes = 8
+
+    private let link: EngineLink
+    private let password: String
+    private let stream: String
+    private let streamsInbox: String
+    private let reportsInbox: String
+    /// The votes come here, so no engine counts them.
+    private let votesInbox: String
+    /// The Raft group of the strong log. Its name may change with the number of replicas.
+    private var group: String?
+
+    public init(clusterID: String, keys: ClusterKeys) {
+        link = EngineLink([], clusterID: clusterID)
+        password = keys.systemPassword
+        stream = StreamName.full("S", clusterID + ".")
+        streamsInbox = link.newInbox()
+        reportsInbox = link.newInbox()
+        votesInbox = link.newInbox()
+    }
+
+    /// The id by which reports name an engine.
+    public static func id(ofEngine name: String) -> String { EngineAdminClient.peerID(of: name) }
+
+    /// Where the node's own engine listens.
+    public func use(_ engine: EngineLink.Address) {
+        var address = engine
+        address.user = EngineConfiguration.systemUser
+        address.password = password
+        link.use([address])
+    }
+
+    /// Asks all engines for the name of the group. Unlike `STREAM.INFO`, this needs no leader.
+    public func askForGroup() {
+        let body = #"{"account":"\#(EngineConfiguration.account)","streams":true,"raft":true}"#
+        link.request("$SYS.REQ.SERVER.PING.JSZ", Array(body.utf8), replyTo: streamsInbox)
+    }
+
+    public func askForReports() {
+        let body = #"{"account":"\#(EngineConfiguration.account)"}"#
+        link.request("$SYS.REQ.SERVER.PING.RAFTZ", Array(body.utf8), replyTo: reportsInbox)
+    }
+
+    /// The message has the term, the candidate's last term and last index, and its id.
+    public func requestVotes(term: UInt64, candidate: String) {
+        guard let group, candidate.utf8.count == Self.peerIDBytes else { return }
+        let littleEndianTerm = (0..<8).map { UInt8(truncatingIfNeeded: term >> (8 * $0)) }
+        let emptyLog = [UInt8](repeating: 0, count: 16)
+        link.request(
+            "$NRG.V.\(group)", littleEndianTerm + emptyLog + candidate.utf8, replyTo: votesInbox)
+    }
+
+    /// The reports since the last call. Call it also while none is expected, several times a second,
+    /// because it keeps the connection.
+    public func takeReports() -> [EarlyElection.Report] {
+        var answers: [JSONObject] = []
+        for case .message(let subject, let payload, _) in link.takeEvents() {
+            guard let answer = JSONObject(payload) else { continue }
+            if subject == streamsInbox { group = Self.group(of: stream, in: answer) ?? group }
+            if subject == reportsInbox { answers.append(answer) }
+        }
+        guard let group else { return [] }
+        return answers.compactMap { Self.report(on: group, in: $0) }
+    }
+
+    private static func group(of stream: String, in answer: JSONObject) -> String? {
+        let accounts = answer.object("data")?.objects("account_details") ?? []
+        let streams = accounts.flatMap { $0.objects("stream_detail") }
+        return streams.first { $0.word("name") == stream }?.word("stream_raft_group")
+    }
+
+    private static func report(on group: String, in answer: JSONObject) -> EarlyElection.Report? {
+        let roles: [String: EarlyElection.Report.Role] = [
+            "FOLLOWER": .follower, "CANDIDATE": .candidate, "LEADER": .leader,
+        ]
+        guard let state = answer.object("data")?.object(EngineConfiguration.account)?.object(group),
+            let engine = state.word("id"), let role = state.word("state").flatMap({ roles[$0] }),
+            let term = state.integer("term"), let lastIndex = state.integer("pindex"),
+            let quorum = state.integer("quorum_needed")
+        else { return nil }
+        var report = EarlyElection.Report(engine: engine)
+        report.version = answer.object("server")?.word("ver") ?? ""
+        report.role = role
+        report.term = term
+        report.lastIndex = lastIndex
+        report.leader = state.word("leader")
+        report.votedFor = state.word("voted_for")
+        report.quorum = Int(clamping: quorum)
+        report.peers = state.object("peers")?.names ?? []
+        return report
+    }
+}
+
+extension JSONObject {
+    fileprivate func object(_ name: String) -> JSONObject? { self[name].flatMap { JSONObject($0) } }
+
+    fileprivate func objects(_ name: String) -> [JSONObject] {
+        self[name].flatMap(Self.array)?.compactMap { JSONObject($0) } ?? []
+    }
+
+    fileprivate func word(_ name: String) -> String? {
+        text(name).map { String(decoding: $0, as: UTF8.self) }
+    }
+
+    fileprivate func integer(_ name: String) -> UInt64? {
+        self[name].flatMap { UInt64(String(decoding: $0, as: UTF8.self)) }
+    }
+}

@@ -1,0 +1,85 @@
+import Cluster
+import Engine
+import Machine
+
+/// The thread's part in early elections. Only a node with its own engine has one.
+final class Elections {
+    let link: ElectionLink
+    var rule = EarlyElection()
+    /// When the append that `rule` is about was first sent; nil: no append is late.
+    var appendMs: Int64?
+    var dueMs: Int64 = 0
+    var hasWarnedOfVersion = false
+
+    init(_ link: ElectionLink) { self.link = link }
+}
+
+/// Has the engines elect a new leader when the strong log's leader is gone. See `EarlyElection`.
+extension ClusterThread {
+    /// When the append in flight was first sent, if an election could help it.
+    private var unansweredSinceMs: Int64? {
+        guard let sinceMs = strong.group.unansweredSinceMs, isConnected, hasMajority else {
+            return nil
+        }
+        return sinceMs
+    }
+
+    /// When `tendElection` has to run next, if an append waits.
+    var electionDueMs: Int64? {
+        guard let elections, let sinceMs = unansweredSinceMs else { return nil }
+        return sinceMs == elections.appendMs ? elections.dueMs : sinceMs + EarlyElection.tickMs
+    }
+
+    /// Once a turn.
+    func tendElection() {
+        guard let elections else { return }
+        let dueMs = min(elections.dueMs, electionDueMs ?? .max)
+        guard nowMs >= dueMs else { return }
+        elections.dueMs = nowMs + EarlyElection.tickMs
+        var reports = elections.link.takeReports()
+        guard let sinceMs = unansweredSinceMs, nowMs >= sinceMs + EarlyElection.tickMs else {
+            elections.appendMs = nil
+            return
+        }
+        if sinceMs != elections.appendMs {
+            elections.appendMs = sinceMs
+            elections.rule = EarlyElection()
+            reports = []
+        }
+        // If this turn is late, the time since `dueMs` does not count as a member's silence.
+        for output in elections.rule.tick(reports, running: runningEngines(at: dueMs)) {
+            carryOut(output, elections)
+        }
+        if reports.isEmpty { elections.link.askForGroup() }
+        elections.link.askForReports()
+    }
+
+    /// A node's heartbeats pass through its engine, so they show that the engine runs.
+    private func runningEngines(at timeMs: Int64) -> Set<String> {
+        let heard = journal.next.membership.members.filter {
+            members.wasHeard($0.origin, since: timeMs - 2 * settings.heartbeatMs)
+        }
+        return Set(heard.map { ElectionLink.id(ofEngine: $0.engineName) })
+    }
+
+    private func carryOut(_ output: EarlyElection.Output, _ elections: Elections) {
+        switch output {
+        case .requestVotes(let term, let candidate):
+            elections.link.requestVotes(term: term, candidate: candidate)
+            watch.earlyElections += 1
+            log.info("early election", ("term", term))
+        case .expectLeader: strong.group.expectHandover(at: nowMs)
+        case .repeatAppend: strong.group.repeatAppend()
+        case .untested(let version):
+            guard !elections.hasWarnedOfVersion else { return }
+            elections.hasWarnedOfVersion = true
+            logSlowFailover(why: "NATS \(version) is not tested for them")
+        }
+    }
+
+    func logSlowFailover(why: String) {
+        log.info(
+            "no early elections", ("why", why),
+            ("hint", "strong writes wait 4 to 9 s when the leader of NATS dies"))
+    }
+}
