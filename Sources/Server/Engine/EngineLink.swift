@@ -50,7 +50,20 @@ public final class EngineLink {
         var dueMs: UInt64
     }
 
-    /// An append without a reply after this time has an unknown outcome. An election takes 4 to 9
+    /// A read whose answer has not begun. NATS gives each read to any engine, even a frozen one.
+    private struct UnansweredRead {
+        var subject: String
+        var after: UInt64
+        var repeatMs: UInt64 = 0
+        /// The numbers of its requests.
+        var attempts: [UInt64] = []
+    }
+
+    private static let readRepeatMs: UInt64 = 100
+    private static let readAttemptsMax = 4
+    /// After a late answer, reads are not repeated for this long. Repeats would add to the load.
+    private static let slowReadsMs: UInt64 = 3_000
+    /// An append without a reply after this time has an unknown outcome. An election takes up to 9
     /// s, during which the caller repeats the append.
     private static let replyWaitMs: UInt64 = 2_000
     /// The answer to a change of streams may need an election.
@@ -95,6 +108,9 @@ public final class EngineLink {
     private let inbox: String
     private var number: UInt64 = 0
     private var pending: [UInt64: Pending] = [:]
+    /// By their tickets.
+    private var unansweredReads: [UInt64: UnansweredRead] = [:]
+    private var slowReadsUntilMs: UInt64 = 0
     /// No pending request is due earlier.
     private var earliestMs = UInt64.max
     private var delayed: [(dueMs: UInt64, event: EngineEvent)] = []
@@ -178,12 +194,30 @@ public final class EngineLink {
 
     /// Asks for the messages of a subject after a sequence; `read` or `readFailed` is the answer.
     public func read(_ subject: String, after: UInt64, ticket: UInt64) {
-        ask(
-            "DIRECT.GET.\(stream(of: subject))",
+        attempt(UnansweredRead(subject: subject, after: after), ticket)
+    }
+
+    private func attempt(_ read: UnansweredRead, _ ticket: UInt64) {
+        let isSent = ask(
+            "DIRECT.GET.\(stream(of: read.subject))",
             """
-            {"batch":\(Self.readMessagesMax),"max_bytes":\(Self.readBytesMax),"seq":\(after + 1),\
-            "next_by_subj":"\(prefix)\(subject)"}
+            {"batch":\(Self.readMessagesMax),"max_bytes":\(Self.readBytesMax),\
+            "seq":\(read.after + 1),"next_by_subj":"\(prefix)\(read.subject)"}
             """, .read(ticket: ticket, []), within: Self.replyWaitMs)
+        guard isSent else { return }
+        var read = read
+        read.attempts.append(number)
+        let mayRepeat = read.attempts.count < Self.readAttemptsMax && nowMs >= slowReadsUntilMs
+        read.repeatMs = mayRepeat ? nowMs + Self.readRepeatMs : .max
+        unansweredReads[ticket] = read
+    }
+
+    /// The first attempt that is answered or fails decides a read. False: one already has.
+    @discardableResult
+    private func endAttempts(ofRead ticket: UInt64) -> Bool {
+        guard let read = unansweredReads.removeValue(forKey: ticket) else { return false }
+        for number in read.attempts { pending[number] = nil }
+        return true
     }
 
     /// Makes the streams `S` and `E`, or gives them as many replicas as there are members now, at
@@ -232,12 +266,17 @@ public final class EngineLink {
         StreamName.full(subject.hasPrefix("s.") ? "S" : "E", prefix)
     }
 
+    /// False: the request has failed without being sent.
+    @discardableResult
     private func ask(
         _ name: String, _ body: String, _ request: Request, within waitMs: UInt64
-    ) {
-        guard let reply = expect(request, within: waitMs, bytes: body.utf8.count) else { return }
+    ) -> Bool {
+        guard let reply = expect(request, within: waitMs, bytes: body.utf8.count) else {
+            return false
+        }
         NATSWriter.publish(
             "$JS.API.\(name)", replyTo: reply, Array(body.utf8), to: &socket!.output)
+        return true
     }
 
     /// Registers a request and returns its reply subject. If the request cannot be sent, fails it
@@ -259,6 +298,7 @@ public final class EngineLink {
     private func fail(
         _ request: Request, sentMs: UInt64, why: String, pauseMs: UInt64 = failurePauseMs
     ) {
+        if case .read(let ticket, _) = request { endAttempts(ofRead: ticket) }
         let event: EngineEvent =
             switch request {
             case .append(let ticket): .appended(ticket: ticket, .unknown)
@@ -303,6 +343,7 @@ public final class EngineLink {
 
     private var nextDueMs: UInt64 {
         var due = delayed.reduce(earliestMs) { min($0, $1.dueMs) }
+        due = unansweredReads.values.reduce(due) { min($0, $1.repeatMs) }
         switch phase {
         case .away(let untilMs): due = min(due, untilMs)
         case .greeting, .confirming: due = min(due, phaseSinceMs + Self.connectWaitMs)
@@ -355,11 +396,15 @@ public final class EngineLink {
             events += delayed.filter { $0.dueMs <= nowMs }.map(\.event)
             delayed.removeAll { $0.dueMs <= nowMs }
         }
+        for (ticket, read) in unansweredReads where nowMs >= read.repeatMs { attempt(read, ticket) }
         guard nowMs >= earliestMs else { return }
-        let late = pending.filter { $0.value.dueMs <= nowMs }
-        for (number, item) in late.sorted(by: { $0.key < $1.key }) {
-            pending[number] = nil
-            fail(item.request, sentMs: item.sentMs, why: "NATS did not answer in time")
+        failRequests(dueBy: nowMs, why: "NATS did not answer in time")
+    }
+
+    private func failRequests(dueBy timeMs: UInt64, why: String) {
+        for number in pending.filter({ $0.value.dueMs <= timeMs }).keys.sorted() {
+            guard let item = pending.removeValue(forKey: number) else { continue }
+            fail(item.request, sentMs: item.sentMs, why: why)
         }
         earliestMs = pending.values.reduce(.max) { min($0, $1.dueMs) }
     }
@@ -403,11 +448,7 @@ public final class EngineLink {
         socket = nil
         stayAway()
         askedMs = 0
-        for (_, item) in pending.sorted(by: { $0.key < $1.key }) {
-            fail(item.request, sentMs: item.sentMs, why: why)
-        }
-        pending = [:]
-        earliestMs = .max
+        failRequests(dueBy: .max, why: why)
         if wasOpen { events.append(.disconnected(why: why)) } else { trouble = why }
     }
 
@@ -505,6 +546,9 @@ public final class EngineLink {
                 why: "no NATS server has this stream at the moment")
         }
         if case .read(let ticket, var messages) = item.request {
+            if endAttempts(ofRead: ticket), nowMs > item.sentMs + Self.readRepeatMs {
+                slowReadsUntilMs = nowMs + Self.slowReadsMs
+            }
             // Drop the request's reference to the array, so that it is not copied for each message.
             item.request = .trim(ticket: ticket)
             switch status {
