@@ -76,6 +76,8 @@ public import Synchronization
         /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
         /// never be known.
         case verdict(isAgreed: Bool)
+        /// The shard gives up all of its strong requests.
+        case noMajority
         /// A member has joined, left, died or returned.
         case topology
         /// The map has changed, or who is alive under it.

@@ -34,6 +34,8 @@ public struct StrongLog {
     /// The ticket of the last append.
     var ticket: UInt64 = 0
     var lastMessageMs: Int64 = 0
+    /// Requests are refused, because the node hears no majority.
+    var isRefusing = false
     /// The last sequence of the log that each member has on its disk.
     var synced: [Origin: UInt64] = [:]
 
@@ -60,6 +62,7 @@ extension ClusterThread {
     // MARK: Proposing
 
     func tendStrong() {
+        refuseWithoutMajority()
         guard replica?.isNew == false, isConnected else { return }
         // The members wait for different times, so that usually one of them appends.
         let rank = journal.next.membership.members.firstIndex { $0.origin == journal.next.origin }
@@ -72,6 +75,21 @@ extension ClusterThread {
         let outputs = group.tick(at: nowMs, journal) { _ in decide() }
         strong.group = group
         carryOut(strong: outputs)
+    }
+
+    /// Ends the requests at once, so that their clients can try another node.
+    private func refuseWithoutMajority() {
+        let all = journal.next.membership.members
+        let heardCount = all.count {
+            members.isAlive($0.origin, at: nowMs) || admissions.awaited[$0.origin] != nil
+        }
+        // A node that could not receive first gives the members the time to be heard.
+        let hasListened = nowMs >= min(doubtUntilMs, doubtSinceMs + settings.silenceMaxMs)
+        let wasRefusing = strong.isRefusing
+        strong.isRefusing = 2 * heardCount <= all.count && hasListened
+        guard strong.isRefusing, !wasRefusing || !strong.wanting.isEmpty else { return }
+        strong.wanting = []
+        exchange.sendAll(.noMajority)
     }
 
     /// Combines the shards' drafts into one proposal. nil: the drafts for the current records are

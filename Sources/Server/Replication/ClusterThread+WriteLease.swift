@@ -35,6 +35,7 @@ extension ClusterThread {
 
     /// Assumes for a while that silent members are alive, because this node could not receive.
     func beginDoubt() {
+        doubtSinceMs = nowMs
         doubtUntilMs = nowMs + Self.doubtMs
         awaitsContact = true
         exchange.leaseUntilMs.store(0, ordering: .releasing)

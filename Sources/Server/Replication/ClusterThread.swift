@@ -149,6 +149,7 @@ final class ClusterThread {
     var turnMs = Clock.monotonicMs()
     /// Until this time, silent members count as alive.
     var doubtUntilMs: Int64 = 0
+    var doubtSinceMs: Int64 = 0
     /// No member's message has arrived since `beginDoubt`.
     var awaitsContact = false
     var barriers: [UInt64: (left: Int, next: (ClusterThread) -> Void)] = [:]

@@ -167,6 +167,7 @@ extension Shard {
             peers.replicas = replicas
             draft(round: round, after: stamp)
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
+        case .noMajority: giveUpStrongRequests()
         case .mend(let entry, let seen, let drops): mend(entry, seen: seen, drops: drops)
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
