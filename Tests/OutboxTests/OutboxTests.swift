@@ -71,16 +71,30 @@ private func numbers(_ runs: [CallRun]) -> [[UInt64]] { runs.map { $0.calls.map(
         #expect(state.request(at: 3500, mayRead: false).leaseMs == 0)
     }
 
+    @Test func `a member's lease is short, unless that has just left it too little time`() {
+        var state = ReaderState()
+        state.isInCluster = true
+        let request = state.request(at: 0, mayRead: true)
+        #expect(request.leaseMs + state.pauseMs(at: 0) < 3000)
+        state.answered(request, askedMs: 0, leaseLeftMs: request.leaseMs * 4 / 5, isBehind: false)
+        #expect(state.deadline(at: 100) == 1300)
+        #expect(state.deadline(at: 900) == nil)
+        state.ranOutOfTime(at: 900)
+        #expect(state.request(at: 900, mayRead: true).leaseMs == 5000)
+        #expect(state.request(at: 10_900, mayRead: true).leaseMs == request.leaseMs)
+    }
+
     @Test(arguments: [true, false])
     func `only a member that makes no progress lets another try`(isInCluster: Bool) {
         var (state, settlement) = (ReaderState(), Settlement())
+        state.isInCluster = isInCluster
         settlement.delayed = [[]]
         var resignedAtMs: UInt64?
         for nowMs in stride(from: UInt64(0), to: 20_000, by: 100) where resignedAtMs == nil {
             let request = state.request(at: nowMs, mayRead: true)
             if request.leaseMs == 0 { resignedAtMs = nowMs }
             state.answered(request, askedMs: nowMs, leaseLeftMs: request.leaseMs, isBehind: false)
-            if request.retries { state.finished(settlement, at: nowMs, isInCluster: isInCluster) }
+            if request.retries { state.finished(settlement, at: nowMs) }
         }
         #expect(isInCluster ? (10_000...13_000).contains(resignedAtMs ?? 0) : resignedAtMs == nil)
     }

@@ -113,9 +113,10 @@ public final class OutboxReader: @unchecked Sendable {
                     if isLast { break }
                     try connect()
                 }
+                state.isInCluster = host.isInCluster()
                 let mayRead = !isLast && host.isReady()
                 let hasCalls = try advance(as: name, mayRead: mayRead)
-                report(isShutOut: mayRead && !state.hasLease && !host.isInCluster())
+                report(isShutOut: mayRead && !state.hasLease && !state.isInCluster)
                 if hasCalls {
                     apply(Batch(try read()), host)
                 } else if !isLast {
@@ -180,7 +181,8 @@ public final class OutboxReader: @unchecked Sendable {
     }
 
     private func apply(_ batch: consuming Batch, _ host: Host) {
-        let endMs = Clock.monotonicMs() + Self.batchMs
+        let beganMs = Clock.monotonicMs()
+        if state.deadline(at: beganMs) == nil { state.ranOutOfTime(at: beganMs) }
         while !batch.isFinished, let deadlineMs = state.deadline(at: Clock.monotonicMs()) {
             let round = OutboxRound(batch.nextRound, deadlineMs: deadlineMs, waker)
             host.apply(round)
@@ -190,10 +192,12 @@ public final class OutboxReader: @unchecked Sendable {
                 waker.wait(ms: deadlineMs + ReaderState.marginMs - nowMs)
             }
             batch.finishRound(round.state.withLock { $0.results })
-            if Clock.monotonicMs() >= endMs { break }
+            let nowMs = Clock.monotonicMs()
+            if nowMs >= deadlineMs { state.ranOutOfTime(at: nowMs) }
+            if nowMs >= beganMs + Self.batchMs { break }
         }
         settlement = batch.settlement
-        state.finished(settlement, at: Clock.monotonicMs(), isInCluster: host.isInCluster())
+        state.finished(settlement, at: Clock.monotonicMs())
         if !settlement.delayed.isEmpty, settlement.delay != lastDelay {
             lastDelay = settlement.delay
             log.warn("outbox calls wait", ("why", lastDelay))
@@ -236,7 +240,7 @@ public final class OutboxReader: @unchecked Sendable {
         self.isShutOut = isShutOut
         problems.set(
             .outboxTaken, isShutOut ? "Another node takes the calls from PostgreSQL." : nil,
-            afterMs: 2 * ReaderState.leaseMs)
+            afterMs: 2 * ReaderState.Timing.long.leaseMs)
     }
 
     private func report(lagMs: UInt64, hasFailed: Bool) {

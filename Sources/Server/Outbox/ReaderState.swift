@@ -4,15 +4,25 @@
 /// only when a write is answered or its deadline has passed. So no write overtakes a later one,
 /// even that of a reader which was frozen and replaced.
 struct ReaderState {
-    /// The database renews the lease when a fifth of it is used.
-    static let leaseMs: UInt64 = 5000
-    /// How long a write may take to begin. It bounds how long one key delays the others.
-    static let roundMs: UInt64 = 2000
+    struct Timing: Equatable {
+        /// The database renews the lease when a fifth of it is used.
+        let leaseMs: UInt64
+        /// How long a write may take to begin. It bounds how long one key delays the others.
+        let roundMs: UInt64
+
+        /// Another member takes over within 3 s.
+        static let short = Timing(leaseMs: 2500, roundMs: 1200)
+        /// For a single node, and for a member whose database or writes are too slow for `short`.
+        static let long = Timing(leaseMs: 5000, roundMs: 2000)
+    }
+
     /// After a deadline: for the answer's way back, and for another node whose clock is behind.
     static let marginMs: UInt64 = 500
     /// Without a notification, a change arrives within 0.2 s.
     static let pollMs: UInt64 = 150
-    private static let standbyPollMs: UInt64 = 500
+    private static let standbyPollMs: UInt64 = 200
+    /// How long a reader that has given up its lease leaves it to the others.
+    private static let restMs: UInt64 = 1000
     private static let retryMs: ClosedRange<UInt64> = 25...2000
     /// How long a backlog may keep delayed keys waiting, and how long a member reads in vain before
     /// it lets another try.
@@ -25,6 +35,8 @@ struct ReaderState {
         var retries: Bool
     }
 
+    var isInCluster = false
+    private var slowUntilMs: UInt64 = 0
     private var leaseEndMs: UInt64 = 0
     /// An earlier run of this node may have left delayed keys.
     private var retryAtMs: UInt64? = 0
@@ -36,12 +48,19 @@ struct ReaderState {
 
     var hasLease: Bool { leaseEndMs > 0 }
 
+    private func timing(at nowMs: UInt64) -> Timing {
+        isInCluster && nowMs >= slowUntilMs ? .short : .long
+    }
+
+    /// A batch could not begin within the lease, or a round has lasted until its deadline.
+    mutating func ranOutOfTime(at nowMs: UInt64) { slowUntilMs = nowMs + Self.patienceMs }
+
     /// `mayRead`: the node is ready, and is not stopping.
     func request(at nowMs: UInt64, mayRead: Bool) -> Request {
         // Delayed calls are the oldest, so each retry would start the backlog from the beginning.
         let dueMs = retryAtMs.map { isBehind ? $0 + Self.patienceMs : $0 }
         return Request(
-            leaseMs: mayRead && nowMs >= restsUntilMs ? Self.leaseMs : 0,
+            leaseMs: mayRead && nowMs >= restsUntilMs ? timing(at: nowMs).leaseMs : 0,
             retries: nowMs >= dueMs ?? .max)
     }
 
@@ -58,10 +77,11 @@ struct ReaderState {
 
     /// The deadline of a round that begins now; nil if too little of the lease is left.
     func deadline(at nowMs: UInt64) -> UInt64? {
-        nowMs + Self.roundMs + Self.marginMs < leaseEndMs ? nowMs + Self.roundMs : nil
+        let deadlineMs = nowMs + timing(at: nowMs).roundMs
+        return deadlineMs + Self.marginMs < leaseEndMs ? deadlineMs : nil
     }
 
-    mutating func finished(_ settlement: Settlement, at nowMs: UInt64, isInCluster: Bool) {
+    mutating func finished(_ settlement: Settlement, at nowMs: UInt64) {
         let hasProgress = !settlement.finished.isEmpty
         if hasProgress { stuckSinceMs = nil }
         if hasRetried, hasProgress || settlement.delayed.isEmpty {
@@ -75,7 +95,7 @@ struct ReaderState {
         guard isInCluster, !hasProgress else { return }
         stuckSinceMs = stuckSinceMs ?? nowMs
         if nowMs >= (stuckSinceMs ?? nowMs) + Self.patienceMs {
-            (restsUntilMs, stuckSinceMs) = (nowMs + 2 * Self.standbyPollMs, nil)
+            (restsUntilMs, stuckSinceMs) = (nowMs + Self.restMs, nil)
         }
     }
 

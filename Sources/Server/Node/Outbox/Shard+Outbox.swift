@@ -20,6 +20,7 @@ private final class Parcel {
 
     let route: RunRoute
     let runs: [CallRun]
+    let beganMs: UInt64
     let deadlineMs: UInt64
     let reply: Reply
     var results: [RunResult]
@@ -28,10 +29,12 @@ private final class Parcel {
     let overtakenCount: Int
 
     init(
-        _ route: RunRoute, _ runs: [CallRun], deadlineMs: UInt64, overtakenCount: Int,
+        _ route: RunRoute, _ runs: [CallRun], beganMs: UInt64, deadlineMs: UInt64,
+        overtakenCount: Int,
         reply: @escaping Reply
     ) {
         (self.route, self.runs, self.deadlineMs, self.reply) = (route, runs, deadlineMs, reply)
+        self.beganMs = beganMs
         self.overtakenCount = overtakenCount
         results = Array(repeating: RunResult(), count: runs.count)
     }
@@ -47,9 +50,10 @@ private final class StepOutput {
 extension Shard {
     private static var runsPerTurnMax: Int { 128 }
     private static var confirmationMs: Int64 { 2000 }
-    /// A busy topic answers a message up to a second later, and that must be before the deadline.
-    /// What is left of a round also bounds how long such a topic holds the other keys up.
-    private static var lastMessageMs: UInt64 { 1900 }
+    /// A busy topic answers a message up to this much later, and that must be before the deadline.
+    private static var busyTopicMs: UInt64 { 1000 }
+    /// Messages begin only in this first part of a round, because they hold the other keys up.
+    private static var messagesMs: UInt64 { 100 }
 
     mutating func apply(_ round: OutboxRound) {
         var routes: [RunRoute?: [Int]] = [:]
@@ -121,7 +125,8 @@ extension Shard {
     ) {
         proceed(
             Parcel(
-                route, runs, deadlineMs: deadlineMs, overtakenCount: peers.overtakenCount,
+                route, runs, beganMs: turn.nowMs, deadlineMs: deadlineMs,
+                overtakenCount: peers.overtakenCount,
                 reply: reply))
     }
 
@@ -203,7 +208,10 @@ extension Shard {
         guard sentCount < run.calls.count else {
             return answered(place, of: parcel, parcel.results[place])
         }
-        guard sentCount == 0 || turn.nowMs + Self.lastMessageMs < parcel.deadlineMs else {
+        let isInTime =
+            turn.nowMs < parcel.beganMs + Self.messagesMs
+            && turn.nowMs + Self.busyTopicMs < parcel.deadlineMs
+        guard sentCount == 0 || isInTime else {
             parcel.results[place].delay = "A topic has more messages than one round can send"
             return answered(place, of: parcel, parcel.results[place])
         }
