@@ -1,4 +1,5 @@
 import Cluster
+import Keyspace
 import Simulation
 import Testing
 
@@ -24,6 +25,34 @@ import Testing
         #expect([0, 50].map(appends) == [1, 0])
         group.expectHandover(at: 50)
         #expect([100, 150, 2000, 2050].map(appends) == [1, 1, 1, 0])
+    }
+
+    @Test func `a large proposal is repeated for a new leader, and not all through the election`() {
+        var group = StrongGroup<Int, Int>(1, epoch: 1)
+        let large = Entry(
+            key: [], value: Array(repeating: 0, count: 1 << 20), stamp: Stamp(rawValue: 1))
+        func appends(at now: Int64) -> Int {
+            group.expectHandover(at: now)
+            return group.tick(at: now, NoRecords()) { .init(entries: [large], answers: $0) }.count
+        }
+        group.submit(7, ticket: 1)
+        #expect([0, 50, 100].map(appends) == [1, 0, 0])
+        group.repeatAppend()
+        #expect([150, 200].map(appends) == [1, 0])
+    }
+
+    @Test func `an append is unanswered from its first attempt until a verdict`() {
+        var group = StrongGroup<Int, Int>(1, epoch: 1)
+        var records = NoRecords()
+        group.submit(7, ticket: 1)
+        #expect(group.unansweredSinceMs == nil)
+        for now: Int64 in [10, 300] {
+            _ = group.tick(at: now, records) { .init(entries: [], answers: $0) }
+            _ = group.appended(.unknown, &records)
+            #expect(group.unansweredSinceMs == 10)
+        }
+        _ = group.appended(.refused(last: 3), &records)
+        #expect(group.unansweredSinceMs == nil)
     }
 
     @Test func `are linearizable in any storm, and lose nothing that was acknowledged`() throws {
