@@ -88,7 +88,7 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
     }
 
     @Test func `--hf sets the time between heartbeats, which must be shorter than --ttl`() throws {
-        #expect(try configuration([]).memberHeartbeatMs == 300)
+        #expect(try configuration([]).memberHeartbeatMs == 100)
         #expect(try configuration(["--hf", "1s"]).memberHeartbeatMs == 1000)
         let bare = try configuration(["--hf", "200", "--ttl", "3000"])
         #expect(bare.memberHeartbeatMs == 200 && bare.silenceMaxMs == 3000)

@@ -223,7 +223,8 @@ extension Option {
             doc: "A node that is silent for this long is declared dead."),
         Option(
             "hf", .cluster, .milliseconds(100...1000) { $0.memberHeartbeatMs = $1 },
-            default: .value("300ms"), doc: "The heartbeat interval between nodes."),
+            default: .value("100ms"),
+            doc: "The heartbeat interval between nodes. A longer one delays a failover."),
         Option(
             "consistency", .cluster, .choice { $0.consistency = $1 }, default: .value("eventual"),
             doc: "The consistency of private spaces, and of tables that do not set their own."),
