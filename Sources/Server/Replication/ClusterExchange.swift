@@ -76,7 +76,7 @@ public import Synchronization
         /// The outcome of the shard's last draft: a majority has stored it, or the outcome will
         /// never be known.
         case verdict(isAgreed: Bool)
-        /// The shard gives up all of its strong requests.
+        /// The shard gives up all of its strong requests. It overtakes the other parcels.
         case noMajority
         /// A member has joined, left, died or returned.
         case topology

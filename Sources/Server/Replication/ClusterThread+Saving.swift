@@ -37,7 +37,7 @@ extension ClusterThread {
         return isSaved
     }
 
-    /// Waits for the writes in progress, and drops what was to follow them.
+    /// Waits for the writes in progress, and drops what was to follow them: a sync or a new epoch.
     func abandonSaves() {
         savings = []
         syncing = nil

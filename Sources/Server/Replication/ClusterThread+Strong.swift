@@ -83,7 +83,8 @@ extension ClusterThread {
         let heardCount = all.count {
             members.isAlive($0.origin, at: nowMs) || admissions.awaited[$0.origin] != nil
         }
-        // A node that could not receive first gives the members the time to be heard.
+        // A node that could not receive gives the members `--ttl` to be heard. `hasMajority` doubts
+        // for longer, because going on without a member is dangerous, and a refusal is not.
         let hasListened = nowMs >= min(doubtUntilMs, doubtSinceMs + settings.silenceMaxMs)
         let wasRefusing = strong.isRefusing
         strong.isRefusing = 2 * heardCount <= all.count && hasListened

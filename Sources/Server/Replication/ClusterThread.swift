@@ -105,6 +105,7 @@ final class ClusterThread {
     var syncing: Syncing?
     var savings: [Saving] = []
     /// The next epoch is on its way to the disk. A sync would overwrite it with the present one.
+    /// New changes already stay out of the outbox, because that epoch will read them again.
     var isSavingEpoch = false
     var lastSync: UInt64 = 0
     var nextSyncMs: Int64 = 0
@@ -476,6 +477,8 @@ final class ClusterThread {
     /// Sends the shards the records that they must merge.
     func flush() {
         if journal.isEpochNew {
+            // Only the records wait. The member may already hear that this node follows its epoch:
+            // after a crash the node meets that epoch again, and relays once more.
             journal.isEpochNew = false
             let number = save(journal.withEpochs(journal.latest))
             exchange.sendAll(.awaitFile(number: number))
@@ -502,7 +505,7 @@ final class ClusterThread {
     private func take(_ parcel: ClusterExchange.ForThread) {
         switch parcel {
         case .changed(let entries):
-            if replica == nil || isHoldingBack { return }
+            if replica == nil || isHoldingBack || isSavingEpoch { return }
             sentCount += UInt64(entries.count)
             sentBytes += UInt64(entries.reduce(0) { $0 + $1.value.count })
             write(entries)

@@ -54,6 +54,8 @@ extension Shard {
                     setBlock(block)
                 } else if case .groupBlocks(let slow, let refused) = parcel {
                     setBlocks(slow: slow, refused: refused)
+                } else if case .noMajority = parcel {
+                    giveUpStrongRequests()
                 } else if case .hooks = parcel {
                     tendHooks()
                 } else if case .flows(let news) = parcel {
@@ -139,7 +141,7 @@ extension Shard {
         case .groupLeases(let groups, let stamp):
             store.keyspace.restore(stamp)
             openLeases(of: groups)
-        case .block, .groupBlocks, .flows, .hooks: break
+        case .block, .groupBlocks, .flows, .hooks, .noMajority: break
         case .overtaken(let groups):
             peers.overtakenCount += 1
             withholdConfirmations(of: groups)
@@ -167,7 +169,6 @@ extension Shard {
             peers.replicas = replicas
             draft(round: round, after: stamp)
         case .verdict(let isAgreed): answerDraft(isAgreed: isAgreed)
-        case .noMajority: giveUpStrongRequests()
         case .mend(let entry, let seen, let drops): mend(entry, seen: seen, drops: drops)
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
@@ -194,7 +195,7 @@ extension Shard {
 
     private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
         if peers.exchange.fileWriter.hasEnded(number) { return true }
-        peers.retryMs = turn.nowMs + 1
+        peers.retryMs = turn.nowMs + 5
         return false
     }
 
