@@ -121,11 +121,17 @@ extension EarlyElection {
         #expect(rule.requests(in: 50, followers) == [])
     }
 
-    @Test mutating func `a late append is hurried, and repeated once for a new leader`() {
-        let old = followers + [engine("c", .leader)]
-        #expect((0..<4).map { _ in rule.tick(old, running: []) } == [[], [], [], [.expectLeader]])
+    @Test mutating func `a late append is hurried until there is a new leader`() {
+        let outputs = (0..<4).map { _ in rule.tick(followers, running: ["c"]) }
+        #expect(outputs == [[], [], [], [.expectLeader]])
         let new = [engine("a", .leader, term: 7), engine("b", term: 7)]
-        #expect(rule.tick(new, running: []) == [.expectLeader, .repeatAppend])
-        #expect(rule.tick(new, running: []) == [.expectLeader])
+        #expect(rule.tick(new, running: []) == [.expectLeader, .repeatAppend(isLeaderNew: true)])
+        #expect(rule.tick(new, running: []) == [])
+    }
+
+    @Test mutating func `a leader that is only busy gets one repeat`() {
+        let all = followers + [engine("c", .leader)]
+        let outputs = (0..<50).flatMap { _ in rule.tick(all, running: []) }
+        #expect(outputs == [.repeatAppend(isLeaderNew: false)])
     }
 }

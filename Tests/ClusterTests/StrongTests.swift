@@ -37,7 +37,9 @@ import Testing
         }
         group.submit(7, ticket: 1)
         #expect([0, 50, 100].map(appends) == [1, 0, 0])
-        group.repeatAppend()
+        group.repeatAppend(evenIfLarge: false)
+        #expect(appends(at: 120) == 0)
+        group.repeatAppend(evenIfLarge: true)
         #expect([150, 200].map(appends) == [1, 0])
     }
 

@@ -38,10 +38,10 @@ public struct EarlyElection: Sendable {
     public enum Output: Equatable, Sendable {
         /// Ask for votes for a candidate with an empty log. Each engine refuses, and campaigns soon.
         case requestVotes(term: UInt64, candidate: String)
-        /// A new leader may come at any moment.
+        /// A new leader may begin to take appends at any moment.
         case expectLeader
-        /// A leader has been elected since the last tick, and has not seen the append.
-        case repeatAppend
+        /// The leader may not have seen the append. That is certain if it is new.
+        case repeatAppend(isLeaderNew: Bool)
         /// An engine has this version, so the rule leaves the election to the engines.
         case untested(version: String)
     }
@@ -84,8 +84,14 @@ public struct EarlyElection: Sendable {
         let hasMajority = voterCount > 0 && reports.values.allSatisfy { voterCount >= $0.quorum }
 
         var outputs: [Output] = []
-        if hasMajority, ticks > Self.patientTicks { outputs.append(.expectLeader) }
-        if hasLeader, term > appendedTerm ?? term { outputs.append(.repeatAppend) }
+        if hasLeader, term > appendedTerm ?? term {
+            outputs = [.expectLeader, .repeatAppend(isLeaderNew: true)]
+        } else if hasLeader, ticks == Self.patientTicks + 1 {
+            // It may have taken over before the first tick. More repeats would slow a busy one.
+            outputs = [.repeatAppend(isLeaderNew: false)]
+        } else if !hasLeader, hasMajority, ticks > Self.patientTicks {
+            outputs = [.expectLeader]
+        }
         if hasLeader || appendedTerm == nil { appendedTerm = term }
         if hasLeader || hasChanged {
             quietTicks = 0

@@ -121,8 +121,10 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
         return inFlight.firstSentMs
     }
 
-    /// Sends the proposal in flight again at the next tick, whatever its size.
-    public mutating func repeatAppend() { appendDueMs = 0 }
+    /// Sends the proposal in flight again at the next tick.
+    public mutating func repeatAppend(evenIfLarge: Bool) {
+        if evenIfLarge || isProposalSmall { appendDueMs = 0 }
+    }
 
     /// Call when the engines are about to change their leader. Appends get no reply meanwhile, so
     /// they are repeated sooner for the next second.
@@ -132,7 +134,8 @@ public struct StrongGroup<Operation: Sendable, Answer: Sendable>: Sendable {
     }
 
     private var isProposalSmall: Bool {
-        inFlight?.proposal.entries.reduce(0) { $0 + $1.size } ?? 0 <= Self.handoverBytesMax
+        let entries = inFlight?.proposal.entries ?? []
+        return entries.reduce(0) { $0 + $1.size } <= Self.handoverBytesMax
     }
 
     /// Once a turn: proposes waiting operations and repeats unanswered requests.

@@ -38,12 +38,13 @@ public final class ElectionLink {
     }
 
     /// Asks all engines for the name of the group. Unlike `STREAM.INFO`, this needs no leader.
-    public func askForGroup() {
+    private func askForGroup() {
         let body = #"{"account":"\#(EngineConfiguration.account)","streams":true,"raft":true}"#
         link.request("$SYS.REQ.SERVER.PING.JSZ", Array(body.utf8), replyTo: streamsInbox)
     }
 
     public func askForReports() {
+        if group == nil { askForGroup() }
         let body = #"{"account":"\#(EngineConfiguration.account)"}"#
         link.request("$SYS.REQ.SERVER.PING.RAFTZ", Array(body.utf8), replyTo: reportsInbox)
     }
@@ -67,7 +68,9 @@ public final class ElectionLink {
             if subject == reportsInbox { answers.append(answer) }
         }
         guard let group else { return [] }
-        return answers.compactMap { Self.report(on: group, in: $0) }
+        let reports = answers.compactMap { Self.report(on: group, in: $0) }
+        if reports.isEmpty, !answers.isEmpty { self.group = nil }
+        return reports
     }
 
     private static func group(of stream: String, in answer: JSONObject) -> String? {

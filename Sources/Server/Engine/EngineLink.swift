@@ -396,7 +396,11 @@ public final class EngineLink {
             events += delayed.filter { $0.dueMs <= nowMs }.map(\.event)
             delayed.removeAll { $0.dueMs <= nowMs }
         }
-        for (ticket, read) in unansweredReads where nowMs >= read.repeatMs { attempt(read, ticket) }
+        for (ticket, read) in unansweredReads where nowMs >= read.repeatMs {
+            // Behind other output, the last attempt may not even have left.
+            unansweredReads[ticket]?.repeatMs = nowMs + Self.readRepeatMs
+            if socket!.outputBytes < Self.readBytesMax { attempt(read, ticket) }
+        }
         guard nowMs >= earliestMs else { return }
         failRequests(dueBy: nowMs, why: "NATS did not answer in time")
     }

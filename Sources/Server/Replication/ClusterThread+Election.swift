@@ -50,7 +50,6 @@ extension ClusterThread {
         for output in elections.rule.tick(reports, running: runningEngines(at: dueMs)) {
             carryOut(output, elections)
         }
-        if reports.isEmpty { elections.link.askForGroup() }
         elections.link.askForReports()
     }
 
@@ -69,7 +68,7 @@ extension ClusterThread {
             watch.earlyElections += 1
             log.info("early election", ("term", term))
         case .expectLeader: strong.group.expectHandover(at: nowMs)
-        case .repeatAppend: strong.group.repeatAppend()
+        case .repeatAppend(let isLeaderNew): strong.group.repeatAppend(evenIfLarge: isLeaderNew)
         case .untested(let version):
             guard !elections.hasWarnedOfVersion else { return }
             elections.hasWarnedOfVersion = true
