@@ -2,6 +2,7 @@
 
 `run` runs the cases. `node` starts servers, and `members` and `spread` start clusters. `http1`, `resp` and `listeners`
 talk to them, `receiver` takes their hooks, and `ports` finds free ports. `bystander` is the honest client beside an attack.
+`raft` asks the engines of a cluster who leads the strong log.
 """
 import os
 import time

@@ -121,15 +121,25 @@ class Member(Server):
         """Sends a signal to the node and its engine, as if it hit their machine. Returns the engine's pid."""
         if not self.process:
             return None
-        found = None
+        engine = self.signal_engine(number)
+        self.process.send_signal(number)
+        return engine
+
+    def signal_engine(self, number):
+        """Returns the engine's pid, or None if it does not run."""
+        if engine := self.engine_pid():
+            with suppress(OSError):
+                os.kill(engine, number)
+                return engine
+        return None
+
+    def engine_pid(self):
         with suppress(OSError, ValueError), open(self.directory + "/engine/engine.pid") as file:
             engine = int(file.read())
             with open(f"/proc/{engine}/cmdline") as command:
                 if self.directory in command.read():
-                    os.kill(engine, number)
-                    found = engine
-        self.process.send_signal(number)
-        return found
+                    return engine
+        return None
 
     def kill(self):
         self.signal(signal.SIGKILL)
