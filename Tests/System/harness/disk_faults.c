@@ -4,7 +4,7 @@
  * The file named by DISK_FAULTS is mapped; each call below has two words in it, a countdown and an
  * errno. With every call on a file of a journal a countdown above 0 goes down, and at 1 the calls
  * fail, and go on failing until the word is set to 0. An errno of 0 means: do only a part.
- * An errno of HANG makes a sync wait instead.
+ * An errno of HANG makes a sync wait instead. CLUSTER_SYNC is the sync of the cluster file.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -18,7 +18,7 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-enum call { PWRITE, SYNC, ALLOCATE, CALLS };
+enum call { PWRITE, SYNC, ALLOCATE, CLUSTER_SYNC, CALLS };
 enum { HANG = -2 };
 
 struct fault {
@@ -40,18 +40,18 @@ __attribute__((constructor)) static void map(void) {
     if (memory != MAP_FAILED) faults = memory;
 }
 
-static int is_journal(int fd) {
+static int is_target(enum call call, int fd) {
     char link[64], path[4096];
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     ssize_t count = readlink(link, path, sizeof path - 1);
     if (count <= 0) return 0;
     path[count] = 0;
-    return strstr(path, "/journal/") != NULL;
+    return strstr(path, call == CLUSTER_SYNC ? "/cluster.new" : "/journal/") != NULL;
 }
 
 /* The error to answer with, 0 for a part only, -1 for none. */
 static int fails(enum call call, int fd) {
-    if (!faults || atomic_load(&faults[call].countdown) == 0 || !is_journal(fd)) return -1;
+    if (!faults || atomic_load(&faults[call].countdown) == 0 || !is_target(call, fd)) return -1;
     struct fault *fault = &faults[call];
     int left = atomic_load(&fault->countdown);
     while (left > 1 && !atomic_compare_exchange_weak(&fault->countdown, &left, left - 1)) {}
@@ -82,16 +82,26 @@ ssize_t pwrite64(int fd, const void *bytes, size_t count, off_t offset) {
     return write_some(fd, bytes, count, offset);
 }
 
-int fdatasync(int fd) {
-    static __typeof__(fdatasync) *real;
-    if (!real) real = REAL(fdatasync);
+static int sync_with(int (*real)(int), enum call call, int fd) {
     int error;
-    while ((error = fails(SYNC, fd)) == HANG) usleep(100000);
+    while ((error = fails(call, fd)) == HANG) usleep(100000);
     if (error > 0) {
         errno = error;
         return -1;
     }
     return real(fd);
+}
+
+int fdatasync(int fd) {
+    static __typeof__(fdatasync) *real;
+    if (!real) real = REAL(fdatasync);
+    return sync_with(real, SYNC, fd);
+}
+
+int fsync(int fd) {
+    static __typeof__(fsync) *real;
+    if (!real) real = REAL(fsync);
+    return sync_with(real, CLUSTER_SYNC, fd);
 }
 
 static int allocate(int fd, off_t from, off_t count) {

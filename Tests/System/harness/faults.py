@@ -1,4 +1,4 @@
-"""Makes calls on the files of a node's journal fail or hang, through `disk_faults.c`."""
+"""Makes calls on a node's journal or cluster file fail or hang, through `disk_faults.c`."""
 import mmap
 import os
 import struct
@@ -12,7 +12,7 @@ HANG = -2
 
 class Faults:
     """The words that the preloaded library reads."""
-    CALLS = {"pwrite": 0, "sync": 1, "allocate": 2}
+    CALLS = {"pwrite": 0, "sync": 1, "allocate": 2, "cluster_sync": 3}
 
     def __init__(self, work):
         library = os.path.join(work, "disk_faults.so")
@@ -21,9 +21,9 @@ class Faults:
                   os.path.join(TOP, "Tests/System/harness/disk_faults.c"), "-ldl")
         path = os.path.join(work, "faults")
         with open(path, "wb") as file:
-            file.write(b"\0" * 48)
+            file.write(bytes(16 * len(Faults.CALLS)))
         file = open(path, "r+b")
-        self.memory = mmap.mmap(file.fileno(), 48)
+        self.memory = mmap.mmap(file.fileno(), 0)
         self.environment = {"LD_PRELOAD": library, "DISK_FAULTS": path}
 
     def arm(self, call, code, nth=1):

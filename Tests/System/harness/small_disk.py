@@ -4,6 +4,7 @@ import fcntl
 import os
 import struct
 import subprocess
+from contextlib import ExitStack
 
 from harness import until
 
@@ -64,3 +65,33 @@ class Mount:
 
     def free(self):
         os.remove(os.path.join(self.path, "ballast"))
+
+
+class StallingDisk:
+    """A file system at `path` that stalls as a cloud volume does: the page cache takes writes, and syncs wait.
+
+    Its image lies on a second file system, which `stall` freezes. Unlike a preloaded library, that reaches the engine too.
+    """
+
+    def __init__(self, work):
+        self.work = work
+
+    def __enter__(self):
+        with ExitStack() as mounts:
+            self.below = Mount(self.work, "ext4", 2500)
+            mounts.callback(self.below.unmount)
+            above = Mount(self.below.path, "ext4", 2000)
+            mounts.callback(above.unmount)
+            self.path = above.path
+            self.mounts = mounts.pop_all()
+        return self
+
+    def __exit__(self, *_):
+        self.mounts.close()
+
+    def stall(self, seconds):
+        """A shell in a session of its own thaws the disk, even if this program is killed."""
+        script = f'fsfreeze --freeze "$0" && sleep {seconds} && fsfreeze --unfreeze "$0"'
+        freezer = subprocess.Popen(["sh", "-c", script, self.below.path], start_new_session=True)
+        if freezer.wait() != 0:
+            raise OSError(f"{self.below.path} cannot be frozen")
