@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
-    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join] [start]
+    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join] [start] [failover]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
-`strong` needs etcd and h2load, and `small` needs the right to make control groups.
+`strong` needs etcd and h2load, `failover` needs etcd, and `small` needs the right to make control groups.
+
+`failover` harms the leader of the strong log, ROUNDS times (default: 10) for each fault. A pause is the longest time for
+which one of the two other nodes acknowledged no write. The victim is also the write leader of the eventual log.
 
 REALTIME=1 (as root) gives the shards and the generator of `eventual` and `join` real-time priority. Six servers share
 this machine, and without it those figures include the wait for a core.
@@ -13,6 +16,7 @@ this machine, and without it those figures include the wait for a core.
 Rates of nodes and times of eventual writes come from needletail-bench. This script takes the other figures,
 so they include Python's own time.
 """
+import base64
 import json
 import os
 import re
@@ -30,16 +34,17 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
-from urllib.request import urlopen
 
 top = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 sys.path.insert(0, os.path.join(top, "Tests/System"))
+from cluster.pauses import FAULTS, StrongCluster, Writers  # noqa: E402
 from cluster.promises import log_in, settle  # noqa: E402
 from cluster.strong import Strong, await_majority, make_strong  # noqa: E402
 from harness.http1 import Connection, request  # noqa: E402
 from harness.limits import limited  # noqa: E402
 from harness.members import ADMIN, Member, Redis, eventually  # noqa: E402
-from harness.ports import free_port  # noqa: E402
+from harness.node import Server  # noqa: E402
+from harness.ports import ENGINE_OFFSET, free_port  # noqa: E402
 from harness.run import same  # noqa: E402
 
 BINARY = os.environ.get("NEEDLETAIL", os.path.join(top, ".build/release/needletail"))
@@ -47,6 +52,7 @@ ENGINE = os.path.join(top, ".build/engine/nats-server")
 IS_SMOKE = "--smoke" in sys.argv
 SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (3, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"
+ROUNDS = 1 if IS_SMOKE else int(os.environ.get("ROUNDS", 10))
 VALUE = "x" * 500
 now = time.perf_counter
 
@@ -56,11 +62,11 @@ def report(what, figure, bar=""):
 
 
 @contextmanager
-def cluster(started=3, launchers=([], [], [])):
+def cluster(started=3, launchers=([], [], []), options=()):
     """Three members with one shard each, of which some run."""
     with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        nodes = [Member(number, [*launcher, BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS)], folder)
-                 for number, launcher in zip([3, 6, 9], launchers)]
+        command = [BINARY, "--engine", ENGINE, "--drain-timeout", str(DRAIN_SECONDS), *options]
+        nodes = [Member(number, [*launcher, *command], folder) for number, launcher in zip([3, 6, 9], launchers)]
         for node in nodes:
             stack.callback(node.kill)
         for node in nodes[:started]:
@@ -231,33 +237,67 @@ def times_ms(write, clients):
             yield 1000 * (now() - began)
 
 
+class Etcd(Server):
+    """One member of etcd, through its JSON gateway."""
+    #: etcd drops a write that it has passed to a dead leader, and says so only after seconds. So the client repeats it.
+    put_wait_s = 0.05
+
+    def __init__(self, port, ports, folder, options):
+        peers = {one: f"http://127.0.0.1:{one + ENGINE_OFFSET}" for one in ports}
+        url = f"http://127.0.0.1:{port}"
+        super().__init__(
+            ["etcd", "--name", str(port), "--data-dir", f"{folder}/{port}", "--listen-client-urls", url,
+             "--advertise-client-urls", url, "--listen-peer-urls", peers[port], "--initial-advertise-peer-urls", peers[port],
+             "--initial-cluster", ",".join(f"{name}={at}" for name, at in peers.items()), *options],
+            f"{folder}/{port}.log", port)
+
+    def call(self, path, wait_s=5, **texts):
+        fields = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
+        with closing(Connection(self, wait_s)) as http:
+            answer = http.ask("POST", "/v3/" + path, fields)
+        if answer.status != 200:
+            raise ConnectionError(f"etcd answered {answer}")
+        return answer.json
+
+    def status(self):
+        return self.call("maintenance/status")
+
+    def put(self, key):
+        return self.call("kv/put", self.put_wait_s, key=key, value="1")
+
+    def keys(self, prefix):
+        answer = eventually(lambda: self.call("kv/range", key=prefix, range_end=prefix + "~"), "etcd lists no keys")
+        return [base64.b64decode(record["key"]).decode() for record in answer.get("kvs", [])]
+
+
+@contextmanager
+def etcd_cluster(*options):
+    ports = [free_port() for _ in range(3)]
+    with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
+        yield [stack.enter_context(Etcd(port, ports, folder, options)) for port in ports]
+
+
+def etcd_leader(members):
+    """Waits until all members follow one leader and have its log."""
+    def leader():
+        statuses = [member.status() for member in members]
+        if len({(status.get("leader"), status.get("raftIndex")) for status in statuses}) > 1:
+            return None
+        by_id = {status["header"]["member_id"]: member for status, member in zip(statuses, members)}
+        return by_id.get(statuses[0].get("leader"))
+    return eventually(leader, "etcd elects no leader")
+
+
 def etcd_rate():
     """Writes a second of three etcd members, over gRPC to the leader: 64 connections with 16 in flight."""
-    ports = [free_port() for _ in range(3)]
-    peers = {port: f"http://127.0.0.1:{port + 10000}" for port in ports}
-
-    def status(port):
-        with urlopen(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}", 5) as reply:
-            return json.load(reply)
-
-    def leader():
-        return next((port for port in ports if status(port).get("leader") == status(port)["header"]["member_id"]), None)
-    with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, ExitStack() as stack:
-        for port, peer in peers.items():
-            url = f"http://127.0.0.1:{port}"
-            etcd = subprocess.Popen(
-                ["etcd", "--name", str(port), "--data-dir", f"{folder}/{port}", "--listen-client-urls", url,
-                 "--advertise-client-urls", url, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                 "--initial-cluster", ",".join(f"{name}={at}" for name, at in peers.items())], stderr=subprocess.DEVNULL)
-            stack.callback(etcd.wait)
-            stack.callback(etcd.kill)
-        port = eventually(leader, "etcd elects no leader")
+    with etcd_cluster() as members, tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder:
+        leader = etcd_leader(members)
         # A PutRequest in protobuf: the key "k" and the value, whose length takes two bytes.
         put = b"\x0a\x01k\x12" + bytes([len(VALUE) % 128 + 128, len(VALUE) // 128]) + VALUE.encode()
         Path(folder, "put").write_bytes(len(put).to_bytes(5, "big") + put)
         subprocess.check_output(["h2load", "-c64", "-m16", f"-D{SECONDS}", "-d", f"{folder}/put", "-H",
-                                 "content-type: application/grpc", f"http://127.0.0.1:{port}/etcdserverpb.KV/Put"])
-        return int(status(port)["header"]["revision"]) / SECONDS
+                                 "content-type: application/grpc", f"http://127.0.0.1:{leader.port}/etcdserverpb.KV/Put"])
+        return int(leader.status()["header"]["revision"]) / SECONDS
 
 
 def strong():
@@ -467,8 +507,83 @@ def start():
     report("  is ready, s", median(ready))
 
 
+def processor_s(pids):
+    files = [file for pid in pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
+
+
+def idle_counters(nodes):
+    """What all nodes have used so far. The bytes are those between the engines, with TLS but without TCP's headers."""
+    routes = " or ".join(f"sport = :{node.port + ENGINE_OFFSET}" for node in nodes)
+    sockets = subprocess.check_output(["ss", "-tinH", routes], text=True)
+    return {"% of a CPU for the node": 100 * processor_s(node.process.pid for node in nodes),
+            "% of a CPU for its engine": 100 * processor_s(node.engine_pid() for node in nodes),
+            "bytes a second to the others": sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets))),
+            "packets a second to the others": sum(map(int, re.findall(r" segs_(?:out|in):(\d+)", sockets)))}
+
+
+def report_idle_cost(nodes):
+    # For a few seconds after a join, the nodes check their streams more often.
+    time.sleep(2 * SECONDS)
+    before = idle_counters(nodes)
+    began = now()
+    time.sleep(3 * SECONDS)
+    seconds = now() - began
+    for name, count in idle_counters(nodes).items():
+        report(f"  an idle member: {name}", (count - before[name]) / seconds / len(nodes))
+
+
+def report_pauses(what, pauses_s, bar=""):
+    report(f"  {what}, median s", median(pauses_s), bar)
+    report(f"    worst of {len(pauses_s)}, s", max(pauses_s))
+
+
+def default_heartbeat_ms():
+    text = subprocess.check_output([BINARY, "--help-all"], text=True)
+    return int(re.search(r"--hf MS.*?(\d+)ms", text, re.DOTALL)[1])
+
+
+def etcd_pause_s(members, fault):
+    leader = etcd_leader(members)
+    survivors = [member for member in members if member is not leader]
+    with Writers(survivors, Etcd.put) as writers:
+        writers.await_more()
+        leader.process.send_signal(fault)
+        writers.await_more()
+    if fault == signal.SIGSTOP:
+        leader.process.send_signal(signal.SIGCONT)
+    else:
+        leader.process.wait()
+        leader.start()
+    writers.check_stored(etcd_leader(members).keys(writers.prefix), "etcd")
+    return writers.longest_pause_s()
+
+
+def failover():
+    if not shutil.which("etcd"):
+        sys.exit("etcd is missing: apt-get install etcd-server")
+    default_ms = default_heartbeat_ms()
+    for heartbeat_ms, bar in [(100, "<= 1"), (300, "<= 1.3")]:
+        print(f"--hf {heartbeat_ms}" + (", the default" if heartbeat_ms == default_ms else ""))
+        with cluster(options=["--hf", str(heartbeat_ms)]) as nodes:
+            three = StrongCluster(nodes)
+            three.settle()
+            report_idle_cost(nodes)
+            for name, fault in FAULTS.items():
+                rounds = [three.fail_over(fault) for _ in range(ROUNDS)]
+                report_pauses(f"{name}: pause of strong writes", [one.strong_s for one in rounds], bar)
+                report_pauses(f"{name}: pause of eventual appends", [one.append_s for one in rounds], "<= 2")
+    # Ten heartbeats for a timeout, as in etcd's defaults.
+    for options in [[], ["--election-timeout", "150", "--heartbeat-interval", "15"]]:
+        print("etcd", " ".join(options) or "with its defaults")
+        with etcd_cluster(*options) as members:
+            for name, fault in [("kill -9", signal.SIGKILL), ("SIGSTOP", signal.SIGSTOP)]:
+                report_pauses(f"{name}: pause of writes", [etcd_pause_s(members, fault) for _ in range(ROUNDS)])
+    print("No acknowledged write was lost.")
+
+
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join, start]}
+    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join, start, failover]}
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)
