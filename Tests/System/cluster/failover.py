@@ -1,0 +1,399 @@
+#!/usr/bin/env python3
+"""Strong writes go on soon after their leader dies, a living leader is left alone, and a stalled node is not ready.
+
+Each case has three new nodes. --long adds the cases that take minutes or need root:
+
+    Tests/System/cluster/failover.py --long quarter --seconds 600
+
+`bench-scripts/cluster.py failover` measures the pauses.
+"""
+import ctypes
+import itertools
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from statistics import median
+
+sys.path[0] += "/.."
+from cluster.pauses import FAULTS, StrongCluster, Writers
+from cluster.promises import await_minority
+from cluster.strong import Histories, Strong
+from harness import MEASURING, SEED, Failure
+from harness.faults import HANG, Faults
+from harness.limits import limited
+from harness.members import Member, enter_own_network, eventually
+from harness.run import Skipped, binary, case, engine, main, need, option, options, same
+from harness.small_disk import StallingDisk
+
+#: By itself, an engine campaigns after 4 to 9 s without a leader.
+EARLY_ELECTION_S_MAX = 3
+LATE_ELECTION_S_MAX = 9
+BEHIND_MS = 30_000
+PTRACE_CONT = 7
+PTRACE_DETACH = 17
+PTRACE_SEIZE = 0x4206
+PTRACE_INTERRUPT = 0x4207
+#: __WALL of waitpid(2).
+WAIT_FOR_THREADS = 0x40000000
+
+
+class Scene(ExitStack):
+    """Three members. A case can change them before `start`."""
+    #: A number gives a member its address, and all cases share one network.
+    numbers = itertools.count(1)
+
+    def __init__(self, home):
+        super().__init__()
+        self.home = home
+        command = [binary(), "--engine", engine()]
+        if options.hf:
+            command += ["--hf", options.hf]
+        self.nodes = [Member(next(self.numbers), command, home, HAS_NETWORK, shards=1) for _ in range(3)]
+
+    def start(self):
+        first = self.nodes[0]
+        for node in self.nodes:
+            self.callback(node.kill)
+            node.start(None if node is first else first).wait_ready()
+        cluster = StrongCluster(self.nodes)
+        cluster.settle()
+        return cluster
+
+    def enter_or_skip(self, context, what):
+        try:
+            return self.enter_context(context)
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise Skipped(f"it needs {what}: {error}") from None
+
+
+def early_elections(nodes):
+    """How many these nodes have begun since their last start."""
+    return sum(node.metric("cluster_early_elections_total") for node in nodes)
+
+
+def problems(node):
+    return {problem["name"]: problem["message"] for problem in node.ask("GET", "/metrics").json["problems"]}
+
+
+def lag_ms(witness, node):
+    return witness.ask("GET", "/membership?detail=1").json[node.address]["lag_ms"]
+
+
+def await_not_ready(node, reason):
+    def says_so():
+        answer = node.ask("GET", "/ready")
+        return answer.status == 503 and reason in answer.body.decode()
+    eventually(says_so, f"/ready of {node.name} does not say 503 and '{reason}'")
+
+
+def seconds_of(work):
+    began = time.monotonic()
+    work()
+    return time.monotonic() - began
+
+
+def check_at_most(seconds, bound, what):
+    if seconds > bound:
+        raise Failure(f"{what} took {seconds:.2f} s, more than {bound} s")
+
+
+# A dead leader
+
+@case(measures="too")
+def strong_writes_go_on_after_an_early_election(s):
+    cluster = s.start()
+
+    def logged():
+        return sum(node.log().count("info early election term=") for node in s.nodes)
+    before = logged()
+    pause_s = median(cluster.fail_over(Member.kill).strong_s for _ in range(7 if MEASURING else 1))
+    print(f"strong writes paused for {pause_s:.2f} s")
+    if logged() == before:
+        raise Failure("no early election was logged")
+    if not early_elections(s.nodes):
+        raise Failure("no early election was counted")
+    if MEASURING:
+        check_at_most(pause_s, 1.3, "the median failover")
+
+
+def is_stopped(pid):
+    return all("(stopped)" in file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/status"))
+
+
+def elect_by_hand(raft, leader, followers):
+    old = raft.state(leader)
+    term = old["term"] + 1
+    leader.signal_engine(signal.SIGSTOP)
+    eventually(lambda: is_stopped(leader.engine_pid()), "the engine does not stop")
+    votes = raft.request_votes(followers[0], term, old["id"], count=2)
+    same({vote.voter: vote.is_granted for vote in votes}, dict.fromkeys(old["peers"], False))
+    for state in map(raft.state, followers):
+        same(state["quorum_needed"], 2)
+        # From this a node knows that the follower will campaign soon.
+        if state["term"] < term or state.get("leader") == old["id"]:
+            raise Failure(f"a follower keeps its old term or leader: {state}")
+    eventually(lambda: raft.has_leader_after(term, followers), "the engines elect no leader")
+    leader.signal_engine(signal.SIGCONT)
+
+
+@case
+def the_pinned_engine_refuses_the_vote_and_campaigns_early(s):
+    """The vote request is a private message of NATS, so this case guards each upgrade."""
+    cluster = s.start()
+    with cluster.writers(s.nodes) as writers:
+        writers.await_more(1)
+    # Only the engines go on, so that no node sends a vote request of its own.
+    for node in s.nodes:
+        node.process.send_signal(signal.SIGSTOP)
+    # A split vote or a busy machine can spoil a try. An engine that does not campaign early fails all of them.
+    for _ in range(5):
+        leader, *followers = cluster.raft.settle()
+        seconds = seconds_of(lambda: elect_by_hand(cluster.raft, leader, followers))
+        if seconds <= EARLY_ELECTION_S_MAX:
+            break
+    check_at_most(seconds, EARLY_ELECTION_S_MAX, "the last of five elections")
+
+
+@case(added_by="long")
+def random_vote_requests_among_kills_and_freezes_lose_nothing(s):
+    cluster = s.start()
+    histories = Histories(s.nodes, options.seed)
+    dice = random.Random(options.seed)
+    vote_dice = {node: random.Random(dice.random()) for node in s.nodes}
+
+    def use_table(node, _):
+        with closing(Strong(node)) as redis:
+            histories.step(node, redis)
+        return True
+
+    def request_votes(node, _):
+        chance = vote_dice[node]
+        time.sleep(chance.choice([0, 0.05, 0.3, 3]))
+        state = cluster.raft.state(node)
+        term = max(0, state["term"] + chance.choice([-1, 0, 1, 1, 2, 50]))
+        candidate = chance.choice(sorted([state["id"], *state["peers"]]))
+        return bool(cluster.raft.request_votes(node, term, candidate, count=1))
+
+    for name, fault in itertools.islice(itertools.cycle(FAULTS.items()), options.rounds):
+        leader, follower, _ = cluster.settle()
+        victim = dice.choice([leader, leader, follower])
+        histories.begin()
+        with Writers(s.nodes, use_table, rest_s=0.02) as clients, cluster.writers(s.nodes, rest_s=0.05) as writers:
+            clients.await_more()
+            with Writers(s.nodes, request_votes) as requests:
+                fault(victim)
+                time.sleep(dice.choice([0.1, 1, 3, 6]))
+                cluster.repair(victim, fault)
+                requests.await_more(5)
+            clients.await_more()
+        cluster.settle()
+        histories.check()
+        cluster.check_nothing_lost(writers)
+        print(f"{name}, {victim.name}: {len(requests.acknowledged)} vote requests,"
+              f" {len(clients.acknowledged) + len(writers.acknowledged)} strong requests", flush=True)
+
+
+# No majority
+
+@case(measures="too")
+def a_follower_that_is_cut_off_refuses_at_once_and_begins_no_election(s):
+    need(HAS_NETWORK, "network namespaces")
+    cluster = s.start()
+    leader, follower, alone = cluster.settle()
+    alone.cut([leader, follower])
+    before = early_elections([alone])
+    pending_s = seconds_of(lambda: same(cluster.put(alone, "pending"), 503))
+    await_minority(alone)
+    write_s = seconds_of(lambda: same(cluster.put(alone, "refused"), 503))
+    read_s = seconds_of(lambda: alone.expect(503, "GET", "/db9/key/refused"))
+    # A request that only runs out of time gets 503 too, after 10 s.
+    check_at_most(pending_s, 2 if MEASURING else 8, "the refusal of a pending write")
+    check_at_most(write_s, 0.1 if MEASURING else 5, "the refusal of a new write")
+    check_at_most(read_s, 0.1 if MEASURING else 5, "the refusal of a read")
+    with cluster.writers([leader, follower]) as writers:
+        writers.await_more()
+    same(early_elections([alone]), before)
+    alone.cut([leader, follower], "del")
+    cluster.settle()
+    cluster.check_nothing_lost(writers)
+    eventually(lambda: alone.ask("GET", "/db9/key/refused").status == 404, "a refused write took effect")
+
+
+def check_no_write_without_the_leader(s, wipe):
+    need(HAS_NETWORK, "network namespaces")
+    cluster = s.start()
+    leader, stale, wiped = cluster.settle()
+    candidate = cluster.raft.state(leader)["id"]
+    # It keeps running: an engine that restarts without a majority may not run the group at all.
+    stale.cut([leader, wiped])
+    with cluster.writers([leader]) as missed:
+        missed.await_more(20)
+    leader.kill()
+    wiped.kill()
+    wipe(wiped)
+    # The link to the leader stays cut, because its kernel would still deliver the missed writes.
+    stale.cut([wiped], "del")
+    wiped.start(stale)
+    with cluster.writers([stale, wiped], rest_s=0.1) as writers:
+        for _ in range(3):
+            term = eventually(lambda: cluster.raft.state(stale), "the stale engine does not answer")["term"]
+            cluster.raft.request_votes(stale, term + 1, candidate, count=1)
+            time.sleep(LATE_ELECTION_S_MAX)
+            same(writers.acknowledged, set())
+        stale.cut([leader], "del")
+        leader.start()
+        writers.await_more()
+    cluster.settle()
+    cluster.check_nothing_lost(missed)
+    cluster.check_nothing_lost(writers)
+
+
+@case(added_by="long")
+def a_stale_and_a_wiped_follower_take_no_write_until_the_leader_returns(s):
+    check_no_write_without_the_leader(s, Member.wipe)
+
+
+@case(added_by="long")
+def a_stale_and_a_wiped_engine_take_no_write_until_the_leader_returns(s):
+    check_no_write_without_the_leader(s, lambda node: shutil.rmtree(node.directory + "/engine/streams"))
+
+
+# A slow leader
+
+@contextmanager
+def writes_without_election(cluster, rest_s):
+    def counts():
+        return {"term": cluster.raft.term(), "early elections": early_elections(cluster.nodes)}
+    cluster.settle()
+    before = counts()
+    with cluster.writers(cluster.nodes, rest_s=rest_s) as writers:
+        yield writers
+        writers.await_more()
+    print(f"{len(writers.acknowledged)} writes, and the longest pause took {writers.longest_pause_s():.2f} s")
+    same(counts(), before)
+    cluster.check_nothing_lost(writers)
+
+
+@case(added_by="long")
+def a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
+    slow = s.nodes[0]
+    disk = s.enter_or_skip(StallingDisk(s.home), "root and loop devices")
+    slow.directory = disk.path + "/data"
+    cluster = s.start()
+    cluster.raft.make_leader(slow)
+    with writes_without_election(cluster, rest_s=0.02) as writers:
+        for _ in range(3 * options.rounds):
+            writers.await_more()
+            disk.stall(0.4)
+    if writers.longest_pause_s() < 0.3:
+        raise Failure("the stalls did not reach the leader's engine")
+
+
+@case(added_by="long")
+def light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
+    for node in s.nodes:
+        launcher, _ = s.enter_or_skip(limited(node.name, 0.25), "control groups")
+        node.command = [*launcher, *node.command]
+    with writes_without_election(s.start(), rest_s=0.1):
+        time.sleep(options.seconds)
+
+
+# A stalled node
+
+@contextmanager
+def hanging_sync(s, call):
+    """This call hangs on the first node, while the second takes eventual writes. Afterwards the first must recover."""
+    stalled, healthy, _ = s.nodes
+    faults = Faults(s.home)
+    stalled.environment = faults.environment
+    cluster = s.start()
+    # A node has no lag until the others have heard of its first sync.
+    eventually(lambda: lag_ms(healthy, stalled), "the node reports no sync")
+    with Writers([healthy], lambda node, key: node.redis("SET", key, 1), rest_s=0.1):
+        faults.arm(call, HANG)
+        eventually(lambda: faults.hits(call), "the node does not sync")
+        yield s.nodes
+        faults.disarm(call)
+    cluster.settle()
+    eventually(lambda: "sync_stalled" not in problems(stalled), "the problem stays")
+
+
+def check_not_ready_but_alive(stalled, *others):
+    await_not_ready(stalled, "disk")
+    eventually(lambda: "sync_stalled" in problems(stalled), "the stall is no problem")
+    # The sync has hung for longer than --ttl by now, so only new heartbeats keep the node alive.
+    for node in others:
+        eventually(lambda: node.hears() == 3 and "member_dead" not in problems(node), "the heartbeats have stopped")
+        node.wait_ready()
+    stalled.expect(503, "GET", "/ready")
+
+
+@case
+def a_node_whose_journal_does_not_sync_is_alive_but_not_ready(s):
+    with hanging_sync(s, "sync") as nodes:
+        check_not_ready_but_alive(*nodes)
+
+
+@case
+def a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(s):
+    with hanging_sync(s, "cluster_sync") as nodes:
+        check_not_ready_but_alive(*nodes)
+
+
+@case(added_by="long")
+def only_the_stalled_node_is_blamed_as_behind(s):
+    def blamed_by(witness):
+        message = problems(witness).get("member_behind", "")
+        return [node.name for node in s.nodes if node.address in message]
+    with hanging_sync(s, "sync") as (stalled, *others):
+        for witness, healthy in itertools.permutations(others):
+            # A healthy node that the stall holds back would reach the limit a few syncs later.
+            eventually(lambda: lag_ms(witness, stalled) > BEHIND_MS + 5000, "the stalled node does not lag")
+            same(eventually(lambda: blamed_by(witness), "nobody is behind"), [stalled.name])
+            same(lag_ms(witness, healthy) < BEHIND_MS, True)
+    eventually(lambda: not any(map(blamed_by, s.nodes)), "a node stays behind")
+
+
+@contextmanager
+def stopped_thread(node, name):
+    """SIGSTOP would stop all threads. A debugger can stop one."""
+    tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
+    [thread] = [int(task.name) for task in tasks if (task / "comm").read_text().strip() == name]
+    ptrace = ctypes.CDLL(None).ptrace
+    need(ptrace(PTRACE_SEIZE, thread, None, None) == 0, "ptrace")
+
+    def stops_in_a_system_call():
+        # Elsewhere the thread may hold a lock that the shards need.
+        same(ptrace(PTRACE_INTERRUPT, thread, None, None), 0)
+        os.waitpid(thread, WAIT_FOR_THREADS)
+        if not Path(f"/proc/{thread}/syscall").read_text().startswith("-1"):
+            return True
+        same(ptrace(PTRACE_CONT, thread, None, None), 0)
+        return False
+    eventually(stops_in_a_system_call, f"the thread {name} never waits")
+    try:
+        yield
+    finally:
+        ptrace(PTRACE_DETACH, thread, None, None)
+
+
+@case
+def a_node_whose_cluster_thread_is_stopped_is_not_ready(s):
+    cluster = s.start()
+    with stopped_thread(s.nodes[0], "cluster"):
+        await_not_ready(s.nodes[0], "cluster thread")
+    cluster.settle()
+
+
+option("--hf", help="the nodes' --hf, in place of its default")
+option("--rounds", type=int, default=8, help="how many faults strike among vote requests; a slow disk stalls three times as often")
+option("--seconds", type=int, default=60, help="how long the nodes in a quarter of a processor take writes")
+option("--seed", type=int, default=SEED)
+HAS_NETWORK = enter_own_network()
+main(Scene, keeps_files=True)
