@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 sys.path[0] += "/.."
-from harness import SEED, TOP, Failure, until
+from harness import MEASURING, SEED, TOP, Failure, until
 from harness.http1 import Connection
 from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import PATIENCE_S, Member, eventually
@@ -26,6 +26,7 @@ from harness.spread import Spread
 
 option("--size", type=float, default=1, help="a factor for the transactions and rows of --long and --time")
 CLIENTS = 8
+TAKEOVER_S_MAX = 3
 HINT = "call needletail.unmirror first, and needletail.mirror after"
 
 
@@ -734,6 +735,32 @@ def appends_outlast_kills_on_one_node(s):
     s.start()
     kills = [lambda: kill_reader(s)] * 5
     append_through(s, [*kills, s.restart_postgres, *kills, lambda: s.restart_postgres(signal.SIGINT)], [f"t/{n}" for n in range(5)])
+
+
+def check_takeover(s, fault):
+    s.start_cluster(3)
+    s.drain("SELECT needletail.put('t/before', '1')")
+    old = s.reader()
+    s.node = next(node for node in s.nodes if node is not old)
+    old.signal(fault)
+    began = time.monotonic()
+    s.sql("SELECT needletail.put('t/after', '2')")
+    eventually(lambda: s.get("t/after") == 2, "no other node takes over")
+    seconds = time.monotonic() - began
+    print(f"{fault.name}: another node applied the next call after {seconds:.2f} s")
+    s.drain()
+    if MEASURING and seconds > TAKEOVER_S_MAX:
+        raise Failure(f"the takeover took more than {TAKEOVER_S_MAX} s")
+
+
+@case(mode="long", measures="too")
+def another_node_takes_over_from_a_killed_reader(s):
+    check_takeover(s, signal.SIGKILL)
+
+
+@case(mode="long", measures="too")
+def another_node_takes_over_from_a_frozen_reader(s):
+    check_takeover(s, signal.SIGSTOP)
 
 
 def cluster_faults(s):
