@@ -347,6 +347,36 @@ def a_node_whose_cluster_file_does_not_sync_is_alive_but_not_ready(s):
 
 
 @case(added_by="long")
+def a_stalled_node_without_a_majority_refuses_at_once_and_bounds_its_outbox(s):
+    stalled, *others = s.nodes
+    faults = Faults(s.home)
+    stalled.environment = faults.environment
+    cluster = s.start()
+    faults.arm("cluster_sync", HANG)
+    await_not_ready(stalled, "disk")
+    # The records of a member's new epoch wait for the cluster file.
+    cluster.repair(others[0], Member.kill)
+    others[0].wait_ready()
+    for node in others:
+        node.kill()
+    check_at_most(seconds_of(lambda: same(cluster.put(stalled, "refused"), 503)), 8, "the refusal")
+    stalled.peak_mib()
+    with closing(stalled.connect()) as redis:
+        for number in range(100_000):
+            redis("SET", f"key{number % 50}", f"{number:03000}")
+    if (peak_mib := stalled.peak_mib()) > 200:
+        raise Failure(f"the node took {peak_mib} MiB")
+    faults.disarm("cluster_sync")
+    for node in others:
+        node.start()
+    cluster.settle()
+    last = stalled.redis("GET", "key49")
+    same(int(last), 99_999)
+    for node in others:
+        eventually(lambda: node.redis("GET", "key49") == last, "a write from the stall is not replicated")
+
+
+@case(added_by="long")
 def only_the_stalled_node_is_blamed_as_behind(s):
     def blamed_by(witness):
         message = problems(witness).get("member_behind", "")
@@ -363,8 +393,12 @@ def only_the_stalled_node_is_blamed_as_behind(s):
 @contextmanager
 def stopped_thread(node, name):
     """SIGSTOP would stop all threads. A debugger can stop one."""
-    tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
-    [thread] = [int(task.name) for task in tasks if (task / "comm").read_text().strip() == name]
+    def only_thread():
+        # Short threads come and go, and each begins with its parent's name.
+        tasks = Path(f"/proc/{node.process.pid}/task").iterdir()
+        found = [int(task.name) for task in tasks if (task / "comm").read_text().strip() == name]
+        return len(found) == 1 and found[0]
+    thread = eventually(only_thread, f"the node has no thread {name}")
     ptrace = ctypes.CDLL(None).ptrace
     need(ptrace(PTRACE_SEIZE, thread, None, None) == 0, "ptrace")
 
