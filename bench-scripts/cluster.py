@@ -559,6 +559,12 @@ def etcd_pause_s(members, fault):
     return writers.longest_pause_s()
 
 
+def rested_failover(three, fault):
+    # For twice --ttl after its return, the last round's victim declares nobody dead. Appends would wait for that.
+    time.sleep(0 if IS_SMOKE else 2)
+    return three.fail_over(fault)
+
+
 def failover():
     if not shutil.which("etcd"):
         sys.exit("etcd is missing: apt-get install etcd-server")
@@ -570,7 +576,7 @@ def failover():
             three.settle()
             report_idle_cost(nodes)
             for name, fault in FAULTS.items():
-                rounds = [three.fail_over(fault) for _ in range(ROUNDS)]
+                rounds = [rested_failover(three, fault) for _ in range(ROUNDS)]
                 report_pauses(f"{name}: pause of strong writes", [one.strong_s for one in rounds], bar)
                 report_pauses(f"{name}: pause of eventual appends", [one.append_s for one in rounds], "<= 2")
     # Ten heartbeats for a timeout, as in etcd's defaults.
