@@ -129,6 +129,15 @@ extension EarlyElection {
         #expect(rule.tick(new, running: []) == [])
     }
 
+    @Test func `a large value excuses late heartbeats for a while, and a small one does not`() {
+        var delay = HeartbeatDelay()
+        delay.note(bytes: 1000, at: 4000)
+        #expect(delay.ms(at: 4000) == 0)
+        delay.note(bytes: 8_000_000, at: 4900)
+        delay.note(bytes: 1000, at: 5100)
+        #expect([5100, 9999, 10_000, 60_000].map(delay.ms) == [1280, 1280, 0, 0])
+    }
+
     @Test mutating func `a leader that is only busy gets one repeat`() {
         let all = followers + [engine("c", .leader)]
         let outputs = (0..<50).flatMap { _ in rule.tick(all, running: []) }

@@ -55,8 +55,9 @@ extension ClusterThread {
 
     /// A node's heartbeats pass through its engine, so they show that the engine runs.
     private func runningEngines(at timeMs: Int64) -> Set<String> {
+        let silenceMs = 2 * settings.heartbeatMs + (link?.heartbeatDelay.ms(at: nowMs) ?? 0)
         let heard = journal.next.membership.members.filter {
-            members.wasHeard($0.origin, since: timeMs - 2 * settings.heartbeatMs)
+            members.wasHeard($0.origin, since: timeMs - silenceMs)
         }
         return Set(heard.map { ElectionLink.id(ofEngine: $0.engineName) })
     }

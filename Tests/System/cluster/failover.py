@@ -296,6 +296,20 @@ def a_leader_with_some_syncs_of_400_ms_keeps_its_term(s):
 
 
 @case(added_by="long")
+def a_leader_that_is_silent_for_a_moment_after_a_large_value_keeps_its_term(s):
+    cluster = s.start()
+    leader, *followers = cluster.settle()
+    leader.redis("SET", "large", "x" * 8_000_000)
+    for node in followers:
+        eventually(lambda: node.redis("EXISTS", "large"), "the value does not arrive")
+    with writes_without_election(cluster, rest_s=0.02):
+        # A busy machine does this to an engine that passes such values on.
+        leader.signal_engine(signal.SIGSTOP)
+        time.sleep(0.6)
+        leader.signal_engine(signal.SIGCONT)
+
+
+@case(added_by="long")
 def light_writes_in_a_quarter_of_a_processor_cause_no_election(s):
     for node in s.nodes:
         launcher, _ = s.enter_or_skip(limited(node.name, 0.25), "control groups")
