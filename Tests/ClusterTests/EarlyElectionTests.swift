@@ -130,7 +130,7 @@ extension EarlyElection {
     }
 
     @Test func `a large value excuses late heartbeats for a while, and a small one does not`() {
-        var delay = HeartbeatDelay()
+        var delay = QueueDelay()
         delay.note(bytes: 1000, at: 4000)
         #expect(delay.ms(at: 4000) == 0)
         delay.note(bytes: 8_000_000, at: 4900)

@@ -75,6 +75,12 @@ import Testing
         #expect(turns.isTurn(of: 1, since: 6, at: 0))
     }
 
+    @Test func `a node keeps its turn for longer while large values delay its append`() {
+        var turns = AppendOrder()
+        turns.waits(2, since: 5, at: 0, delayMs: 900)
+        #expect([999, 1000].map { turns.isTurn(of: 1, since: 6, at: $0) } == [false, true])
+    }
+
     @Test func `the log keeps every message that a majority has not synced`() {
         #expect(Trim.before(synced: [9, 9], members: 4, waitsForAll: false) == nil)
         #expect(Trim.before(synced: [9, 2, 7], members: 3, waitsForAll: true) == 2)

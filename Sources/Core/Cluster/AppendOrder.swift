@@ -12,9 +12,12 @@ public struct AppendOrder: Sendable {
 
     public init() {}
 
-    public mutating func waits(_ origin: Origin, since: UInt64, at now: Int64) {
+    /// `delayMs`: how much longer its append may take, because it queues behind large messages.
+    public mutating func waits(_ origin: Origin, since: UInt64, at now: Int64, delayMs: Int64 = 0) {
         // Ignore a late announcement: the node may already have made the append that it waited for.
-        if since >= lastAppended[origin] ?? 0 { waiting[origin] = (since, now + Self.waitMsMax) }
+        if since >= lastAppended[origin] ?? 0 {
+            waiting[origin] = (since, now + Self.waitMsMax + delayMs)
+        }
     }
 
     public mutating func appended(by origin: Origin, sequence: UInt64) {

@@ -119,7 +119,7 @@ public final class EngineLink {
 
     /// The last error that the engine reported for a request; for the log.
     public private(set) var trouble: String?
-    public private(set) var heartbeatDelay = HeartbeatDelay()
+    public private(set) var queueDelay = QueueDelay()
 
     private let isShared: Bool
     /// The user that the node's own engine runs as.
@@ -163,7 +163,7 @@ public final class EngineLink {
     /// Sends a live message to the other subscribers. It is dropped while there is no connection.
     public func publish(_ subject: String, _ payload: [UInt8], replyTo: String? = nil) {
         guard isConnected, socket!.outputBytes + payload.count <= Self.liveBytesMax else { return }
-        heartbeatDelay.note(bytes: payload.count, at: Int64(nowMs))
+        queueDelay.note(bytes: payload.count, at: Int64(nowMs))
         NATSWriter.publish(
             prefix + subject, replyTo: replyTo.map { prefix + $0 }, payload, to: &socket!.output)
     }
@@ -189,7 +189,7 @@ public final class EngineLink {
     public func append(_ subject: String, _ payload: [UInt8], expecting: UInt64, ticket: UInt64) {
         let reply = expect(.append(ticket: ticket), within: Self.replyWaitMs, bytes: payload.count)
         guard let reply else { return }
-        heartbeatDelay.note(bytes: payload.count, at: Int64(nowMs))
+        queueDelay.note(bytes: payload.count, at: Int64(nowMs))
         NATSWriter.publish(
             prefix + subject, replyTo: reply, header: "Nats-Expected-Last-Subject-Sequence",
             expecting, payload, to: &socket!.output)
@@ -512,7 +512,7 @@ public final class EngineLink {
     }
 
     private func take(_ message: NATSMessage) {
-        heartbeatDelay.note(bytes: message.payload.count, at: Int64(nowMs))
+        queueDelay.note(bytes: message.payload.count, at: Int64(nowMs))
         let subject = String(socket!.text(message.subject).dropFirst(prefix.utf8.count))
         if message.subscription == 0, let number = UInt64(subject.dropFirst(inbox.utf8.count + 1)) {
             return answer(message, to: number)

@@ -55,7 +55,7 @@ extension ClusterThread {
 
     /// A node's heartbeats pass through its engine, so they show that the engine runs.
     private func runningEngines(at timeMs: Int64) -> Set<String> {
-        let silenceMs = 2 * settings.heartbeatMs + (link?.heartbeatDelay.ms(at: nowMs) ?? 0)
+        let silenceMs = 2 * settings.heartbeatMs + queueDelayMs
         let heard = journal.next.membership.members.filter {
             members.wasHeard($0.origin, since: timeMs - silenceMs)
         }

@@ -6,6 +6,8 @@ import Synchronization
 
 /// Handles the engine's events and the replica's requests to the engine.
 extension ClusterThread {
+    var queueDelayMs: Int64 { link?.queueDelay.ms(at: nowMs) ?? 0 }
+
     func take(_ event: EngineEvent) {
         guard replica != nil else { return }
         switch event {

@@ -144,7 +144,8 @@ extension ClusterThread {
             groupLeases.farewell(of: sender, at: nowMs)
             strong.group.expectHandover(at: nowMs)
         case .resend(let mark): carryOut(replica?.resend(after: mark, to: sender) ?? [])
-        case .awaitsTurn(let since): strong.turns.waits(sender, since: since, at: nowMs)
+        case .awaitsTurn(let since):
+            strong.turns.waits(sender, since: since, at: nowMs, delayMs: queueDelayMs)
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
         case .askEnd(let id, isPrompt: false): sendEnd(id, to: sender)

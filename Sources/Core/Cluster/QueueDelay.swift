@@ -1,6 +1,6 @@
-/// How late a living member's heartbeats may be because of large messages. Heartbeats queue behind
-/// those, in the engines and on the network.
-public struct HeartbeatDelay: Sendable {
+/// How late a living member's heartbeats and appends may be. They queue behind large messages,
+/// in the engines and on the network.
+public struct QueueDelay: Sendable {
     /// A link of 100 Mbit/s, on which each message goes to two other nodes.
     private static let bytesPerMs = 6250
     /// A node does not see a message until it has arrived, so it judges by the earlier ones.
