@@ -1,5 +1,6 @@
 #!/bin/bash
 # Measures every figure of docs/reference/performance.md and docs/guides/capacity.md, in about fifteen minutes.
+# Only those of failover have a run of their own: `cluster.py failover`.
 #
 # It needs root, release builds, the engine, and a machine that does nothing else. Each part replaces its own file in
 # Benchmarks/results. A part that fails does not stop the others.
