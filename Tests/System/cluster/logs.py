@@ -176,7 +176,7 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
     count = 50_000
     with closing(Redis(nodes[0])) as redis:
         for _ in range(10):
-            fill(redis, "long", count // 10, 4000)
+            fill(redis, "long-log", count // 10, 4000)
             settle(nodes)
         nodes[2].kill()
         eventually(lambda: nodes[0].hears() == 2 == nodes[1].hears(), "a dead node still counts as alive")
@@ -191,7 +191,7 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
         costs = []
         for _ in range(5):
             before = sent_bytes(nodes[0])
-            redis("XADD", "long", "*", "n", f"{0:256}")
+            redis("XADD", "long-log", "*", "n", f"{0:256}")
             same(redis("WAIT", 1, 10_000), 1)
             # A value that a member has not confirmed is sent whole within a second.
             time.sleep(2)
@@ -201,6 +201,6 @@ def an_append_to_a_log_of_200_mb_sends_little_while_a_node_is_down(nodes, spare)
             raise Failure("an append costs more than what it appends")
         nodes[2].start().wait_ready()
         settle(nodes)
-        same(nodes[2].redis("XLEN", "long"), count + 5)
-        same(nodes[2].redis("XRANGE", "long", "-", "+", "COUNT", 9), redis("XRANGE", "long", "-", "+", "COUNT", 9))
-        redis("DEL", "long")
+        same(nodes[2].redis("XLEN", "long-log"), count + 5)
+        same(nodes[2].redis("XRANGE", "long-log", "-", "+", "COUNT", 9), redis("XRANGE", "long-log", "-", "+", "COUNT", 9))
+        redis("DEL", "long-log")
