@@ -486,7 +486,7 @@ def a_cluster_lists_a_member_that_is_behind_and_an_engine_that_is_away(home):
         wait(lambda: first.ask("GET", "/membership?detail=1").json[second.address]["lag_ms"], "no sync", first)
         faults.arm("sync", HANG)
         second.ask("POST", "/t/store", dict.fromkeys(KEYS, 1), cluster.token)
-        same(f"{second.address} is over 30 s behind" in begins(first, "member_behind"), True)
+        same(f"{second.address} is unable to write to disk" in begins(first, "member_behind"), True)
         faults.disarm("sync")
         ends(first, "member_behind")
         with open(first.directory + "/engine/engine.pid") as file:
