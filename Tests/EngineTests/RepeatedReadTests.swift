@@ -1,4 +1,4 @@
-import Engine
+@testable import Engine
 import Foundation
 import Machine
 import Testing
@@ -15,6 +15,7 @@ private final class Conversation {
         let address = EngineLink.Address(
             host: "127.0.0.1", port: listener.address.port, user: "", password: "")
         link = EngineLink([address], clusterID: "test", isShared: true)
+        link.readWaitMs = 600_000
         while fd < 0 {
             turn()
             fd = accept(listener.fd, nil, nil)
@@ -41,7 +42,7 @@ private final class Conversation {
         for _ in 0..<6000 where !holds() { turn() }
     }
 
-    private func say(_ text: String) { send(fd, text, text.utf8.count, Int32(MSG_NOSIGNAL)) }
+    func say(_ text: String) { send(fd, text, text.utf8.count, Int32(MSG_NOSIGNAL)) }
 
     private func turn() {
         events += link.wait(timeoutMs: 5, alsoReadable: -1)
@@ -60,16 +61,16 @@ private final class Conversation {
         try #require(conversation.reads.count >= 2)
         conversation.answerWithNothing(conversation.reads[first])
         conversation.answerWithNothing(conversation.reads[1 - first])
-        // This read's failure comes after any other event of the first one.
-        conversation.link.read("s.0", after: 0, ticket: 8)
+        // This comes after any other event of the read.
+        conversation.say("MSG test.end 1 0\r\n\r\n")
         conversation.wait { conversation.events.count >= 2 }
         let events = conversation.events
         guard events.count == 2, case .read(7, [], true) = events[0],
-            case .readFailed(8, _) = events[1]
+            case .message("end", _, _) = events[1]
         else {
             Issue.record("\(events)")
             return
         }
-        #expect(conversation.reads.count <= 8)
+        #expect(conversation.reads.count <= 4)
     }
 }

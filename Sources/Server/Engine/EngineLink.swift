@@ -124,6 +124,8 @@ public final class EngineLink {
     private let isShared: Bool
     /// The user that the node's own engine runs as.
     var engineUser = geteuid()
+    /// How long a read waits for each message. A test on a busy machine raises it.
+    var readWaitMs = replyWaitMs
     /// The last server's description of itself, as JSON.
     private(set) var greeting: [UInt8] = []
 
@@ -206,7 +208,7 @@ public final class EngineLink {
             """
             {"batch":\(Self.readMessagesMax),"max_bytes":\(Self.readBytesMax),\
             "seq":\(read.after + 1),"next_by_subj":"\(prefix)\(read.subject)"}
-            """, .read(ticket: ticket, []), within: Self.replyWaitMs)
+            """, .read(ticket: ticket, []), within: readWaitMs)
         guard isSent else { return }
         var read = read
         read.attempts.append(number)
@@ -568,7 +570,7 @@ public final class EngineLink {
                 }
                 messages.append(stored)
                 item.request = .read(ticket: ticket, messages)
-                item.dueMs = nowMs + Self.replyWaitMs
+                item.dueMs = nowMs + readWaitMs
                 pending[number] = item
             case 204:
                 let left = socket!.look {
