@@ -171,9 +171,6 @@ class Arena:
 
     def fill(self, kind):
         """Returns False while the node holds the user back for the writes of the case before."""
-        # If that case has filled client memory, the user may have lost idle connections too.
-        if select.select([self.redis.socket], [], [], 0)[0] and " client=mallory " in self.node.log():
-            self.log_in()
         try:
             self.redis("DEL", KEY, TARGET)
             if kind == "stream":
@@ -185,6 +182,12 @@ class Arena:
         except Refusal as refusal:
             if not str(refusal).startswith("TRYAGAIN writes arrive faster"):
                 raise
+            return False
+        except ConnectionError:
+            # If that case has filled client memory, the user may lose other connections too.
+            if " client=mallory " not in self.node.log():
+                raise
+            self.log_in()
             return False
         return True
 
