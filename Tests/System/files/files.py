@@ -108,7 +108,12 @@ def restart(node):
 
 
 def stored(node, folder="files"):
-    return [entry.stat().st_size for entry in os.scandir(f"{node.directory}/{folder}")]
+    sizes = []
+    for entry in os.scandir(f"{node.directory}/{folder}"):
+        # The sweep may have removed it since the listing.
+        with suppress(FileNotFoundError):
+            sizes.append(entry.stat().st_size)
+    return sizes
 
 
 def wait_for_sweep(node, condition, what):
