@@ -287,13 +287,14 @@ static void keep_awake(long port) {
     close(fd);
 }
 
-/// Waits until the node has loaded.
+/// Waits until the node has loaded, and its main thread sleeps (see slow_clock.c). That thread still
+/// works for a moment after `/ready` says 200, and its work would be counted as that of the first requests.
 static void wait_until_ready(long port) {
     static const char ready[] = "GET /ready HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n";
     char text[request_bytes_max + 1];
     for (;;) {
         ask(port, ready, sizeof ready - 1, text);
-        if (strncmp(text, "HTTP/1.1 200 ", 13) == 0) return;
+        if (strncmp(text, "HTTP/1.1 200 ", 13) == 0 && access(getenv("STARTED_FILE"), F_OK) == 0) return;
         keep_awake(port);
     }
 }

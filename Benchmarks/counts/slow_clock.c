@@ -4,6 +4,7 @@
 // pay for a hundred times as many turns and syncs as in real use, and for still more on a busy machine.
 
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -30,8 +31,10 @@ int timer_settime(timer_t timer, int flags, const struct itimerspec *value, stru
 }
 
 // The main thread never wakes to look for problems. It would wake by the real clock.
+// It gets here when start-up is over, and tells the client by creating the file that STARTED_FILE names.
 int sigtimedwait(const sigset_t *set, siginfo_t *info, const struct timespec *timeout) {
     (void)set, (void)info, (void)timeout;
+    close(creat(getenv("STARTED_FILE"), 0600));
     for (;;) pause();
 }
 
