@@ -134,7 +134,7 @@ final class Engines: @unchecked Sendable {
         }
     }
 
-    /// Asks again until the engines have a leader.
+    /// Asks again until the engines have a leader that knows all of them.
     func provide(_ index: Int, members: Int) -> String? {
         var failure: String? = "nothing was said"
         for _ in 0..<60 {
@@ -142,6 +142,8 @@ final class Engines: @unchecked Sendable {
             links[index].provide(streamsFor: members, ticket: ticket)
             failure = hearDone(index, ticket) ?? "nothing was said"
             if failure == nil { return nil }
+            // A leader that misses an engine refuses at once. Pause, and keep the links served.
+            _ = hear(index, for: 0.5) { _ -> Bool? in nil }
         }
         return failure
     }
