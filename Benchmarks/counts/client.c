@@ -274,14 +274,15 @@ static void ask(long port, const char *request, size_t count, char *text) {
 }
 
 /// Valgrind runs one thread at a time, and does not know that waiting on a ring is waiting: while the
-/// shard sleeps, all other threads stand still. So the shard is kept awake for a while.
+/// shard sleeps, all other threads stand still. So the shard is kept awake for a moment.
+/// Only for a moment, because a thread gets the processor to ask for its turn only while the shard sleeps.
 static void keep_awake(long port) {
     static const char health[] = "GET /health HTTP/1.1\r\nHost: t\r\n\r\n";
     enum { together = 100 };
     char text[request_bytes_max + 1], many[sizeof health * together];
     for (int i = 0; i < together; i++) memcpy(many + i * (sizeof health - 1), health, sizeof health);
     int fd = open_connection(port);
-    for (int i = 0; i < together; i++) send_all(fd, many, (sizeof health - 1) * together);
+    send_all(fd, many, (sizeof health - 1) * together);
     shutdown(fd, SHUT_WR);
     while (recv(fd, text, request_bytes_max, 0) > 0) {}
     close(fd);
