@@ -374,6 +374,15 @@ def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
 
 
 @case
+def the_log_names_a_client_whose_input_does_not_fit(home):
+    with start(home, "--client-memory", "1MiB", "--max-value", "64KiB") as s:
+        # Commands pile up behind one that blocks.
+        with suppress(ConnectionError):
+            s.redis("alice").pipeline(("BLPOP", "nothing", 0), *[("GET", long_key(n)) for n in range(1000)])
+        same("clients disconnected pool=client_memory client=alice" in s.node.log(), True)
+
+
+@case
 def the_topics_of_users_hooks_get_a_quarter_of_the_memory(home):
     with start(home, "--client-memory", "1MiB", "--max-value", "64KiB", *PUSH) as s:
         def makes(n):

@@ -157,6 +157,15 @@ extension Shard {
     private mutating func disconnect(_ line: Line, in name: PoolName, isUnfair: Bool) {
         name.counters.countRefusal(isUnfair: isUnfair)
         if name == .sessions { transport.claims.hasClosedSessions = true }
+        reportDisconnection(of: line, in: name)
+        abort(line)
+        // Its places are free before the driver has closed it.
+        uncountConnection(line)
+    }
+
+    /// Call before a line is closed because a pool is full.
+    @inline(never)
+    mutating func reportDisconnection(of line: Line, in name: PoolName) {
         if name.counters.isWarningDue(atMs: turn.nowMs) {
             log.warn(
                 "clients disconnected", ("pool", name.rawValue),
@@ -165,9 +174,6 @@ extension Shard {
                 ("hint", "the pool is full, and the client that holds most of it loses first"))
         }
         recordEnding(line, because: "The node has no room: its pool \(name.rawValue) is full")
-        abort(line)
-        // Its places are free before the driver has closed it.
-        uncountConnection(line)
     }
 
     /// For the log.

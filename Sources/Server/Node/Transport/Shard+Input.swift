@@ -1,5 +1,6 @@
 import Buffers
 import Machine
+import Pools
 import Wire
 
 /// Passes bytes from the driver to the protocol, and keeps what is not parsed yet.
@@ -127,7 +128,10 @@ extension Shard {
         // Nothing is served after the last reply, so nothing has to be kept.
         if line.flags.contains(.closeAfterReply) { return }
         if line.state != .open { return }
-        guard makeRoom(line, for: count) else { return close(line) }
+        guard makeRoom(line, for: count) else {
+            reportDisconnection(of: line, in: .clientMemory)
+            return close(line)
+        }
         let input = line.input
         unsafe (input.base.unsafelyUnwrapped + Int(input.end)).update(from: bytes, count: count)
         line.input.end = input.end &+ UInt32(truncatingIfNeeded: count)
