@@ -366,7 +366,9 @@ def the_keys_of_one_owner_in_a_webhook_get_a_quarter_of_the_memory(home):
             s.wait_hook("admin", "web", lambda hook: hook["owed"] == 200 * (step + 1) or "hooks fall behind" in s.node.log())
             return "hooks fall behind" not in s.node.log()
         until_refused(fits, 20)
-        writer.pipeline(*[("SET", long_key(n), "") for n in range(1000)])
+        # A megabyte at once may not fit beside the pending keys, and then the writer is disconnected.
+        for first in range(0, 1000, 100):
+            writer.pipeline(*[("SET", long_key(first + n), "") for n in range(100)])
         # A pending key takes 384 bytes and its topic. The scan adds a few hundred keys.
         hook = s.ask("admin", "GET", "/hooks/web").json
         between(0.23, hook["owed"] * 1394 / s.metrics()["client_memory"]["limit_bytes"], 0.33)
