@@ -127,7 +127,9 @@ extension Shard {
         let kept = all.filter { !ends($0) }
         live.presences[UInt64(stream)] = kept.isEmpty ? nil : kept
         for presence in all where ends(presence) && presence.request == nil {
-            run(on: shard(of: presence.name)) { $0.removePresentClient(of: presence.name) }
+            // A captured presence would count in the client's share until the other shard has run.
+            let name = presence.name
+            run(on: shard(of: name)) { $0.removePresentClient(of: name) }
         }
         return kept.count < all.count
     }
