@@ -115,8 +115,7 @@ import Wire
             #expect(RESPCaller.text(try slow.hear()) == "-ERR The command took too long to arrive")
             #expect(slow.client.ending().isOver, "after \(bytes.count) bytes")
         }
-        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
-        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+        let port = try server.respPort()
         let (stranger, known) = (try RESPCaller(port: port), try RESPCaller(server))
         #expect(try stranger.ask("GET", "k").hasPrefix("-DENIED "))
         #expect(try known.ask("PING") == "PONG")
@@ -128,8 +127,7 @@ import Wire
 
     @Test func `a web page cannot write through the port for Redis clients`() throws {
         let server = try Server.start(["--resp", "127.0.0.1:0"])
-        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
-        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+        let port = try server.respPort()
         for first in ["POST / HTTP/1.1", "PUT / HTTP/1.1", "GET / HTTP/1.1"] {
             let page = try Client(port: port)
             try page.send("\(first)\r\nHost: localhost\r\n\r\nSET pwned 1\r\n")

@@ -90,8 +90,7 @@ import Wire
 
     @Test func `lines of words are for the port that speaks nothing else`() throws {
         let server = try Server.start(["--resp", "127.0.0.1:0"])
-        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
-        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+        let port = try server.respPort()
         let redis = try RESPCaller(port: port)
         try redis.client.send("SET a \"b c\"\r\nGET a\r\n")
         #expect(RESPCaller.text(try redis.hear()) == "OK")
@@ -124,8 +123,7 @@ import Wire
 
     @Test func `nobody is served from elsewhere without saying who they are`() throws {
         let server = try Server.start(["--resp", "0.0.0.0:0", "--signup", "open"])
-        let line = try #require(server.log.split(separator: "\n").first { $0.contains("for RESP") })
-        let port = try #require(line.split(separator: ":").last.flatMap { UInt16($0) })
+        let port = try server.respPort()
         _ = try server.token("alice", "alice's secret")
         let redis = try RESPCaller(port: port)
         #expect(try redis.ask("GET", "a").hasPrefix("-DENIED "))

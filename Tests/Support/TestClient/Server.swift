@@ -73,7 +73,7 @@ public final class Server {
             directory: directory, refusingURing: refusingURing, softFiles: softFiles,
             environment: environment)
         let listens = becomes(withinMs: patienceMs) {
-            server.port = server.announcedPort ?? 0
+            server.port = server.announcedPort("listening") ?? 0
             return server.port != 0 || server.exitNow() != .stillRunning
         }
         guard listens, server.port != 0 else {
@@ -129,6 +129,16 @@ public final class Server {
         receiveBuffer: Int32? = nil, tls: Client.TLSWish? = .ofAll
     ) throws(ClientError) -> Client {
         try Client(port: port, receiveBuffer: receiveBuffer, tls: tls)
+    }
+
+    /// Waits for the port of `--resp`. The node logs it after the line that `start` waits for.
+    public func respPort() throws -> UInt16 {
+        var port: UInt16?
+        _ = becomes {
+            port = announcedPort("listening for RESP")
+            return port != nil
+        }
+        return try #require(port, "\(log)")
     }
 
     /// One request on a connection of its own.
@@ -210,10 +220,10 @@ public final class Server {
         return json
     }
 
-    /// Reads `listening addr=HOST:PORT` from the start-up log.
-    private var announcedPort: UInt16? {
+    /// Reads `EVENT addr=HOST:PORT` from the start-up log.
+    private func announcedPort(_ event: String) -> UInt16? {
         let line = logLines.first {
-            $0.contains(" listening addr=") || $0.contains("\"event\":\"listening\"")
+            $0.contains(" \(event) addr=") || $0.contains("\"event\":\"\(event)\"")
         }
         return line?.split(separator: ":").last.flatMap { UInt16($0.prefix { $0.isNumber }) }
     }
