@@ -91,7 +91,7 @@ import Testing
         #expect(try client.ask("POST", "/nowhere/at/all").status == 404)
         client.close()
 
-        let after = try settled(watcher)
+        let after = try settled(watcher) { $0.sum("needletail_requests_total{", "4xx") >= 11 }
         #expect(after["needletail_keys"] == 15)
         #expect(after.sum("needletail_shard_keys{") == 15)
         #expect(after["needletail_tombstones"] == 5)
@@ -197,25 +197,30 @@ import Testing
 
     /// The metrics once every shard has shown what it did: an answer may be on its way before the
     /// figures of the turn that made it are.
-    private func settled(_ client: Client) throws -> Exposition {
+    private func settled(
+        _ client: Client, showsLastRequest: (Exposition) -> Bool = { _ in true }
+    ) throws -> Exposition {
         var last: [String: Double] = [:]
         var metrics: Exposition? = nil
         var scrapes = 0.0
-        // Everything but what asking itself moves.
-        let own = ["needletail_requests", "needletail_received", "needletail_sent", "_duration_"]
+        var moving: [String] = []
+        // Only what these tests read. Asking moves other figures, and the disk's belong to the
+        // whole machine.
+        let watched = ["_keys", "_tombstones", "_tables", "_connections_", "_logins_"]
         let isSettled = try becomes {
             let reply = try client.ask("GET", "/metrics", "Accept: text/plain\r\n")
             var read = try Exposition(reply.text, openMetrics: false)
             scrapes += 1
             read.scrapes = scrapes
             metrics = read
-            let others = read.samples.filter { sample in !own.contains { sample.key.contains($0) } }
-            defer { last = others }
-            return others == last
+            let now = read.samples.filter { sample in watched.contains { sample.key.contains($0) } }
+            moving = now.keys.filter { now[$0] != last[$0] }
+            last = now
+            return moving.isEmpty && showsLastRequest(read)
                 && read["needletail_request_duration_seconds_count"]
                     == read.sum("needletail_requests_total{")
         }
-        #expect(isSettled, "the figures come to rest")
+        #expect(isSettled, "the figures come to rest; still moving: \(moving)")
         return try #require(metrics)
     }
 }
