@@ -16,6 +16,7 @@ import select
 import sys
 import tempfile
 import time
+import traceback
 from contextlib import contextmanager
 from functools import partial
 
@@ -154,8 +155,9 @@ class Arena:
                          env={"ADMIN_PASSWORD": "a secret of the tests", **channels.APP}).wait_ready()
         self.proc = pathlib.Path(f"/proc/{self.node.process.pid}")
         self.shards = [task for task in self.proc.glob("task/*") if (task / "comm").read_text().startswith("shard")]
-        self.http = Connection(self.node)
-        self.admin = self.http.token("admin", "a secret of the tests")
+        # A connection that has carried a request of the user is the user's, and a full pool may close it.
+        self.monitor = Connection(self.node)
+        self.admin = self.monitor.token("admin", "a secret of the tests")
         self.bystanders = [Connection(self.node) for _ in range(2 * len(self.shards))]
         self.operator = Redis(self.node)
         self.operator("AUTH", "admin", "a secret of the tests")
@@ -169,27 +171,36 @@ class Arena:
             self.redis.reply()
         self.held, self.longest_stall_s = None, 0
 
-    def fill(self, kind):
-        """Returns False while the node holds the user back for the writes of the case before."""
+    def prepare(self, kind, is_resp):
+        """Returns the connection for a case, or None while the user still pays for the case before."""
         try:
-            self.redis("DEL", KEY, TARGET)
-            if kind == "stream":
-                self.fill_stream()
-            elif kind in WORST_LOGS:
-                self.fill_worst_log(kind)
-            else:
-                self.redis("COPY", f"kept:{kind}", KEY)
+            if self.redis is None:
+                self.log_in()
+            if self.held != kind:
+                self.fill(kind)
+                self.held = kind
+            link = Redis(self.node)
+            if is_resp:
+                link("AUTH", "mallory", "a secret")
+            return link
         except Refusal as refusal:
             if not str(refusal).startswith("TRYAGAIN writes arrive faster"):
                 raise
-            return False
         except ConnectionError:
-            # If that case has filled client memory, the user may lose other connections too.
+            # If that case has filled client memory, the user may lose any connection.
             if " client=mallory " not in self.node.log():
                 raise
-            self.log_in()
-            return False
-        return True
+            self.redis = None
+        return None
+
+    def fill(self, kind):
+        self.redis("DEL", KEY, TARGET)
+        if kind == "stream":
+            self.fill_stream()
+        elif kind in WORST_LOGS:
+            self.fill_worst_log(kind)
+        else:
+            self.redis("COPY", f"kept:{kind}", KEY)
 
     def fill_stream(self):
         """A stream with pages cannot be copied. Half of its entries are pending."""
@@ -221,12 +232,13 @@ class Arena:
                 self.redis("XDEL", KEY, *range(start, start + 5000))
 
     def log_in(self):
+        self.http = Connection(self.node)
         self.token = self.http.token("mallory", "a secret")
         self.redis = Redis(self.node)
         self.redis("AUTH", "mallory", "a secret")
 
     def metric(self, name):
-        text = self.http.expect(200, "GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body
+        text = self.monitor.expect(200, "GET", "/metrics", token=self.admin, headers=["Accept: text/plain"]).body
         return sum(map(int, re.findall(rf"^needletail_{name}\S* (\d+)", text.decode(), re.M)))
 
     def await_snapshot(self):
@@ -285,12 +297,7 @@ class Arena:
 
     def run(self, kind, text, is_resp, is_over):
         """One case. Returns the start of the reply, and the bounds that it broke."""
-        if self.held != kind:
-            until(lambda: self.fill(kind), "the user is still held back", self.node, PATIENCE_S, pause=0.1)
-            self.held = kind
-        link = Redis(self.node)
-        if is_resp:
-            link("AUTH", "mallory", "a secret")
+        link = until(lambda: self.prepare(kind, is_resp), "the user is still held back", self.node, PATIENCE_S, pause=0.1)
         # A listener that reads no event is the costliest.
         listener = Connection(self.node)
         listener.send(request("GET", f"/default/subscribe?key={KEY}&key={TARGET}&initial=false"))
@@ -336,8 +343,8 @@ class Walk:
                 reply, broken = self.arena.run(kind, make_text(), is_resp, is_over)
                 if list(broken) != ["time"]:
                     break
-        except (Failure, OSError) as error:
-            reply, broken = b"", {"error": f"{error!r}; the node's log ends:\n{self.arena.node.log()[-2500:]}"}
+        except (Failure, OSError):
+            reply, broken = b"", {"error": f"{traceback.format_exc()}The node's log ends:\n{self.arena.node.log()[-2500:]}"}
         if broken:
             self.faults.append(f"{what[:100]} on a {kind}: {'; '.join(broken.values())}")
         if set(broken) & {"error", "memory"}:
@@ -412,7 +419,7 @@ class Walk:
                 one = lambda *fields: request(method, target, body, self.arena.token, fields)
                 return one() * (count - 1) + one("Connection: close")
             self.case(f"{count} × {method} {target}", kind, text, False, is_over)
-            if self.arena.http.ask("GET", "/apikeys", token=self.arena.token).status == 401:
+            if self.arena.node.ask("GET", "/apikeys", token=self.arena.token).status == 401:
                 self.arena.log_in()
 
 
