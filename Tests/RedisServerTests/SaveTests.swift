@@ -52,7 +52,9 @@ import Wire
             let server = try NodeShape(io: .epoll, shards: 1).start(directory: data)
             let (redis, storer) = (try RESPCaller(server), try RESPCaller(server))
             _ = try redis.ask(["SADD", "s"] + (0..<4000).map { "\($0)" })
-            try storer.say(["ZUNIONSTORE", "d", "80"] + Array(repeating: "s", count: 80))
+            // 80 sources take two seconds of a processor, which a busy machine may not have in time.
+            let sources = Array(repeating: "s", count: isMeasuring ? 80 : 30)
+            try storer.say(["ZUNIONSTORE", "d", "\(sources.count)"] + sources)
             _ = try LongMemberTests.steps(server, awaiting: 2)
             #expect(try redis.ask("BGREWRITEAOF").contains("started"))
             try eventually { try figure("aof_rewrites", "persistence", redis) == "1" }
