@@ -130,4 +130,25 @@ def a_range_of_scores_in_a_large_set_or_hash_is_refused(home):
                 same((name, key, redis.line()[:10]), (name, key, b"-WRONGTYPE"))
 
 
+@case
+def a_client_that_waits_for_a_slow_exec_is_not_taken_for_a_slow_reader(home):
+    """When client memory is full, the node closes a connection that has read nothing for a second."""
+    value, reads, pause = "x" * 12_000, [["GET", "key"]] * 2000, ["DEBUG", "SLEEP", 1.1]
+    # The pause comes some turns before the reply, or in the same turn.
+    for io, commands in ("epoll", [pause, *reads]), ("auto", [*reads, pause]):
+        options = "--client-memory", "16MiB", "--max-value", "2MiB", "--io", io
+        with Node(binary(), f"{home}/{io}", *options, shards=1).wait_ready() as node:
+            redis = Redis(node)
+            redis.pipeline(["SET", "key", value], ["MULTI"], *commands)
+            redis.post(["EXEC"])
+            same(redis.line(), b"*%d" % len(commands))
+            replies = set()
+            for _ in commands:
+                try:
+                    replies.add(redis.reply())
+                except Refusal as refusal:
+                    replies.add(str(refusal).split()[0])
+            same(replies - {"OK"}, {value, "OOM"})
+
+
 main()

@@ -46,6 +46,7 @@ extension Shard {
     mutating func publishMetrics() {
         let ns = Clock.monotonicNs() &- turn.startNs
         if ns > turnNsMax { endLongTurn() }
+        if ns > Self.backedUpMs * 1_000_000 { extendSendDeadlines(byMs: ns / 1_000_000) }
         let all = metrics.counters.requests
         let requests = all &- metrics.timedRequests
         metrics.timedRequests = all

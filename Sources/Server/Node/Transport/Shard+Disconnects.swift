@@ -33,7 +33,7 @@ extension Shard {
     private static var closedAtOnceMax: Int { 2000 }
     private static var countedPiecesMax: Int { 32 }
     /// A client that has taken no bytes for this long does not keep up with its replies.
-    private static var backedUpMs: UInt64 { 100 }
+    static var backedUpMs: UInt64 { 100 }
 
     @inline(never)
     mutating func settleClaims() {
@@ -326,8 +326,22 @@ extension Shard {
         if isStuck, pool.excess == nil { name.counters.countRefusal(isUnfair: true) }
     }
 
-    private mutating func isBackedUp(_ line: Line) -> Bool {
+    /// Whether a send has waited so long for the client. A wait for the node's own reply does not count.
+    mutating func isBackedUp(_ line: Line, forMs waitMs: UInt64 = Self.backedUpMs) -> Bool {
         line.flags.contains(.sendInFlight) && line.deadlineMeaning == .send
-            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - Self.backedUpMs
+            && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
+    }
+
+    /// The sends of a turn begin at its end, but their deadlines count from its start. A long turn
+    /// must not make their clients look slow.
+    @inline(never)
+    mutating func extendSendDeadlines(byMs turnMs: UInt64) {
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            guard line.state == .open, line.deadlineMeaning == .send,
+                line.deadlineMs == turn.nowMs + ShardSettings.sendStallMs
+            else { continue }
+            setDeadline(line, .send, after: ShardSettings.sendStallMs + turnMs)
+        }
     }
 }

@@ -187,17 +187,12 @@ extension Shard {
         makeRoomForReplies()
         let wantsBlocks = transport.pool.isExhausted
         guard wantsBlocks || wantsMemory else { return }
-        // A connection that has accepted no bytes for a second is stuck; others are merely slow.
-        let latest = turn.nowMs + ShardSettings.sendStallMs - 1_000
         let name: PoolName = wantsBlocks ? .replyBlocks : .clientMemory
         var stuck: [Payer: [Line]] = [:]
         for number in transport.lineNumbers {
             let line = transport.line(number)
-            guard line.state == .open,
-                line.deadlineMeaning == .send,
-                line.deadlineMs < latest,
-                // Skip a connection that waits for the node, not for its client.
-                !awaitsAnswer(line),
+            // A connection that has accepted no bytes for a second is stuck; others are merely slow.
+            guard line.state == .open, isBackedUp(line, forMs: 1_000),
                 wantsBlocks ? line.blockCount > 0 : hasLongOutput(line)
             else { continue }
             stuck[payer(of: line), default: []].append(line)
