@@ -51,6 +51,8 @@ public enum PeerMessage: Equatable, Sendable {
     /// With `isPrompt`, it names the present end without waiting for its shards.
     case askEnd(id: UInt64, isPrompt: Bool = false)
     case end(id: UInt64, Mark)
+    /// Precedes `end`: the sender has applied the strong log up to this sequence.
+    case agreed(id: UInt64, sequence: UInt64)
     /// How many subscribers does a key have on the receiver?
     case askSubscribers(id: UInt64, table: [UInt8], key: [UInt8])
     case subscribers(id: UInt64, UInt32)
@@ -117,6 +119,10 @@ public enum PeerMessage: Equatable, Sendable {
                 packer.put(one.note.packed(from: sender))
             }
         case .askRelay: packer.put(UInt8(41))
+        case .agreed(let id, let sequence):
+            packer.put(UInt8(70))
+            packer.put(id)
+            packer.put(sequence)
         case .askEnd(let id, let isPrompt):
             packer.put(UInt8(6))
             packer.put(id)
@@ -211,6 +217,7 @@ public enum PeerMessage: Equatable, Sendable {
             }
             note = .groups(map: map, notes)
         case 41: note = .askRelay
+        case 70: note = .agreed(id: from.take(UInt64.self), sequence: from.take(UInt64.self))
         case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
         case 8:

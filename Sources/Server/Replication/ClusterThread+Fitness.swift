@@ -14,6 +14,8 @@ struct Fitness {
         var limitMs: Int64 = 500
         var askDueMs: Int64 = 0
         var ends: [Origin: Mark] = [:]
+        /// How far each member has applied the strong log.
+        var sequences: [Origin: UInt64] = [:]
         var isMerging = false
     }
 
@@ -44,6 +46,8 @@ extension ClusterThread {
     private static let askEveryMs: Int64 = 200
     /// An engine that stores nothing must not keep the other members unready for ever.
     private static let withholdMsMax: Int64 = 10_000
+    /// Nor must a strong log that can't be read.
+    private static let unreadableMsMax: Int64 = 5000
 
     var isFit: Bool { health.own == .well && !fitness.isReturning }
 
@@ -100,8 +104,12 @@ extension ClusterThread {
             alive.contains($0) ? !health.heldBack.contains($0) : isConnected
         }
         let unanswered = awaited.filter { round.ends[$0] == nil }
+        let awaitsStrongLog =
+            !hasApplied(round.sequences)
+            && nowMs < max(fitness.patientUntilMs, strong.lastReadMs) + Self.unreadableMsMax
         if nowMs >= round.askDueMs {
             round.askDueMs = nowMs + Self.askEveryMs
+            if awaitsStrongLog { readStrong() }
             for origin in unanswered {
                 if alive.contains(origin) {
                     send(.askEnd(id: round.id, isPrompt: true), to: origin)
@@ -114,7 +122,7 @@ extension ClusterThread {
             guard let end = round.ends[origin] else { return false }
             return !alive.contains(origin) || marks[origin] ?? end >= end
         }
-        guard isThere, !round.isMerging else { return }
+        guard isThere, !awaitsStrongLog, !round.isMerging else { return }
         round.isMerging = true
         setBarrier(.merged) { [id = round.id] in $0.endRound(id) }
     }
@@ -139,7 +147,7 @@ extension ClusterThread {
             fitness.withholdsSinceMs = sinceMs
             if nowMs < sinceMs + Self.withholdMsMax { return }
         }
-        if let end = replica?.end { send(.end(id: id, end), to: asker) }
+        if let end = replica?.end { send(end: end, id, to: asker) }
     }
 
     /// The engine has nothing more of a member's chain, or cannot say.

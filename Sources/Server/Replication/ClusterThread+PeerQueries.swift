@@ -33,6 +33,8 @@ public struct PeerQuery: Sendable {
     var connections: [Origin: ConnectionRows] = [:]
     /// The end of each origin's chain of changes, as reported at some time after the question.
     var marks: [Origin: Mark] = [:]
+    /// How far each member had applied the strong log then.
+    var sequences: [Origin: UInt64] = [:]
 
     public init(subject: Subject, shard: Int, number: UInt64) {
         self.subject = subject
@@ -79,11 +81,7 @@ extension ClusterThread {
             case .allWrites:
                 question = .askEnd(id: id)
                 silent = living.filter { query.marks[$0] == nil }
-                let hasAll = living.allSatisfy { origin in
-                    let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
-                    return replica?.has(latest, before: query.marks[origin]) == true
-                }
-                result = hasAll ? 0 : nil
+                result = hasAllWrites(of: living, query) ? 0 : nil
             case .spread(let table, let rule):
                 question = .askEnd(id: id)
                 result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil
@@ -131,6 +129,14 @@ extension ClusterThread {
         }
     }
 
+    private func hasAllWrites(of origins: Set<Origin>, _ query: PeerQuery) -> Bool {
+        hasApplied(query.sequences)
+            && origins.allSatisfy { origin in
+                let latest = Stamp(rawValue: ~0xFF | UInt64(origin))
+                return replica?.has(latest, before: query.marks[origin]) == true
+            }
+    }
+
     /// The other members that keep any of these records.
     private func replicas(of entries: [Entry]) -> [Origin] {
         guard let map = replica?.map else { return others }
@@ -146,7 +152,12 @@ extension ClusterThread {
         setBarrier(.sent) { thread in
             // While the replica resends its writes from earlier runs, its chain is incomplete.
             guard let replica = thread.replica, !replica.isRepeating else { return }
-            thread.send(.end(id: id, replica.end), to: asker)
+            thread.send(end: replica.end, id, to: asker)
         }
+    }
+
+    func send(end: Mark, _ id: UInt64, to asker: Origin) {
+        send(.agreed(id: id, sequence: journal.sequence), to: asker)
+        send(.end(id: id, end), to: asker)
     }
 }

@@ -34,6 +34,8 @@ public struct StrongLog {
     /// The ticket of the last append.
     var ticket: UInt64 = 0
     var lastMessageMs: Int64 = 0
+    /// When a read of the log last brought messages.
+    var lastReadMs: Int64 = 0
     /// Requests are refused, because the node hears no majority.
     var isRefusing = false
     /// The last sequence of the log that each member has on its disk.
@@ -190,7 +192,12 @@ extension ClusterThread {
         )
     }
 
-    private func readStrong() {
+    /// Whether this node has come as far in the log as these members.
+    func hasApplied(_ sequences: [Origin: UInt64]) -> Bool {
+        sequences.values.allSatisfy { $0 <= journal.sequence }
+    }
+
+    func readStrong() {
         // Keep only one read in flight. Under load, every live message would start another.
         guard !asked.values.contains(where: { if case .proposals = $0 { true } else { false } })
         else { return }
@@ -204,6 +211,7 @@ extension ClusterThread {
             }
         }
         guard takesProposals, !proposals.isEmpty else { return }
+        strong.lastReadMs = nowMs
         let before = journal.sequence
         if proposals[0].previous > before { ownReplica.noteTrimmed(upTo: proposals[0].previous) }
         carryOut(strong: strong.group.read(proposals, &journal))

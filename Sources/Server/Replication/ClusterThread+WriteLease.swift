@@ -153,6 +153,9 @@ extension ClusterThread {
         case .end(let id, let mark) where id == fitness.round?.id:
             fitness.round?.ends[sender] = mark
         case .end(let id, let mark): queries[id]?.marks[sender] = mark
+        case .agreed(let id, let sequence) where id == fitness.round?.id:
+            fitness.round?.sequences[sender] = sequence
+        case .agreed(let id, let sequence): queries[id]?.sequences[sender] = sequence
         case .askSubscribers(let id, let table, let key):
             exchange.sendAll(.countSubscribers(table: table, key: key, id: id, asker: sender))
         case .subscribers(let id, let count): queries[id]?.counts[sender] = Int(count)
