@@ -243,26 +243,28 @@ import Wire
                     written(TableSettingsBody.byteCountMax(name)) {
                         TableSettingsBody.write(
                             name, rules: TableRules(read: read, write: write),
-                            consistency: consistency, spread: false, into: &$0)
+                            consistency: consistency, spread: false, logs: consistency, into: &$0)
                     }
                 }
                 #expect(
                     settings(shown)
                         == .settings(
-                            .init(read: read, write: write, consistency: consistency, spread: false)
+                            .init(
+                                read: read, write: write, consistency: consistency, spread: false,
+                                logs: consistency)
                         ))
             }
         }
         let shown = withExact(bytes("t")) { name in
             written {
                 TableSettingsBody.write(
-                    name, rules: TableRules(), consistency: .strong, spread: true,
+                    name, rules: TableRules(), consistency: .strong, spread: true, logs: .strong,
                     into: &$0)
             }
         }
         #expect(
             shown
-                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\",\"spread\":true}"
+                == "{\"table\":\"t\",\"read\":\"public\",\"write\":\"owner\",\"consistency\":\"strong\",\"spread\":true,\"logs\":\"strong\"}"
         )
     }
 }

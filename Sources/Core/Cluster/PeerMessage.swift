@@ -51,6 +51,8 @@ public enum PeerMessage: Equatable, Sendable {
     /// With `isPrompt`, it names the present end without waiting for its shards.
     case askEnd(id: UInt64, isPrompt: Bool = false)
     case end(id: UInt64, Mark)
+    /// Like `askEnd`, but the receiver answers only once its rules `logs` have this digest.
+    case askLogRules(id: UInt64, digest: [UInt8])
     /// Precedes `end`: the sender has applied the strong log up to this sequence.
     case agreed(id: UInt64, sequence: UInt64)
     /// How many subscribers does a key have on the receiver?
@@ -119,6 +121,10 @@ public enum PeerMessage: Equatable, Sendable {
                 packer.put(one.note.packed(from: sender))
             }
         case .askRelay: packer.put(UInt8(41))
+        case .askLogRules(let id, let digest):
+            packer.put(UInt8(71))
+            packer.put(id)
+            packer.put(digest)
         case .agreed(let id, let sequence):
             packer.put(UInt8(70))
             packer.put(id)
@@ -217,6 +223,7 @@ public enum PeerMessage: Equatable, Sendable {
             }
             note = .groups(map: map, notes)
         case 41: note = .askRelay
+        case 71: note = .askLogRules(id: from.take(UInt64.self), digest: from.takeBytes())
         case 70: note = .agreed(id: from.take(UInt64.self), sequence: from.take(UInt64.self))
         case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())

@@ -47,13 +47,11 @@ public struct Placement: Equatable, Sendable {
         self.groups = groups
     }
 
-    private static let databases = (["default"] + (1..<16).map { "db\($0)" }).map { Array($0.utf8) }
-
     /// Redis' databases are on every node unless the admin says otherwise, because their commands
     /// may name any keys. So are the records of files, whose bytes are spread.
     public static func isSpreadByDefault(_ name: some Collection<UInt8>) -> Bool {
         if name.first == UInt8(ascii: "f") { return unsafe !name.elementsEqual(Tables.filesName) }
-        return name.first != UInt8(ascii: "d") || !databases.contains { $0.elementsEqual(name) }
+        return !Tables.isDatabase(name)
     }
 
     /// Not for the node's own tables.

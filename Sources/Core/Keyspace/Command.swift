@@ -182,6 +182,9 @@ public struct Reply {
         /// The journal cannot accept the write, so it was not applied. The shard sets this status,
         /// not the keyspace.
         case unwritable
+        /// The key holds a strong log, which only an agreed write may change. The shard sets this
+        /// status, too.
+        case strongLog
     }
 
     /// The reply to a write that the journal cannot accept.

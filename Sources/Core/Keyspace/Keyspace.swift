@@ -85,6 +85,8 @@ public struct Keyspace: ~Copyable {
         var endsSum: Int64 = 0
         /// The table's records are never evicted.
         var isKept = false
+        /// Its logs are never evicted.
+        var keepsLogs = false
     }
 
     var settings: Settings
@@ -126,6 +128,8 @@ public struct Keyspace: ~Copyable {
     var isRestoring = false
     /// Startup loaded more than the memory limit, and the shard may still be above the limit.
     var isOverfull = false
+    /// A member evicts no log until it knows the rules of its tables.
+    public var keepsAllLogs: Bool
     /// While this is set, a write to one of the node's own tables leaves half of their reserve.
     public var sparesReserve = false
     /// The client whose request runs, for the quota and the memory limit.
@@ -213,6 +217,7 @@ public struct Keyspace: ~Copyable {
         unsafe logNotes = .allocate(capacity: 1)
         unsafe logNotes.initialize(to: LogNotes())
         tracksRecency = settings.eviction == .lru
+        keepsAllLogs = settings.origin != 0
         random = settings.seed | 1
     }
 

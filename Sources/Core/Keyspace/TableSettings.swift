@@ -4,15 +4,17 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
     public var write: WriteRule?
     public var consistency: TableConsistency?
     public var spread: Bool?
+    public var logs: TableConsistency?
 
     public init(
         read: ReadRule? = nil, write: WriteRule? = nil, consistency: TableConsistency? = nil,
-        spread: Bool? = nil
+        spread: Bool? = nil, logs: TableConsistency? = nil
     ) {
         self.read = read
         self.write = write
         self.consistency = consistency
         self.spread = spread
+        self.logs = logs
     }
 
     /// `inherited`: the rules of tables that have none of their own.
@@ -23,5 +25,6 @@ public struct TableSettings: Equatable, Sendable, BitwiseCopyable {
         info.rules = info.own.over(inherited)
         if let consistency { info.consistency = consistency }
         if let spread { info.spread = spread }
+        if let logs { info.logs = logs }
     }
 }

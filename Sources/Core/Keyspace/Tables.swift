@@ -48,6 +48,10 @@ public struct TableInfo: Sendable {
     public var rules: TableRules
     public var own = OwnRules()
     public var consistency = TableConsistency.inherited
+    /// The operator's rule `logs`.
+    public var logs = TableConsistency.inherited
+    /// The table is one of Redis' databases, in any space.
+    public internal(set) var isDatabase = false
     /// The operator's rule `spread`. It takes effect when the cluster's map has it.
     public var spread: Bool?
     /// Set by an operator's `PUT /{t}`: such a table exists even with no record in it.
@@ -74,6 +78,13 @@ public struct Tables: ~Copyable {
     public static var filesName: UnsafeRawBufferPointer {
         let name: StaticString = "files"
         return unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
+    }
+
+    private static let databases = (["default"] + (1..<16).map { "db\($0)" }).map { Array($0.utf8) }
+
+    /// Whether the name is that of one of Redis' databases.
+    public static func isDatabase(_ name: some Collection<UInt8>) -> Bool {
+        name.first == UInt8(ascii: "d") && databases.contains { $0.elementsEqual(name) }
     }
 
     /// In a shard's copy: the last change that the copy has applied.
@@ -125,6 +136,7 @@ public struct Tables: ~Copyable {
                 space: space, slotOffset: offset, rules: space == .shared ? inherited : .ofOwnSpace)
         )
         unsafe infos[before].isAwaited = isAwaited
+        self[number].isDatabase = unsafe Self.isDatabase(name)
         if space != .shared { ownSpaces += 1 } else { unsafe markIfFiles(number, name) }
         return number
     }
@@ -146,6 +158,7 @@ public struct Tables: ~Copyable {
         let offset = unsafe Slot.offset(.shared, table: name)
         self[number] = TableInfo(space: .shared, slotOffset: offset, rules: inherited)
         self[number].isAwaited = true
+        self[number].isDatabase = unsafe Self.isDatabase(name)
         unsafe markIfFiles(number, name)
     }
 

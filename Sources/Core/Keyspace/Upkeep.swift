@@ -218,6 +218,12 @@ extension Keyspace {
         if Int(table) < tablesCapacity { unsafe tables[Int(table)].isKept = isKept }
     }
 
+    /// The same for a table's logs.
+    public mutating func keepLogs(of table: TableNumber, _ areKept: Bool) {
+        if areKept { open(table) }
+        if Int(table) < tablesCapacity { unsafe tables[Int(table)].keepsLogs = areKept }
+    }
+
     /// Advances the recency counter each time a 64th of the memory limit has been written. A record
     /// stores the counter at its last use in eight bits. So the counter wraps after four times the
     /// limit has been written, and by then unused records are long evicted. Without writes, nothing
@@ -239,11 +245,13 @@ extension Keyspace {
         let space = records
         let recency = recency
         let ownTables = settings.ownTables
+        let keepsAllLogs = keepsAllLogs
         let tables = unsafe tables
         func mayGo(_ candidate: Ref) -> Bool {
             let record = space[candidate]
             return unsafe candidate != ref && !record.isTombstone && record.table >= ownTables
                 && !tables[Int(record.table)].isKept
+                && !(record.kind == .log && (keepsAllLogs || tables[Int(record.table)].keepsLogs))
         }
         for _ in 0..<32 where looked < 24 {
             random ^= random << 13

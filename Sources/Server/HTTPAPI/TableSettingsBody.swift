@@ -2,7 +2,8 @@ public import Keyspace
 public import Wire
 
 /// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
-/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true}`.
+/// `{"table":"t","read":"public","write":"owner","consistency":"eventual","spread":true,
+/// "logs":"strong"}`.
 ///
 /// A missing member leaves its setting unchanged. Unknown members are refused: a misspelt one could
 /// leave a table open that should be closed. `table` is ignored, so that a client can send back
@@ -17,7 +18,7 @@ public enum TableSettingsBody {
         case invalid(offset: Int, JSONFault)
         /// The name, with its quotes.
         case unknownMember(Range<Int>)
-        case repeatedMember, badRead, badWrite, badConsistency, badSpread
+        case repeatedMember, badRead, badWrite, badConsistency, badSpread, badLogs
 
         /// The error for the client.
         public func sentence(in body: UnsafeRawBufferPointer) -> ErrorText {
@@ -28,12 +29,13 @@ public enum TableSettingsBody {
             case .unknownMember(let place):
                 let name = unsafe SentText(member: place, in: body)
                 return
-                    "Unknown field \(name): a table has the settings read, write, consistency and spread"
+                    "Unknown field \(name): a table has the settings read, write, consistency, spread and logs"
             case .repeatedMember: return "A setting is given more than once"
             case .badRead: return "read must be public, authenticated, owner, granted or admin"
             case .badWrite: return "write must be owner, authenticated, granted or admin"
             case .badConsistency: return "consistency must be eventual or strong"
             case .badSpread: return "spread must be true or false"
+            case .badLogs: return "logs must be eventual or strong"
             }
         }
     }
@@ -69,6 +71,10 @@ public enum TableSettingsBody {
                         return .refused(.badSpread)
                     }
                     settings.spread = isTrue
+                } else if unsafe member.isNamed("logs", in: body) {
+                    if settings.logs != nil { return .refused(.repeatedMember) }
+                    guard let logs = unsafe consistency(value) else { return .refused(.badLogs) }
+                    settings.logs = logs
                 } else if unsafe !member.isNamed("table", in: body) {
                     return .refused(.unknownMember(member.name))
                 }
@@ -83,7 +89,7 @@ public enum TableSettingsBody {
 
     public static func write(
         _ table: UnsafeRawBufferPointer, rules: TableRules, consistency: TableConsistency,
-        spread: Bool, into writer: inout ByteWriter
+        spread: Bool, logs: TableConsistency, into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
         unsafe LooseText.write(table, into: &writer)
@@ -95,6 +101,7 @@ public enum TableSettingsBody {
         writer.write(word(consistency))
         writer.write("\"")
         writeSpread(spread, into: &writer)
+        writeMember(",\"logs\":\"", word(logs), into: &writer)
         writer.write("}")
     }
 
@@ -107,6 +114,7 @@ public enum TableSettingsBody {
             writeMember(",\"consistency\":\"", word(info.consistency), into: &writer)
         }
         if let spread = info.spread { writeSpread(spread, into: &writer) }
+        if info.logs != .inherited { writeMember(",\"logs\":\"", word(info.logs), into: &writer) }
         writer.write("}")
     }
 

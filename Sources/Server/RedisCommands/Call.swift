@@ -190,6 +190,15 @@ public import Wire
         return store.keyspace.get(key, at: store.wallMs) != nil
     }
 
+    /// Why the key at `place` can't be replaced or deleted. A command with several keys asks before
+    /// its first write.
+    func refusal(ofReplacing place: Int) -> Reply.Status? {
+        guard unsafe mayOverwrite(words[place]) else { return .notOwner }
+        guard store.agreesOnLogs, !store.isDrafting else { return nil }
+        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        return store.holdsStrongLog(key) ? .strongLog : nil
+    }
+
     func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
         let access = store.writing(context.table, context.asker)
         guard unsafe access.reach(at: key) != .nothing else { return false }

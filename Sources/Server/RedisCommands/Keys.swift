@@ -9,8 +9,8 @@ extension Call {
     func delete() {
         // No key is deleted unless the client may delete all of them.
         if words.count > 2 {
-            for place in 1..<words.count where unsafe !mayOverwrite(words[place]) {
-                return out.error(RedisError.noPermission)
+            for place in 1..<words.count {
+                if let status = refusal(ofReplacing: place) { return refuse(status) }
             }
         }
         var deleted = 0
@@ -213,7 +213,12 @@ extension Call {
     /// The parts of a log lie in the slot of its key, and cannot follow it. False: the error has been
     /// written.
     func mayLeaveKey(_ record: Record) -> Bool {
-        guard record.kind == .log, Log(record).hasParts else { return true }
+        guard record.kind == .log else { return true }
+        if store.hasStrongLogs(record.table) {
+            refuse(.strongLog)
+            return false
+        }
+        guard Log(record).hasParts else { return true }
         out.error(
             "ERR a stream cannot be renamed, moved or copied once it has had 16 KiB of entries, a group, a producer or keep_for"
         )

@@ -19,9 +19,7 @@ extension Call {
                 if facts.command == .msetnx, unsafe isThere(words[place]) {
                     return out.integer(0)
                 }
-                guard unsafe mayOverwrite(words[place]) else {
-                    return out.error(RedisError.noPermission)
-                }
+                if let status = refusal(ofReplacing: place) { return refuse(status) }
             }
             if context.step == .allow { return out.ok() }
             var bytes = Store.journalBytes(changes: (words.count - 1) / Int(facts.keyStep))

@@ -23,6 +23,10 @@ public enum RedisError {
         "ERR a command may do at most 70 ms of work in one step: ask for less at once"
     }
 
+    public static var strongLog: StaticString {
+        "ERR streams under the table rule \"logs\":\"strong\" do not support this: send one command for each stream, without BLOCK, scripts or FLUSHDB, or set \"logs\":\"eventual\""
+    }
+
     /// Why the store refused a write.
     @inline(never)
     public static func refusal(_ status: Reply.Status, isInCluster: Bool) -> StaticString {
@@ -32,6 +36,7 @@ public enum RedisError {
         case .tooLarge where isInCluster, .grownTooLarge where isInCluster:
             "ERR a key must be 1 to 1024 bytes, and a value in a cluster at most 14 MiB (a list: 7 MiB)"
         case .overQuota: overQuota
+        case .strongLog: strongLog
         case .tooLarge: "ERR a key must be 1 to 1024 bytes"
         case .grownTooLarge: "ERR a list must be at most 256 MiB, and a string 512 MiB"
         case .unwritable:

@@ -267,9 +267,7 @@ extension Call {
                 out.integer(0)
                 return
             }
-            guard unsafe mayOverwrite(words[place]) else {
-                return out.error(RedisError.noPermission)
-            }
+            if let status = refusal(ofReplacing: place) { return refuse(status) }
         }
         for place in stride(from: 1, to: words.count, by: 2) {
             let command = unsafe command(.put, words[place], value: Value(.bytes, words[place + 1]))

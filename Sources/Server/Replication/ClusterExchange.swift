@@ -155,6 +155,11 @@ public import Synchronization
         capacity: 1)
     /// The stamp of the strong log after this node's last proposal.
     public let agreedStamp = Atomic<UInt64>(0)
+    /// Unlike `view`, it is known from the start. `topology` follows each change.
+    public let memberCount: Atomic<Int>
+    /// The digest of the rules `logs` by which each shard writes. A shard that is not here writes
+    /// nothing yet.
+    private let logRules = Guarded<[Int: [UInt8]]>([:])
     /// The cluster state that this node reports; nil if the node is alone.
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
@@ -181,6 +186,7 @@ public import Synchronization
             unsafe (groupLeasesUntilMs + group).initialize(to: Atomic(0))
         }
         self.shardWakers = shardWakers
+        memberCount = Atomic(cluster?.membership.members.count ?? 1)
         startsNew = cluster?.isNew ?? false
         startsAs = cluster?.origin ?? 0
         var first = cluster.map { _ in
@@ -208,6 +214,14 @@ public import Synchronization
 
     func lendLease(of group: Int, untilMs: UInt64) {
         unsafe groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
+    }
+
+    public func report(logRules digest: [UInt8], of shard: Int) {
+        logRules.withLock { $0[shard] = digest }
+    }
+
+    func allShardsHave(logRules digest: [UInt8]) -> Bool {
+        logRules.withLock { $0.values.allSatisfy { $0 == digest } }
     }
 
     // MARK: The thread's life

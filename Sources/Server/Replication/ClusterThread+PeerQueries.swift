@@ -8,6 +8,8 @@ public struct PeerQuery: Sendable {
         case writes(upTo: Stamp)
         /// Waits until this node has all writes that the living members have made so far.
         case allWrites
+        /// The same, once their rules `logs` have this digest.
+        case logRules([UInt8])
         /// Adds up the subscribers of a key in the shared space.
         case subscribers(table: [UInt8], key: [UInt8])
         /// Succeeds if every member has these versions on its disk.
@@ -82,6 +84,13 @@ extension ClusterThread {
                 question = .askEnd(id: id)
                 silent = living.filter { query.marks[$0] == nil }
                 result = hasAllWrites(of: living, query) ? 0 : nil
+            case .logRules(let digest):
+                (question, repeatMs) = (.askLogRules(id: id, digest: digest), Self.soonMs)
+                isLate = nowMs >= query.beganMs + Self.queryMs
+                // A member that has just joined has written nothing, and may not listen yet.
+                let writers = living.filter { replica?.marks[$0]?.epoch ?? 0 > 0 }
+                silent = writers.filter { query.marks[$0] == nil }
+                result = hasAllWrites(of: writers, query) ? 0 : nil
             case .spread(let table, let rule):
                 question = .askEnd(id: id)
                 result = replica?.map?.isSpread(.shared, table: table) ?? rule == rule ? 0 : nil

@@ -149,6 +149,8 @@ extension ClusterThread {
         case .synced(let sequence): strong.synced[sender] = sequence
         case .regroup(let membership, let stamp): regroup(as: membership, after: stamp)
         case .askEnd(let id, isPrompt: false): sendEnd(id, to: sender)
+        case .askLogRules(let id, let digest):
+            if exchange.allShardsHave(logRules: digest) { sendEnd(id, to: sender) }
         case .askEnd(let id, isPrompt: true): sendEndPromptly(id, to: sender)
         case .end(let id, let mark) where id == fitness.round?.id:
             fitness.round?.ends[sender] = mark

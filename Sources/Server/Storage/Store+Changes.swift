@@ -12,6 +12,7 @@ extension Store {
     @inlinable
     public mutating func change(_ command: borrowing Command) -> Reply {
         guard hasJournalRoom(for: command) else { return .unwritable }
+        if agreesOnLogs, bypassesAgreement(command) { return Reply(.strongLog) }
         let reply = keyspace.run(command, at: wallMs)
         if keyspace.changeCount > 0 { recordChanges() }
         if isJournalBehind || reply.status == .outOfMemory || reply.status == .overQuota {

@@ -61,6 +61,7 @@ extension Store {
         _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command, chargesGuest: Bool = false
     ) -> Reply {
         guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
+        if !isDrafting, hasStrongLogs(key.table) { return Reply(.strongLog) }
         guard var head = keyspace.get(key, at: wallMs), head.kind == .log,
             Log(head).hasParts || command.kind != .delete
         else { return Reply(.missing) }
@@ -116,6 +117,9 @@ extension Store {
         _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
     ) -> LogReply {
         let key = write.key
+        if agreesOnLogs, !isDrafting, hasStrongLogs(key.table) {
+            return LogReply(.refused(.strongLog))
+        }
         learn(key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
         var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {

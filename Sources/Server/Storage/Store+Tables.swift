@@ -25,11 +25,13 @@ extension Store {
     public mutating func noteStrongTables(evicts: Bool) {
         limits.evicts = evicts
         keyspace.use(limits.evicts ? .lru : .none)
+        keyspace.keepsAllLogs = false
         hasStrongTables = limits.isStrongByDefault
         for table in 0..<TableNumber(tables.count) {
             let isStrong = consistency(of: table) == .strong
             if isStrong { hasStrongTables = true }
             if limits.evicts { keyspace.keep(table, isStrong || tables[table].own.isFiles) }
+            protectLogs(of: table)
         }
     }
 

@@ -45,6 +45,10 @@ public import Synchronization
     public let registry: TableRegistry
     public var registryGeneration = 0
     public var hasStrongTables = false
+    /// The cluster has three members or more, so the rule `logs` is in force.
+    public var agreesOnLogs = false
+    /// `--minority-writes`, under which the rule `logs` begins with `eventual`.
+    public var takesMinorityWrites = false
     public let owners: OwnerNumbers
     public let contentTypes: ContentTypes
     var grants: GrantCopies

@@ -375,7 +375,7 @@ extension Paths {
                 sample: Sample(
                     "/flights",
                     answer:
-                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true}"#
+                        #"{"table":"flights","read":"public","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
                 )),
             Operation(
                 method: "PUT", name: "putTable", title: "Set a table's rules",
@@ -392,7 +392,7 @@ extension Paths {
                 sample: Sample(
                     "/notes", body: #"{"read":"owner"}"#,
                     answer:
-                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true}"#
+                        #"{"table":"notes","read":"owner","write":"owner","consistency":"eventual","spread":true,"logs":"strong"}"#
                 )),
         ])
 }

@@ -29,11 +29,11 @@ enum Schemas {
         ),
         (
             "Table",
-            #"{"type":"object","required":["table","read","write","consistency","spread"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"}}}"#
+            #"{"type":"object","required":["table","read","write","consistency","spread","logs"],"properties":{"table":{"type":"string"},"read":{"type":"string"},"write":{"type":"string"},"consistency":{"type":"string"},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]}}}"#
         ),
         (
             "TableRules",
-            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"table":{}},"additionalProperties":false}"#
+            #"{"type":"object","properties":{"read":{"enum":["public","authenticated","owner","granted","admin"]},"write":{"enum":["owner","authenticated","granted","admin"]},"consistency":{"enum":["eventual","strong"]},"spread":{"type":"boolean"},"logs":{"enum":["eventual","strong"]},"table":{}},"additionalProperties":false}"#
         ),
         (
             "Secret",

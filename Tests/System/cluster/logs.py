@@ -27,6 +27,7 @@ class Appends:
 
     def __init__(self, nodes, token):
         self.nodes, self.token, self.round = nodes, token, 0
+        eventually(lambda: nodes[0].ask("PUT", "/appends", {"logs": "eventual"}, token).status == 200, "the rule is refused")
 
     def begin(self):
         self.round += 1

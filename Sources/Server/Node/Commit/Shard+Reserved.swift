@@ -69,7 +69,7 @@ extension Shard {
     mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
         unsafe state.pointee.options.set(option, to: value, at: stamp, store.registry)
         store.registry.update(&store.tables)
-        unsafe store.noteStrongTables(evicts: state.pointee.options.evicts)
+        reviewLogRules()
         unsafe state.pointee.wakeAll()
         log.info("option", ("name", option.rawValue), ("value", value))
     }

@@ -19,10 +19,13 @@ struct RestoreJob: GatherJob {
     struct Item: Sendable {
         let name: RecordName
         let group: Int
+        /// The head of a log, or a part of one.
+        let isOfLog: Bool
         let bytes: [UInt8]
     }
 
     let table: TableNumber
+    let hasLogs: Bool
     var groups: GroupSet?
     private var items: ArraySlice<Item>
     private var tally = PrefixTally(count: 0)
@@ -49,10 +52,12 @@ struct RestoreJob: GatherJob {
                 let own = isPart ? ReservedTable.logs : table
                 return unsafe Item(
                     name: RecordName(table: own, key: Array(record.key)),
-                    group: shard.store.group(of: record.key, in: own), bytes: bytes)
+                    group: shard.store.group(of: record.key, in: own),
+                    isOfLog: isPart || record.valueKind == .log, bytes: bytes)
             }
         }
-        return items.count == records.count ? Self(table: table, items: items[...]) : nil
+        guard items.count == records.count else { return nil }
+        return Self(table: table, hasLogs: items.contains(where: \.isOfLog), items: items[...])
     }
 
     static func take(_ read: inout Unpacker, _: Flow, on shard: inout Shard) -> Self? {
@@ -82,7 +87,7 @@ struct RestoreJob: GatherJob {
                 ? .waits : .done(PrefixTally(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return .done(PrefixTally(refusal)) }
-        if shard.store.isStrong(table) {
+        if shard.store.isStrong(table) || (hasLogs && shard.store.hasStrongLogs(table)) {
             verdict = shard.propose(items.filter(isMine))
             return .waits
         }

@@ -82,13 +82,19 @@ extension Shard {
     /// refused.
     @inline(never)
     mutating func awaitsWrite(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
+        if hasPendingLogWrite(line) {
+            let kind = unsafe pathKind(raw)
+            guard unsafe http.head.pointee.method == .post, kind == .append || kind == .log else {
+                return true
+            }
+        }
         let field = unsafe http.head.pointee.range(.xNeedletailToken)
         let stamp = field.flatMap {
             UInt64(unsafe String(decoding: raw[Int($0.start)..<Int($0.end)], as: UTF8.self))
         }
         if store.mapView != nil {
             // Another node may make the reply to a request about a log, which can't be kept for later.
-            if line.flags.contains(.defersReplies), unsafe isAboutLog(raw) { return true }
+            if line.flags.contains(.defersReplies), unsafe pathKind(raw) == .log { return true }
             peers.passing.tokens[line.number] = stamp.map { Stamp(rawValue: $0) }
         }
         let needsTable = unsafe listsUnknownTable(raw)

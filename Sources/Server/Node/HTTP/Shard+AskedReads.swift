@@ -101,7 +101,7 @@ extension Shard {
         let headBytes = MemoryLayout<Message.ReadAnswer>.size
         // The table may have stopped being public since the read was forwarded.
         if let record = found, store.rules(of: key.table).read == .open,
-            let size = plainSize(record),
+            !(store.agreesOnLogs && hasDivertedWrites), let size = plainSize(record),
             unsafe mail.backlogs[shard].isEmpty,
             let place = unsafe mailbox(to: shard).reserve(headBytes &+ size.total)
         {

@@ -46,12 +46,14 @@ extension Shard {
             line.flags.isDisjoint(
                 with: isAlone
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]
-                    : [.refused, .needsTLS, .logsRefusals])
+                    : [.refused, .needsTLS, .logsRefusals, .writesStrongLog])
         else { return 0 }
         // A key may be locked by a transaction. The general path waits for the lock.
         guard !hasLocks else { return 0 }
         let table = http.plainTable.number
-        if store.isInCluster, store.isStrong(table) || store.isSpread(table) { return 0 }
+        if store.isInCluster, store.isStrong(table) || store.isSpread(table) || hasDivertedWrites {
+            return 0
+        }
         let isPublic = store.tables[table].rules.read == .open
         let requestsMax = line.turnRequests
         var shown = ShownOwner()

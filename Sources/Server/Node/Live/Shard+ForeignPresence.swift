@@ -12,7 +12,7 @@ extension Shard {
 
     /// The answers to a call, by their number on the wire.
     private static var presenceAnswers: [Reply.Status] {
-        [.found, .notOwner, .outOfMemory, .overQuota, .unwritable]
+        [.found, .notOwner, .outOfMemory, .overQuota, .unwritable, .strongLog]
     }
 
     mutating func place(of name: RecordName) -> Place {

@@ -95,6 +95,7 @@ extension Shard {
         switch status {
         case .notOwner: .error(.unauthorized, Self.notOwner)
         case .outOfMemory: .outOfMemory
+        case .strongLog: outcome(refused: status)
         case .overQuota: .error(.insufficientStorage, "The record would exceed its owner's quota")
         default: .error(.serviceUnavailable, "The node can't write the held record now: try again")
         }

@@ -69,8 +69,7 @@ extension Shard {
         let payer = Payer(work.asker)
         clientMemory.hold(message.count, for: payer)
         let group = unsafe leaseGroup(of: work.key, in: work.table)
-        awaitCluster(line, .lease(group: group))
-        asLeader(group) { shard, refusal in
+        asLeader(group, pausing: line, awaitsRules: awaitsLogRules(work)) { shard, refusal in
             shard.clientMemory.give(message.count, from: payer)
             guard let refusal else { return unsafe shard.release(message, to: target) }
             unsafe shard.refuseWork(
@@ -121,9 +120,10 @@ extension Shard {
         if valueInline { unsafe add(work.value) }
     }
 
-    /// Keeps work on a key of this shard until there is memory for its answer. `shard` is nil for
-    /// a client of this shard.
+    /// Keeps work on a key of this shard until there is memory for its answer, or diverts it to
+    /// the strong log. `shard` is nil for a client of this shard.
     mutating func waitForRoom(_ work: TableWork, ticket: UInt64, from shard: Int? = nil) {
+        if divert(work, ticket: ticket, from: shard ?? number) { return }
         unsafe withUnsafeTemporaryAllocation(byteCount: messageBytes(work), alignment: 8) {
             unsafe write(work, ticket: ticket, to: $0.baseAddress.unsafelyUnwrapped)
             unsafe waitForRoom(UnsafeRawBufferPointer($0), from: shard ?? number)
@@ -439,7 +439,10 @@ extension Shard {
         let start = Clock.ticks()
         var outcome = runWork(work)
         if tookLong(since: start) { charge(work, ticket: head.ticket, from: shard, since: start) }
-        if outcome.mustWait { return unsafe waitForRoom(message, from: shard) }
+        if outcome.mustWait {
+            if divert(work, ticket: head.ticket, from: shard) { return freeValue(of: head) }
+            return unsafe waitForRoom(message, from: shard)
+        }
         if outcome.status.isTrouble {
             outcome = explain(outcome, of: work, to: shard, ticket: head.ticket)
         }

@@ -8,6 +8,8 @@ enum ClusterWait: Equatable {
     case write(wait: UInt64)
     /// Until other nodes have answered the commands that were passed to them.
     case passedCommands
+    /// Until all members have the same rules `logs`.
+    case logRules(wait: UInt64)
 }
 
 extension Shard {

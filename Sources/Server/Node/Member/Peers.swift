@@ -62,6 +62,8 @@ import Keyspace
     var requests: [StrongRequest] = []
     var wantsRound = false
     var chores = LogChores()
+    var logOrder = LogOrder()
+    var logRules = LogRules()
     /// Created at the first strong request.
     var draft: Draft?
     /// The minimum number of other members that have a strong write when it is acknowledged.

@@ -107,11 +107,7 @@ extension Shard {
             // Markers from the time as a single node name no member, so the others would end the
             // presences.
             reviewPresences()
-        case .open(let stamp):
-            store.keyspace.restore(stamp)
-            peers.isNew = false
-            measureKeyspace()
-            resumeAwaitingStreams()
+        case .open(let stamp): beginServing(after: stamp)
         case .merge(let entries): return merge(entries, until: endNs)
         case .awaitFile(let number): return awaitClusterFile(number)
         case .sync(let number): beginSync(number)
@@ -173,6 +169,7 @@ extension Shard {
         case .slowTurn: metrics.counters.slowTurns &+= 1
         case .alone: stopReplicating()
         case .topology:
+            reviewLogRules()
             publishTopology()
             placeFiles()
         case .placement(let mapView): adopt(mapView)
@@ -191,6 +188,16 @@ extension Shard {
             }
         }
         return true
+    }
+
+    /// The first full copy has arrived.
+    private mutating func beginServing(after stamp: Stamp) {
+        store.keyspace.restore(stamp)
+        peers.isNew = false
+        store.updateTables()
+        reviewLogRules()
+        measureKeyspace()
+        resumeAwaitingStreams()
     }
 
     private mutating func awaitClusterFile(_ number: UInt64) -> Bool {
@@ -273,7 +280,11 @@ extension Shard {
             expiresAt: record.expiresAt, isTombstone: record.kind == .deleted)
         let absence = peers.absences[record.stamp.origin]
         if let absence { countLoss(of: key, to: record.stamp, during: absence) }
-        let flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
+        var flush = absence.flatMap { lastFlush(of: table, before: $0.upperBound) }
+        if record.valueKind == .log {
+            store.protectLogs(of: table)
+            if store.hasStrongLogs(table) { flush = nil }
+        }
         if let cleared = store.keyspace.clearedUpTo(table) ?? flush {
             store.keyspace.takeOutCleared(key, at: turn.wallMs)
             store.outbox.isMerging = false

@@ -44,6 +44,13 @@ extension Shard {
     }
 
     private mutating func enqueue(_ request: StrongRequest) {
+        guard request.role != .plain else { return addToRound(request) }
+        let hashes = request.names.map { store.hash(of: $0) }
+        peers.logOrder.add(request, hashes)
+        afterLogRules { $0.addToRound(request) }
+    }
+
+    private mutating func addToRound(_ request: StrongRequest) {
         request.endMs = turn.nowMs + StrongRequest.patienceMs
         peers.requests.append(request)
         askForRound()
@@ -59,7 +66,16 @@ extension Shard {
     private mutating func takeRequests(while holds: (StrongRequest) -> Bool) -> [StrongRequest] {
         let taken = Array(peers.requests.prefix(while: holds))
         peers.requests.removeFirst(taken.count)
+        for request in taken { endOrder(of: request) }
         return taken
+    }
+
+    private mutating func endOrder(of request: StrongRequest) {
+        guard request.role != .plain else { return }
+        for name in request.names {
+            let hash = store.hash(of: name)
+            peers.logOrder.remove(request, hash)
+        }
     }
 
     private mutating func giveUp(_ request: StrongRequest) {
@@ -100,7 +116,9 @@ extension Shard {
                 // The last request is at fault. Those before it run again in the next round.
                 entries = []
                 forgetReplies()
-                peers.requests.remove(at: count - 1).fail(&self, failure)
+                let request = peers.requests.remove(at: count - 1)
+                endOrder(of: request)
+                request.fail(&self, failure)
             }
         }
         peers.exchange.send(.drafted(number: round, shard: number, entries))

@@ -56,6 +56,7 @@ extension Shard {
         peers.transfers = []
         peers.syncs = []
         peers.walks = [:]
+        reviewLogRules()
         giveUpStrongRequests()
         breakFlows(with: nil)
         let leaseWaiters = peers.leaseWaiters

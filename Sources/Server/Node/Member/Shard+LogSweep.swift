@@ -25,7 +25,9 @@ extension Shard {
     @inline(never)
     mutating func sweepLogs() {
         store.keyspace.sweepDueMs = turn.wallMs + LogSweep.roundPauseMs
-        guard !peers.chores.isWaiting, !acceptsNoMoreRequests else { return }
+        guard !peers.chores.isWaiting, !acceptsNoMoreRequests, peers.logRules.waiting == nil else {
+            return
+        }
         if peers.chores.left.isEmpty {
             (peers.chores.left, peers.chores.foundMs) = (store.findLogChores(), turn.nowMs)
         }
@@ -70,7 +72,10 @@ extension Shard {
     }
 
     private mutating func decider(of chore: LogChore) -> Decider {
-        Decider(isStrong: store.isStrong(chore.head.table), group: leaseGroup(of: chore.head))
+        let table = chore.head.table
+        return Decider(
+            isStrong: store.isStrong(table) || store.hasStrongLogs(table),
+            group: leaseGroup(of: chore.head))
     }
 
     private mutating func runLogChores(_ mayRun: (Decider) -> Bool) {
@@ -99,6 +104,7 @@ extension Shard {
                         _ = shard.store.trim(for: chore)
                         return { _ in }
                     }, fail: { _, _ in })
+                if store.hasStrongLogs(chore.head.table) { request.role = .logWrite }
                 propose(request, bytes: chore.head.key.count, for: .backend, on: number)
             } else if chore.trims {
                 isDone = store.trim(for: chore)

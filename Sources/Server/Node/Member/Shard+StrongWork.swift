@@ -22,7 +22,8 @@ extension Shard {
 
     @inline(never)
     mutating func needsAgreement(_ work: TableWork) -> Bool {
-        needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
+        writesStrongLog(work)
+            || needsAgreement(work.table, work.consistency, isRead: work.kind == .get)
     }
 
     /// Requests can wait for other nodes for seconds.
@@ -39,9 +40,11 @@ extension Shard {
     /// Proposes a connection's work. The outcome is delivered to the ticket.
     @inline(never)
     mutating func propose(_ work: TableWork, from line: Line, ticket: UInt64) {
-        if let place = mail.pending.place(of: ticket), case .line = mail.pending.recipient(place) {
-            let places = unsafe mail.pending.places
-            unsafe places[Int(place)].shape.insert(.agreed)
+        if writesStrongLog(work) {
+            line.flags.insert(.writesStrongLog)
+        } else if let place = mail.pending.place(of: ticket),
+            case .line = mail.pending.recipient(place)
+        {
             // A later eventual request could overtake this strong one.
             if !store.isStrong(work.table) { pause(line, until: ticket) }
         }
@@ -73,8 +76,9 @@ extension Shard {
         return true
     }
 
-    mutating func propose(_ work: TableWork, ticket: UInt64) {
-        let (kept, asker) = (KeptWork(work), number)
+    /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
+    mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
+        let (kept, asker) = (KeptWork(work), divertedFrom ?? number)
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
@@ -82,6 +86,11 @@ extension Shard {
                 ? kept.byteCount + store.keyspace.bytesKept(from: work.asker) : 0,
             run: { $0.draft(kept, for: asker, ticket: ticket) },
             fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
+        if divertedFrom != nil {
+            request.role = .diverted
+        } else if writesStrongLog(work) {
+            request.role = .logWrite
+        }
         propose(
             request, bytes: kept.byteCount, for: Payer(work.asker),
             on: unsafe store.shard(of: work.key, in: work.table))
@@ -102,6 +111,7 @@ extension Shard {
             }
             text.write(replicas: replicas, into: &$0)
         }
+        outcome.extras.isAgreed = true
         if outcome.reason == .none { outcome.body = unsafe .made(body.bytes) }
         return { [outcome] shard in
             shard.answer(kept, outcome, to: asker, ticket: ticket)
@@ -132,15 +142,19 @@ extension Shard {
 
     // MARK: Changing a table's consistency
 
+    /// A member that missed the change would go on with eventual writes.
+    static var needsAllNodes: Outcome {
+        .error(
+            .serviceUnavailable,
+            "This table rule can change only while all nodes are up: nothing was changed")
+    }
+
     /// Calls `step` at the write leader, with nil if the table's consistency may change, or with
     /// the refusal.
     mutating func checkConsistencyChange(
         of table: TableNumber, _ step: @escaping (inout Shard, Outcome?) -> Void
     ) {
-        // A member that missed the change would go on with eventual writes.
-        let absent = Outcome.error(
-            .serviceUnavailable,
-            "This table rule can change only while all nodes are up: nothing was changed")
+        let absent = Self.needsAllNodes
         let isWaiting = afterAgreement { shard, isAgreed in
             guard isAgreed, shard.clusterNodes.allSatisfy(\.isAlive) else {
                 return step(&shard, absent)

@@ -91,7 +91,8 @@ extension Shard {
 
     @inline(never)
     mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
-        requestLease(unsafe leaseGroup(of: work.key, in: work.table))
+        awaitsLogRules(work)
+            ? .waits : requestLease(unsafe leaseGroup(of: work.key, in: work.table))
     }
 
     /// The reply to a client's write while this node takes none at all.
@@ -113,6 +114,26 @@ extension Shard {
         peers.leaseWaiters.steps.append { shard, _ in
             let refusal = shard.peers.leaseWaiters.refusal
             step(&shard, refusal)
+        }
+    }
+
+    /// The same for a connection, whose later requests wait. `awaitsRules`: see `awaitsLogRules`.
+    mutating func asLeader(
+        _ group: Int?, pausing line: Line, awaitsRules: Bool,
+        _ then: @escaping (inout Shard, WriteBlock?) -> Void
+    ) {
+        guard awaitsRules else {
+            awaitCluster(line, .lease(group: group))
+            return asLeader(group, then)
+        }
+        pauseForLogRules(line) { shard, line in
+            switch shard.requestLease(group) {
+            case .here: then(&shard, nil)
+            case .refused(let block): then(&shard, block)
+            case .waits:
+                if let line { shard.awaitCluster(line, .lease(group: group)) }
+                shard.asLeader(group, then)
+            }
         }
     }
 

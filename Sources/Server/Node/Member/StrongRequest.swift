@@ -20,6 +20,16 @@ final class StrongRequest {
         case tooSlow
     }
 
+    /// Why the request is strong.
+    enum Role {
+        /// Its table or its client says so.
+        case plain
+        /// It writes a strong log of an eventual table.
+        case logWrite
+        /// It was sent as eventual, and the key's shard found a strong log, or a request for one.
+        case diverted
+    }
+
     typealias Reply = (inout Shard) -> Void
 
     /// How long a request waits for agreement. This is longer than a leader election in the engine.
@@ -33,6 +43,7 @@ final class StrongRequest {
     /// Runs the request on `store.keyspace`. Only the returned step may reveal the result.
     let run: (inout Shard) -> Reply
     let fail: (inout Shard, Failure) -> Void
+    var role = Role.plain
     /// Counts the request as client memory.
     var held: HeldBytes?
     var endMs: UInt64 = 0

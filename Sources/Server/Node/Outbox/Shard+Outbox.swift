@@ -83,7 +83,8 @@ extension Shard {
         if run.kind == .messages { return RunRoute(group: nil, isStrong: false, isStored: false) }
         return RunRoute(
             group: leaseGroup(of: RecordName(table: table, key: run.key)),
-            isStrong: store.isInCluster && store.isStrong(table), isStored: true)
+            isStrong: store.isStrong(table) || (run.kind == .entries && store.hasStrongLogs(table)),
+            isStored: true)
     }
 
     // MARK: On another node
@@ -170,6 +171,10 @@ extension Shard {
             return answered(place, of: parcel, RunResult(delay: "The table is not there yet"))
         }
         guard parcel.route.isStored else { return publishNext(place, of: parcel, in: table) }
+        if run.kind == .entries, awaitsLogRules(in: table) || route(of: run) != parcel.route {
+            return answered(
+                place, of: parcel, RunResult(delay: "The table's rule logs is changing"))
+        }
         let step = LogStep { shard, work, key in
             output.result = shard.carryOut(run, work, key, deadlineMs: deadlineMs)
             return true
@@ -189,7 +194,8 @@ extension Shard {
         unsafe run.key.withUnsafeBytes { key in
             unsafe run.values.withUnsafeBytes { values in
                 let work = unsafe TableWork(
-                    kind: .logStep, form: .log, asker: .node(.postgres), table: table,
+                    kind: .logStep, form: run.kind == .entries ? .log : .record,
+                    asker: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key), key: key, value: values)
                 work.with(step) { work in
                     if parcel.route.isStrong {

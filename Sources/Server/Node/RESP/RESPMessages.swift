@@ -162,6 +162,11 @@ extension Shard {
         {
             return
         }
+        if store.agreesOnLogs, mustDivert(head.facts, words, head.context) {
+            guard mayDivert else { return refuseToWait(head, from: shard, Self.busy) }
+            divert(head.facts, words, head.context, ticket: head.ticket, from: shard)
+            return freeWords(head)
+        }
         if head.context.step == .whole, isLong(head.facts, words, head.context) {
             guard mayLock(head.facts, words, head.context) else {
                 return refuseToWait(head, from: shard, RedisError.noPermission)

@@ -50,7 +50,8 @@ import Wire
     var isMonitor = false
     /// READONLY: reads of strong tables get what this node has.
     var readsLocally = false
-    /// The result of the next command's wait for this node to catch up with the strong log.
+    /// The result of the next command's wait: for this node to catch up with the strong log, or for
+    /// the check that FLUSHDB meets no strong log.
     var agreement: Bool? = nil
     var leaderWrites = LeaderWrites.none
     /// The groups whose replicas WAIT counts. The first write after a WAIT that succeeded starts

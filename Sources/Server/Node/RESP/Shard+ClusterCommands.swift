@@ -56,6 +56,10 @@ extension Shard {
         if writes, let block = peers.leaseWaiters.block, block.refusesAll {
             return unsafe refuseWrite(session, block)
         }
+        if readsFirst, unsafe awaitsLogRules(in: session.pointee.context.table) {
+            pauseForLogRules(line) { _, _ in }
+            return .waits
+        }
         if let hooks = unsafe takeStrong(line, session, facts, words) { return hooks }
         if facts.command == .wait, !isQueued, unsafe !session.pointee.isSubscribed {
             return unsafe waitForReceipts(line, session, facts, words)

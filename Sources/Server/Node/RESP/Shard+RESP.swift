@@ -223,7 +223,8 @@ extension Shard {
             flushReplies(line)
             let left = here.count - size
             let awaitsTopic = unsafe !isDone && session.pointee.publishWaitsSinceMs != nil
-            if line.flags.contains(.awaitsCluster) || awaitsTopic {
+            let awaitsLog = !isDone && line.flags.contains(.writesStrongLog)
+            if line.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
                 // The command's last byte stays in the input, so that the retry completes it again.
                 arriving.count = size - 1
                 arriving.parser = RESPRequestParser()

@@ -22,7 +22,6 @@ extension Shard {
     mutating func strongUse(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> StrongUse {
-        let use: StrongUse
         switch facts.command {
         case .flushall:
             for database in 0..<Int64(RESPDatabases.count) {
@@ -35,23 +34,28 @@ extension Shard {
                 return store.isStrong(target) || store.isStrong(context.table)
                     ? .unsupported : .none
             }
-            use = .keys
-        case .flushdb: use = .unsupported
-        case .debug: use = unsafe words[1].isOption("populate") ? .unsupported : .none
-        case .sort, .sortRO: use = sortsByOtherKeys(words) ? .unsupported : .keys
-        case .keys, .scan, .dbsize, .randomkey, .object, .watch: use = .look
+        default: break
+        }
+        return store.isStrong(context.table) ? useOnStrongTable(facts, words) : .none
+    }
+
+    mutating func useOnStrongTable(_ facts: CommandFacts, _ words: RESPWords) -> StrongUse {
+        switch facts.command {
+        case .flushdb: .unsupported
+        case .debug: unsafe words[1].isOption("populate") ? .unsupported : .none
+        case .sort, .sortRO: sortsByOtherKeys(words) ? .unsupported : .keys
+        case .keys, .scan, .dbsize, .randomkey, .object, .watch: .look
         // A reader changes nothing, so it can wait for the writes that this node merges.
-        case .xread where facts.blocks(words): use = .look
+        case .xread where facts.blocks(words): .look
         // A script without keys runs as usual, and its commands are checked one by one.
         case let command where command.runsScript:
-            use = facts.keys(words).first == nil ? .none : .keys
-        default: use = facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
+            facts.keys(words).first == nil ? .none : .keys
+        default: facts.hasKeys && !facts.flags.contains(.pubsub) ? .keys : .none
         }
-        return store.isStrong(context.table) ? use : .none
     }
 
     /// PFCOUNT stores the count in the value.
-    private static func writes(_ facts: CommandFacts) -> Bool {
+    static func writes(_ facts: CommandFacts) -> Bool {
         facts.flags.contains(.write) || facts.command == .pfcount || facts.command == .debug
             || facts.command.mayWriteByScript
     }
@@ -66,7 +70,11 @@ extension Shard {
         let agreement = unsafe session.pointee.agreement.take()
         if unsafe session.pointee.isSubscribed, context.version == 2 { return nil }
         if unsafe session.pointee.queue != nil {
-            return facts.command == .exec ? unsafe takeStrongExec(line, session, facts) : nil
+            guard facts.command == .exec else { return nil }
+            return unsafe takeStrongExec(line, session, facts) ?? awaitLogWrites(line)
+        }
+        if let verdict = takeForStrongLogs(line, facts, words, context, isChecked: agreement) {
+            return verdict
         }
         if unsafe session.pointee.readsLocally, !Self.writes(facts), !facts.command.runsScript {
             return nil
@@ -79,15 +87,21 @@ extension Shard {
             return agreement ? .proceed : refuseCommand(.noMajority)
         case .keys:
             if facts.blocks(words) { return refuseCommand(Self.notOnStrongTables) }
-            guard mail.pending.hasFreeForRequest else { return waitForSlot() }
-            let resp = unsafe resp
-            if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
-                return .isAnswered
-            }
-            var queue = CommandQueue()
-            queue.append(facts, context, words)
-            return propose(queue, watched: nil, line, context)
+            return propose(facts, words, line, context)
         }
+    }
+
+    mutating func propose(
+        _ facts: CommandFacts, _ words: RESPWords, _ line: Line, _ context: RESPContext
+    ) -> HookVerdict {
+        guard mail.pending.hasFreeForRequest else { return waitForSlot() }
+        let resp = unsafe resp
+        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+            return .isAnswered
+        }
+        var queue = CommandQueue()
+        queue.append(facts, context, words)
+        return propose(queue, watched: nil, line, context)
     }
 
     private mutating func takeStrongExec(
@@ -103,12 +117,14 @@ extension Shard {
             if use != .none { hasStrong = true }
             if use != .keys, entry.facts.command != .ping { hasOthers = true }
         }
-        guard hasStrong else { return nil }
+        let logUse = hasStrong ? .none : strongLogUse(of: queue, watched)
+        guard hasStrong || logUse != .none else { return nil }
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()
         countCommand(facts)
-        if hasOthers {
+        if logUse == .unsupported { return refuseCommand(Self.notInLogTransaction) }
+        if hasStrong, hasOthers {
             return refuseCommand(
                 "EXECABORT A transaction on a strong table takes only commands on keys of that table"
             )
@@ -155,14 +171,31 @@ extension Shard {
             let offset = store.tables[name.table].slotOffset
             return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
         }
+        let isOfLogs = store.hasStrongLogs(context.table)
         guard slots.allSatisfy({ $0 == slots[0] }) else {
-            return refuseCommand(Self.crossSlot)
+            return refuseCommand(isOfLogs ? Self.logsCrossSlots : Self.crossSlot)
         }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }
         for entry in queue.entries { countCommand(entry.facts) }
-        let (ticket, asker) = (awaitCommandReply(line), number)
-        let request = StrongRequest(
+        let ticket = awaitCommandReply(line)
+        let request = strongRequest(queue, watched, names, context, for: number, ticket: ticket)
+        if isOfLogs {
+            request.role = .logWrite
+            line.flags.insert(.writesStrongLog)
+        }
+        let target = unsafe Slot.shard(
+            ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
+        propose(request, bytes: queue.bytes, for: payer(of: line), on: target)
+        return .isAnswered
+    }
+
+    /// `asker` is the shard that has the ticket.
+    mutating func strongRequest(
+        _ queue: CommandQueue, _ watched: [WatchedKey]?, _ names: [RecordName],
+        _ context: RESPContext, for asker: Int, ticket: UInt64
+    ) -> StrongRequest {
+        StrongRequest(
             names, writes: queue.entries.contains { Self.writes($0.facts) },
             growthBytes: queue.entries.contains {
                 $0.facts.flags.contains(.denyoom) && !$0.facts.command.runsScript
@@ -177,10 +210,6 @@ extension Shard {
                 }
             },
             fail: { $0.post(LongText(Array(Self.reply(to: $1).utf8)), to: asker, ticket: ticket) })
-        let target = unsafe Slot.shard(
-            ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
-        propose(request, bytes: queue.bytes, for: payer(of: line), on: target)
-        return .isAnswered
     }
 
     /// The limits for one strong request, which must run within one turn.

@@ -18,6 +18,7 @@ final class LiveOptions: Sendable {
     private let values = Guarded(Values())
     private let areScriptsOpen = Atomic(false)
     private let isEvicting = Atomic(false)
+    private let takesMinorityWrites = Atomic(false)
     private let isRedirecting = Atomic(false)
 
     var current: Configuration { values.withLock { $0.configuration } }
@@ -57,7 +58,9 @@ final class LiveOptions: Sendable {
         areScriptsOpen.store(isOpen, ordering: .relaxed)
         isRedirecting.store(configuration.respCluster == .redirect, ordering: .relaxed)
         let evicts = configuration.eviction == .lru
-        let isNew = isEvicting.exchange(evicts, ordering: .relaxed) != evicts
+        let evicted = isEvicting.exchange(evicts, ordering: .relaxed)
+        let took = takesMinorityWrites.exchange(configuration.minorityWrites, ordering: .relaxed)
+        let isNew = evicted != evicts || took != configuration.minorityWrites
         registry.inherit(Self.inheritedRules(configuration), notifiesAnyway: isNew)
     }
 

@@ -276,7 +276,7 @@ import Wire
         store.registry.update(&store.tables)
         recheckStreams()
         forgetTracked()
-        unsafe store.noteStrongTables(evicts: state.pointee.options.evicts)
+        reviewLogRules()
     }
 
     private mutating func act(on completion: Completion) {

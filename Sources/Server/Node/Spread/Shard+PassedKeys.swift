@@ -15,6 +15,8 @@ private final class PassedKey {
     var runningCount = 0
     /// The next request waits for the running ones, which it could overtake.
     var isHeld = false
+    /// The last request was a strong append, which only another append can't overtake.
+    var isAppending = false
     /// No more requests start. The flow is refused when the running ones are answered.
     var isRefusing = false
 
@@ -82,6 +84,7 @@ extension Shard {
             guard !key.isRefusing, !key.isHeld, key.flow.hasRoom, let work = key.queue.first else {
                 return
             }
+            if key.isAppending, key.runningCount > 0, work.kind != .append { return }
             if let token = work.token {
                 key.queue[key.queue.startIndex].token = nil
                 return afterWrite(token: token, hold(key))
@@ -136,6 +139,7 @@ extension Shard {
         // The cluster has nothing to agree on for these, and they wait for no lease.
         let line = work.kind == .publish || work.kind == .listeners ? nil : key.guest
         let isAgreed = line != nil && needsAgreement(work)
+        key.isAppending = writesStrongLog(work)
         let isRead = work.kind == .get
         let submitted = submit(work, from: line, mayPass: false) { shard in
             key.runningCount += 1
@@ -149,7 +153,7 @@ extension Shard {
                     outcome.extras.retryAfterS = 1
                     shard.answer(outcome, key, number: number)
                 } else {
-                    shard.answer(answer, key, number: number, isAgreed: isAgreed)
+                    shard.answer(answer, key, number: number)
                 }
                 shard.proceed(key)
             }
@@ -159,7 +163,7 @@ extension Shard {
         case .busy: key.isRefusing = true
         case .pending:
             // Reads that wait for memory would all be answered, however full the flow is.
-            let holds = isAgreed ? !store.isStrong(work.table) : isRead
+            let holds = isAgreed ? !store.isStrong(work.table) && !key.isAppending : isRead
             if holds || key.guest.flags.contains(.awaitsCluster) { key.isHeld = true }
         }
     }
@@ -176,11 +180,11 @@ extension Shard {
         let passed = PassedAnswer(
             status: outcome.status, tag: outcome.tag, extras: outcome.extras, body: body,
             reason: outcome.reason)
-        answer(passed, key, number: number, isAgreed: false)
+        answer(passed, key, number: number)
     }
 
     private mutating func answer(
-        _ answer: PassedAnswer, _ key: PassedKey, number: UInt32, isAgreed: Bool
+        _ answer: PassedAnswer, _ key: PassedKey, number: UInt32
     ) {
         // The group has left while the work waited. A refusal sends it to another replica.
         if answer.reason == .moved {
@@ -189,7 +193,7 @@ extension Shard {
         }
         var packer = Packer()
         packer.put(number)
-        packer.put(writeToken(isAgreed: isAgreed))
+        packer.put(writeToken(isAgreed: answer.extras.isAgreed))
         pack(answer, into: &packer)
         send(packer.bytes, on: key.flow)
     }

@@ -24,6 +24,7 @@ extension Shard {
         unsafe store.open(
             loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],
             evicts: state.pointee.options.evicts)
+        reviewLogRules()
         store.readMarkers()
         measureKeyspace()
         store.durability.countTakenOver()

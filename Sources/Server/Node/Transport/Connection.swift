@@ -92,6 +92,9 @@ internal import Wire
         static let awaitsCluster = Flags(rawValue: 1 << 24)
         /// The write that the next request's `X-Needletail-Token` names has arrived.
         static let hasWrite = Flags(rawValue: 1 << 26)
+        /// A pending reply may be that of a write to a strong log. More such writes can follow at
+        /// once, but any other request would overtake it.
+        static let writesStrongLog = Flags(rawValue: 1 << 21)
         /// Input waits, and the connection stays open, until work on a file goes on.
         static let awaitsFile = Flags(rawValue: 1 << 27)
         /// The next request may say who pays for the connection.

@@ -11,6 +11,7 @@ extension Shard {
     /// says `mustWait`, the caller passes the work to `waitForRoom`.
     mutating func runWork(_ work: TableWork) -> Outcome {
         if followsWaitingWrite(work) { return .later }
+        if store.agreesOnLogs, mustDivert(work) { return .later }
         var outcome = outcome(of: work)
         outcome.table = work.table
         if work.needsSync { outcome.needsSync = true }
@@ -303,6 +304,10 @@ extension Shard {
             return .error(
                 .contentTooLarge, "The key or the value is too long: see --max-value")
         case .unwritable: return store.journalRefusal
+        case .strongLog:
+            return .error(
+                .conflict,
+                "The key holds a log under the table rule \"logs\":\"strong\": delete it first")
         }
     }
 }

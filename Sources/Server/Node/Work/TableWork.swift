@@ -83,6 +83,9 @@ import Storage
             || (kind == .logStep && !value.isEmpty)
     }
 
+    /// Whether it writes a log, whatever the key holds now.
+    var writesLog: Bool { kind == .append || (kind == .logStep && form == .log) }
+
     /// Whether it is a write whose effect depends on the record that it finds.
     var readsFirst: Bool {
         unsafe kind == .patch || kind == .append || kind == .logStep
@@ -166,6 +169,8 @@ struct AnswerExtras {
     var isCompressible = false
     /// For 304: the content coding of the client's cached copy.
     var heldCoding = ContentCoding.identity
+    /// The request went through the strong log, which decides its `X-Needletail-Token`.
+    var isAgreed = false
     /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
     /// body in a sandbox.
     var valueType: UInt16? = nil

@@ -56,13 +56,13 @@ extension Shard {
         return true
     }
 
-    /// Whether the request whose head was just parsed is for `/{t}/log/{k}`.
-    func isAboutLog(_ raw: UnsafeRawBufferPointer) -> Bool {
+    /// What the request whose head was just parsed is about.
+    func pathKind(_ raw: UnsafeRawBufferPointer) -> TablePath.Kind {
         let range = unsafe http.head.pointee.path
         let path = unsafe UnsafeRawBufferPointer(rebasing: raw[Int(range.start)..<Int(range.end)])
         return unsafe TablePath.parse(
             path, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes
-        ).kind == .log
+        ).kind
     }
 
     // MARK: The first node

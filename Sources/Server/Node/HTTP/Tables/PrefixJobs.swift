@@ -129,6 +129,9 @@ struct PrefixDeletion: GatherJob {
     private var eventsAhead = 0
     /// Set while it waits for the delivery; true when that is over.
     private var isDelivered: Guarded<Bool>?
+    /// The deletions of strong logs that wait for agreement, and the results of the answered ones.
+    private var proposedCount = 0
+    private var agreed: Guarded<[PrefixTally]>?
 
     init(_ walk: PrefixWalk, _ credential: Credential, endsSeen: Int, needsSync: Bool) {
         self.walk = walk
@@ -154,6 +157,12 @@ struct PrefixDeletion: GatherJob {
     mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
         if isDelivered?.withLock({ $0 }) == false { return .waits }
         isDelivered = nil
+        if let results = agreed?.withLock({ $0 }) {
+            guard results.count == proposedCount else { return .waits }
+            let tally = PrefixTally(joining: results)
+            if tally.failure != nil { return .done(tally) }
+            (count, proposedCount, agreed) = (count + tally.count, 0, nil)
+        }
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
@@ -193,7 +202,10 @@ struct PrefixDeletion: GatherJob {
             keys = found[...]
         }
         while let key = keys.first {
-            let outcome = delete(key, on: &shard)
+            guard let outcome = delete(key, on: &shard) else {
+                keys.removeFirst()
+                continue
+            }
             if outcome.mustWait {
                 return wait(at: shard.turn.nowMs, "A transaction has locked a key")
             }
@@ -211,19 +223,36 @@ struct PrefixDeletion: GatherJob {
         return .more
     }
 
-    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome {
-        unsafe key.withUnsafeBytes { key in
+    /// nil: the key holds a strong log, and the result comes in `agreed`.
+    private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
+        unsafe key.withUnsafeBytes { key -> Outcome? in
             let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key)
             if shard.hasLocks, shard.mustWait(hash) { return .later }
             if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key) > 0 {
                 eventsAhead += 1
             }
-            return unsafe shard.runWork(
-                TableWork(
-                    kind: .delete, asker: credential.asker(atMs: shard.turn.wallMs),
-                    table: walk.table, hash: hash, key: key)
-            )
+            let work = unsafe TableWork(
+                kind: .delete, asker: credential.asker(atMs: shard.turn.wallMs),
+                table: walk.table, hash: hash, key: key)
+            guard shard.mustDivert(work) else { return shard.runWork(work) }
+            guard shard.mayWaitForCluster else { return .later }
+            propose(work, on: &shard)
+            return nil
         }
+    }
+
+    private mutating func propose(_ work: TableWork, on shard: inout Shard) {
+        let results = agreed ?? Guarded([])
+        agreed = results
+        proposedCount += 1
+        let ticket = shard.mail.pending.ticket { _, answer in
+            var tally = PrefixTally(count: answer.status == .ok ? 1 : 0)
+            if answer.status.rawValue >= 500 {
+                tally.failure = (answer.status, answer.error?.string ?? "")
+            }
+            results.withLock { [tally] in $0.append(tally) }
+        }
+        shard.propose(work, ticket: ticket, divertedFrom: shard.number)
     }
 
     private mutating func wait(at nowMs: UInt64, _ reason: StaticString) -> JobStep<PrefixTally> {

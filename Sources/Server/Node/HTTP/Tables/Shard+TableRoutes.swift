@@ -146,6 +146,7 @@ extension Shard {
             store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
             rules: store.tables[table].rules,
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
+            logs: store.logsRule(of: table),
             into: &writer)
         unsafe replyJSON(line, shape, UnsafeRawBufferPointer(writer.written))
     }
@@ -156,6 +157,10 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber,
         _ settings: TableSettings
     ) {
+        let changesLogs = settings.logs.map { $0 != store.logsRule(of: table) } ?? false
+        if changesLogs, !clusterNodes.allSatisfy(\.isAlive) {
+            return replyOutcome(line, shape, Self.needsAllNodes)
+        }
         let ticket = awaitAnswer(line, shape)
         let isStrong = store.isStrong(table)
         let changesConsistency = settings.consistency.map { ($0 == .strong) != isStrong } ?? false
@@ -207,6 +212,7 @@ extension Shard {
     private mutating func settingsStored(
         _ ticket: UInt64, _ table: TableNumber, _ settings: TableSettings
     ) {
+        let makesLogsStrong = settings.logs == .strong && store.logsRule(of: table) != .strong
         store.registry.change(table, settings)
         store.registry.update(&store.tables)
         let reply = { (shard: inout Shard, isKnown: Bool) in
@@ -217,7 +223,7 @@ extension Shard {
         }
         afterReceipts { shard, receipts in
             let isKnown =
-                settings.consistency == .strong
+                settings.consistency == .strong || makesLogsStrong
                 ? receipts.count == receipts.others : receipts.isMajority
             guard isKnown, shard.store.mapView != nil, let spread = settings.spread else {
                 return reply(&shard, isKnown)

@@ -290,7 +290,9 @@ extension Shard {
             HTTPReplyHead.field(
                 "Retry-After", decimal: UInt64(extras.retryAfterS), into: &writer)
         }
-        if shape.contains(.withToken) { writeToken(shape, into: &writer) }
+        if shape.contains(.withToken) {
+            writeToken(extras.isAgreed ? shape.union(.agreed) : shape, into: &writer)
+        }
         if extras.quotaOwner != 0 { writeQuota(of: extras.quotaOwner, into: &writer) }
         if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
         HTTPReplyHead.finish(into: &writer)

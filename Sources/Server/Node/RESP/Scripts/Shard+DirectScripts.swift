@@ -104,6 +104,7 @@ extension Shard {
     ) -> Bool {
         guard facts.hasKeys, !facts.flags.contains(.pubsub) else { return facts.command == .time }
         if store.isInCluster, strongUse(facts, words, context) != .none { return false }
+        if store.agreesOnLogs, strongLogUse(facts, words, context) != .none { return false }
         guard !isDivided(facts, words), reach(of: facts, words, context) == .here else {
             return false
         }

@@ -377,6 +377,9 @@ extension Shard {
         if store.isInCluster, strongUse(facts, words, run.context) != .none {
             return .answer(RESPText.error(Self.undeclaredStrongKey))
         }
+        if strongLogUse(facts, words, run.context) != .none {
+            return .answer(RESPText.error(RedisError.strongLog))
+        }
         if unsafe hasLockedKeys(facts, words, run.context.table, transaction) { return verdict }
         if unsafe transaction.pointee.kind == .single && !run.hasWritten { return nil }
         return .refused("the script used an undeclared key after a write")

@@ -1,0 +1,97 @@
+import Keyspace
+import Machine
+import Options
+import Replication
+import Storage
+import Synchronization
+
+/// Which logs a shard treats as strong, and whether the other members are known to do the same.
+struct LogRules {
+    /// See `Store.digestOfLogRules`. nil: the shard has not loaded its rules yet.
+    var digest: [UInt8]?
+    var changeCount = 0
+    /// The writes that wait for the end of a change; nil: there is no change.
+    var waiting: [(inout Shard) -> Void]?
+}
+
+/// Logs change between eventual and strong with a table's rule, with `--minority-writes`, and when
+/// the third member joins or leaves. The members learn of that at different times, and an append of
+/// one kind would replace a concurrent one of the other kind. So a shard holds its writes to logs
+/// until all members have changed, and it has all that they wrote before.
+extension Shard {
+    /// Call when anything that decides about strong logs may have changed.
+    @inline(never)
+    mutating func reviewLogRules() {
+        guard unsafe store.journal != nil else { return }
+        let options = unsafe state.pointee.options
+        let memberCount = peers.exchange.memberCount.load(ordering: .relaxed)
+        store.agreesOnLogs = store.isInCluster && memberCount >= 3
+        store.takesMinorityWrites = options.current.minorityWrites
+        store.noteStrongTables(evicts: options.evicts)
+        // A new member has no rules before its first copy, and writes nothing.
+        guard !peers.isNew else { return }
+        let digest = store.digestOfLogRules()
+        guard digest != peers.logRules.digest else { return }
+        let isRestart = peers.logRules.digest == nil && !peers.exchange.startsNew
+        peers.logRules.digest = digest
+        peers.logRules.changeCount += 1
+        guard !isRestart, store.isInCluster else {
+            peers.exchange.report(logRules: digest, of: number)
+            return endChangeOfLogRules()
+        }
+        changeLogRules(to: digest)
+    }
+
+    private mutating func changeLogRules(to digest: [UInt8]) {
+        if peers.logRules.waiting == nil { peers.logRules.waiting = [] }
+        let change = peers.logRules.changeCount
+        let askMembers = { (shard: inout Shard, _: Bool) in
+            guard change == shard.peers.logRules.changeCount else { return }
+            shard.peers.exchange.report(logRules: digest, of: shard.number)
+            shard.askPeers(.logRules(digest)) { shard, result in
+                guard change == shard.peers.logRules.changeCount else { return }
+                if result == nil {
+                    shard.log.warn(
+                        "rule logs is not confirmed by all nodes",
+                        ("hint", "appends that a silent or older node takes meanwhile may be lost"))
+                }
+                shard.endChangeOfLogRules()
+            }
+        }
+        // The strong writes under the former rules end first.
+        if peers.logOrder.isEmpty || !afterAgreement(askMembers) { askMembers(&self, true) }
+    }
+
+    private mutating func endChangeOfLogRules() {
+        for step in peers.logRules.waiting.take() ?? [] { step(&self) }
+    }
+
+    /// Whether an eventual write to a log of this table has to wait for the end of a change.
+    mutating func awaitsLogRules(in table: TableNumber) -> Bool {
+        guard peers.logRules.waiting != nil else { return false }
+        store.learn(table)
+        // The logs of such a database were never strong.
+        return !(store.tables[table].isDatabase && store.tables[table].logs == .inherited)
+    }
+
+    mutating func awaitsLogRules(_ work: TableWork) -> Bool {
+        work.writesLog && awaitsLogRules(in: work.table)
+    }
+
+    /// Calls `step` at once, unless the rules are changing.
+    mutating func afterLogRules(_ step: @escaping (inout Shard) -> Void) {
+        guard peers.logRules.waiting != nil else { return step(&self) }
+        peers.logRules.waiting?.append(step)
+    }
+
+    /// Pauses a connection during a change. `then` gets it, unless it has closed.
+    mutating func pauseForLogRules(_ line: Line, then: @escaping (inout Shard, Line?) -> Void) {
+        peers.leaseWaiters.lastWait += 1
+        let (index, wait) = (line.number, ClusterWait.logRules(wait: peers.leaseWaiters.lastWait))
+        awaitCluster(line, wait)
+        afterLogRules { shard in
+            let line = shard.endWait(of: index, wait)
+            then(&shard, line)
+        }
+    }
+}

@@ -1,0 +1,55 @@
+import Keyspace
+import Storage
+import Wire
+
+/// Sends the writes to strong logs of eventual tables through the strong log.
+///
+/// The first shard knows that of an append. Whether a PUT or a DELETE meets such a log, only the
+/// key's shard knows, and it diverts them. The store refuses whatever comes another way.
+extension Shard {
+    var hasDivertedWrites: Bool { mutating get { peers.logOrder.hasDivertedWrites } }
+
+    /// Diverted requests hold reply slots for as long as other strong requests do.
+    var mayDivert: Bool { mutating get { peers.requests.count <= PendingReplies.lastingMax } }
+
+    mutating func writesStrongLog(_ work: TableWork) -> Bool {
+        work.writesLog && store.hasStrongLogs(work.table)
+    }
+
+    /// Whether a request that writes no strong log must wait for the connection's earlier ones.
+    func hasPendingLogWrite(_ line: Line) -> Bool {
+        if line.pendingCount == 0 { line.flags.remove(.writesStrongLog) }
+        return line.flags.contains(.writesStrongLog)
+    }
+
+    /// Whether an eventual request for a key of this shard has to go through the strong log.
+    mutating func mustDivert(_ key: Key, writes: Bool) -> Bool {
+        peers.logOrder.mustFollow(key.hash, writes: writes) || (writes && store.holdsStrongLog(key))
+    }
+
+    @inline(never)
+    mutating func mustDivert(_ work: TableWork) -> Bool {
+        guard !work.isDraft, store.hasStrongLogs(work.table) else { return false }
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        switch work.kind {
+        case .check, .publish, .addUse, .listeners: return false
+        case .get: return mustDivert(key, writes: false)
+        case .put, .patch, .delete, .append, .logStep:
+            return work.writesLog || mustDivert(key, writes: true)
+        }
+    }
+
+    /// Takes work that `runWork` has put off. False: it waits for something else.
+    @inline(never)
+    mutating func divert(_ work: TableWork, ticket: UInt64, from shard: Int) -> Bool {
+        guard !followsWaitingWrite(work), mustDivert(work) else { return false }
+        if mayDivert, unsafe mayPropose(bytes: work.value.count) {
+            propose(work, ticket: ticket, divertedFrom: shard)
+        } else {
+            let busy = Outcome.error(
+                .serviceUnavailable, "Too many requests wait for other nodes: try again")
+            postAnswer(busy, to: shard, ticket: ticket)
+        }
+        return true
+    }
+}

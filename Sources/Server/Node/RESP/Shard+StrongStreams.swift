@@ -1,0 +1,152 @@
+import Keyspace
+import Pools
+import RedisCommands
+import Storage
+import Wire
+
+/// Commands in an eventual table whose logs are strong. See `Shard+StrongLogs`.
+extension Shard {
+    static var notInLogTransaction: StaticString {
+        "EXECABORT Under the table rule \"logs\":\"strong\", a transaction can't flush, and one that writes streams takes only commands on them"
+    }
+
+    static var logsCrossSlots: StaticString {
+        "CROSSSLOT Under the table rule \"logs\":\"strong\", the streams that a request writes must hash to the same slot"
+    }
+
+    /// What a command needs because of strong logs, whatever its keys hold.
+    @inline(never)
+    mutating func strongLogUse(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext)
+        -> StrongUse
+    {
+        switch facts.command {
+        case .xadd, .xtrim, .xdel, .xsetid, .xgroup, .xreadgroup, .xack, .xclaim, .xautoclaim:
+            return store.hasStrongLogs(context.table) && facts.keys(words).first != nil
+                ? .keys : .none
+        case .flushdb: return store.hasStrongLogs(context.table) ? .unsupported : .none
+        case .flushall:
+            for database in 0..<Int64(RESPDatabases.count) {
+                guard let table = store.tables.number(ofDatabase: database) else { continue }
+                if store.hasStrongLogs(table) { return .unsupported }
+            }
+            return .none
+        default: return .none
+        }
+    }
+
+    /// The same for a transaction. It can't be agreed on together with an eventual key, because the
+    /// write leader decides about those.
+    mutating func strongLogUse(of queue: CommandQueue, _ watched: [WatchedKey]) -> StrongUse {
+        guard store.agreesOnLogs else { return .none }
+        let uses = queue.entries.enumerated().map { number, entry in
+            queue.withWords(number) { strongLogUse(entry.facts, $0, entry.context) }
+        }
+        if uses.contains(.unsupported) { return .unsupported }
+        guard uses.contains(.keys) else { return .none }
+        var streams: Set<RecordName> = []
+        var others = Set(watched.map { RecordName(table: $0.table, key: $0.key) })
+        for (number, entry) in queue.entries.enumerated() where entry.facts.command != .ping {
+            let fits = queue.withWords(number) { words in
+                guard runsOnItsKeys(entry.facts, words) else { return false }
+                for place in entry.facts.keys(words) {
+                    let name = unsafe RecordName(
+                        table: entry.context.table, key: Array(words[place]))
+                    if uses[number] == .keys { streams.insert(name) } else { others.insert(name) }
+                }
+                return true
+            }
+            if !fits { return .unsupported }
+        }
+        return others.isSubset(of: streams) ? .keys : .unsupported
+    }
+
+    /// Whether a command needs nothing but its keys in the connection's table.
+    private mutating func runsOnItsKeys(_ facts: CommandFacts, _ words: RESPWords) -> Bool {
+        facts.command != .move && facts.command != .copy && !facts.command.runsScript
+            && useOnStrongTable(facts, words) == .keys
+    }
+
+    /// Handles a command outside a transaction. nil: strong logs don't concern it. `isChecked` is the
+    /// result of `checkFlush`.
+    mutating func takeForStrongLogs(
+        _ line: Line, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        isChecked: Bool?
+    ) -> HookVerdict? {
+        let use = strongLogUse(facts, words, context)
+        if use == .keys, !facts.blocks(words) { return propose(facts, words, line, context) }
+        if let verdict = awaitLogWrites(line) { return verdict }
+        guard use != .none else {
+            return mustDivert(facts, words, context) ? propose(facts, words, line, context) : nil
+        }
+        guard facts.command == .flushdb, isChecked != false else {
+            return refuseCommand(RedisError.strongLog)
+        }
+        return isChecked == nil ? checkFlush(of: context.table, line) : nil
+    }
+
+    /// Keeps a command behind the connection's writes to strong logs.
+    mutating func awaitLogWrites(_ line: Line) -> HookVerdict? {
+        guard hasPendingLogWrite(line) else { return nil }
+        if pauseForEarlier(line) { return .waits }
+        line.flags.remove(.writesStrongLog)
+        return nil
+    }
+
+    /// FLUSHDB needs no majority, so it may run only if the table has no log. The command stays in
+    /// the input meanwhile.
+    private mutating func checkFlush(of table: TableNumber, _ line: Line) -> HookVerdict {
+        guard let id = unsafe line.resp?.pointee.id else { return .isAnswered }
+        let (index, wait) = (line.number, ClusterWait.agreement(session: id))
+        awaitCluster(line, wait)
+        runLater(on: number) { shard in
+            shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in
+                let line = shard.endWait(of: index, wait)
+                unsafe line?.resp?.pointee.agreement = !found.contains(true)
+            }
+        }
+        return .waits
+    }
+
+    /// Whether a command on one key of this shard has to go through the strong log.
+    @inline(never)
+    mutating func mustDivert(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext)
+        -> Bool
+    {
+        guard store.hasStrongLogs(context.table), context.step == .whole, !context.ownsLocks,
+            let place = facts.keys(words).first, facts.keys(words).allSatisfy({ $0 == place }),
+            unsafe words[place].count <= Key.bytesMax,
+            unsafe store.shard(of: words[place], in: context.table) == number,
+            runsOnItsKeys(facts, words), !facts.blocks(words)
+        else { return false }
+        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        return mustDivert(key, writes: Self.writes(facts))
+            || strongLogUse(facts, words, context) == .keys
+    }
+
+    @inline(never)
+    mutating func divert(
+        _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext, ticket: UInt64,
+        from shard: Int
+    ) {
+        countCommand(facts)
+        var queue = CommandQueue()
+        queue.append(facts, context, words)
+        let names = facts.keys(words).map {
+            unsafe RecordName(table: context.table, key: Array(words[$0]))
+        }
+        let request = strongRequest(queue, nil, names, context, for: shard, ticket: ticket)
+        request.role = .diverted
+        propose(request, bytes: queue.bytes, for: Payer(context.asker), on: number)
+    }
+}
+
+/// Whether a shard has a log in a table.
+private struct LogSearch: ShardJob {
+    var walk: PrefixWalk
+
+    mutating func step(on shard: inout Shard) -> JobStep<Bool> {
+        var isFound = false
+        walk.advance(in: &shard.store, steps: 1024) { if $0.kind == .log { isFound = true } }
+        return isFound || walk.isAtEnd ? .done(isFound) : .more
+    }
+}
