@@ -1,6 +1,13 @@
+public import Cluster
 import Journal
 public import Keyspace
 import Machine
+
+/// A change of a log's head in a draft, which can travel in place of the whole head.
+public struct DraftedEdit {
+    public let base: Stamp
+    public let entry: Entry
+}
 
 /// What a store needs for its logs.
 struct LogWork: ~Copyable {
@@ -8,6 +15,8 @@ struct LogWork: ~Copyable {
     var sweep = LogSweep()
     /// The parts that the running request has changed in a draft.
     var drafted: [RecordName] = []
+    /// The last edit of each head that it has changed.
+    var draftedEdits: [RecordName: DraftedEdit] = [:]
     /// Where the changes since `beginLogWrites` begin in the outbox.
     var sharedFrom: Int?
 }
@@ -17,6 +26,8 @@ struct LogWork: ~Copyable {
 extension Store {
     /// The most pages that a write deletes itself. The sweep deletes the rest.
     private static var freedPagesMax: Int { 16 }
+    /// Longer than NATS keeps the strong log.
+    private static var replayMsMax: Int64 { 3 * 24 * 3_600_000 }
 
     // MARK: Reading
 
@@ -112,6 +123,26 @@ extension Store {
         return logs.drafted
     }
 
+    public mutating func takeDraftedEdits() -> [RecordName: DraftedEdit] {
+        defer { logs.draftedEdits = [:] }
+        return logs.draftedEdits
+    }
+
+    /// Call right after the head has changed.
+    @inline(never)
+    private mutating func noteDraftedEdit(formerExpiry: Int64) {
+        let change = keyspace.change(keyspace.changeCount - 1)
+        guard change.position == keyspace.spliced.position else { return }
+        // A member that reads the renewal late would have dropped the head that it applies to.
+        let isRenewal = formerExpiry != 0 && formerExpiry != change.record.expiresAt
+        if isRenewal, formerExpiry < wallMs + Self.replayMsMax { return }
+        var record = journalRecord(of: change)
+        record.narrow(to: keyspace.spliced)
+        var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
+        entry.isSplice = true
+        logs.draftedEdits[RecordName(of: change)] = DraftedEdit(base: record.base, entry: entry)
+    }
+
     @inline(never)
     private mutating func carryOut(
         _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>
@@ -127,6 +158,7 @@ extension Store {
         }
         defer { logs.plan.end() }
         guard reply.status == .done, let head = logs.plan.head else { return reply }
+        let formerExpiry = isDrafting ? reply.record?.expiresAt ?? 0 : 0
         if let status = refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
             return LogReply(.refused(status), keyspace.get(key, at: wallMs))
         }
@@ -137,6 +169,7 @@ extension Store {
             return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
         }
         (reply.record, reply.position) = (record, result.position)
+        if isDrafting { noteDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
             var budget = Self.freedPagesMax

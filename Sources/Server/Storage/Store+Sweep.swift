@@ -14,6 +14,13 @@ extension Store {
         return unsafe LogAnchor.table(in: anchor.value)
     }
 
+    /// A table in the form of `headTable`.
+    public mutating func spaceAndName(of table: TableNumber) -> [UInt8] {
+        var packer = Packer()
+        packer.put(space(of: table).rawValue)
+        return unsafe packer.bytes + tableName(table)
+    }
+
     /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.
     public mutating func isSpread(_ name: RecordName) -> Bool {
         guard name.table == ReservedTable.logs, let mapView else { return isSpread(name.table) }

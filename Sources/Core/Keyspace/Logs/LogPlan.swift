@@ -6,7 +6,7 @@
     /// The tail is sealed beyond this length. With its key and headers a page then has at most
     /// 16 KiB, so that pages fill a segment of the arena without a long rest.
     static var pageBytes: Int { 16 << 10 - 104 }
-    /// A strong write sends the whole head, so its tail is kept short.
+    /// A strong write copies the whole head into its draft, so its tail is kept short.
     static var draftPageBytes: Int { 4 << 10 - 104 }
     /// What one write may trim, with 128 bytes added for each entry: about a millisecond of work.
     static var trimmedBytesMax: Int { 4 << 20 }

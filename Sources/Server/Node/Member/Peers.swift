@@ -64,6 +64,7 @@ import Keyspace
     var chores = LogChores()
     var logOrder = LogOrder()
     var logRules = LogRules()
+    var lackingHeads = LackingHeads()
     /// Created at the first strong request.
     var draft: Draft?
     /// The minimum number of other members that have a strong write when it is acknowledged.

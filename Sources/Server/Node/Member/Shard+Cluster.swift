@@ -212,7 +212,8 @@ extension Shard {
         var bytes = 0
         defer { peers.exchange.mergingBytes.subtract(bytes, ordering: .relaxed) }
         while peers.merged < entries.count {
-            let value = entries[peers.merged].value
+            let entry = entries[peers.merged]
+            let value = entry.value
             guard store.hasJournalRoom(changes: 2, valueBytes: value.count) else {
                 peers.retryMs = turn.nowMs + 100
                 return false
@@ -222,6 +223,7 @@ extension Shard {
                 guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
                 guard !hasLocks || lock(record) else { return false }
                 merge(record)
+                if entry.isSplice || !peers.lackingHeads.isEmpty { checkHead(after: record, entry) }
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
                 return true
             }

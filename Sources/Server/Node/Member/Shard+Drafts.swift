@@ -156,6 +156,7 @@ extension Shard {
         if let group = request.names.first.flatMap({ leaseGroup(of: $0) }), !hasAll(of: group) {
             return { fail(&$0, .notHere) }
         }
+        if request.names.contains(where: { lacksHead($0) }) { return { fail(&$0, .lacksHead) } }
         // A read can skip the draft, unless keys are locked: a read removes expired fields, and a
         // long command may rely on the record.
         if !request.writes, !hasLocks, draft.names.isDisjoint(with: request.names) {
@@ -207,17 +208,40 @@ extension Shard {
 
     /// Adds the records that a request has written, so subscribers get an event for each request.
     private mutating func collect(_ names: [RecordName], after stamp: Stamp, in draft: Draft) {
+        let edits = store.takeDraftedEdits()
         var entries: [Entry] = []
         for name in Set(names) where draft.bytes <= StrongLog.proposalBytesMax {
             let record = unsafe name.key.withUnsafeBytes {
                 unsafe draft.keyspace.lastVersion(of: Key(name.table, $0, store.keyspace.hashing))
             }
             guard let record, record.stamp > stamp else { continue }
-            var entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
-            entry.key = unsafe store.headTable(of: record.key, in: record.table)
+            var entry: Entry
+            // An edit will do if it is all that the request has done to the head.
+            if let edit = edits[name], edit.base <= stamp, edit.entry.stamp == record.stamp,
+                !isBeingCopied(name)
+            {
+                entry = edit.entry
+                entry.key = LackingHeads.editMark
+            } else {
+                entry = Store.entry(of: record, store.tables, store.owners, store.contentTypes)
+                entry.key = headTable(of: name, writtenWith: names[0])
+            }
             draft.bytes += StrongLog.bytes(of: [entry])
             entries.append(entry)
         }
         draft.entries += entries.sorted { $0.stamp < $1.stamp }
+    }
+
+    /// A member that gains the group may get an edit before the copy brings its head.
+    private mutating func isBeingCopied(_ name: RecordName) -> Bool {
+        guard let group = leaseGroup(of: name) else { return false }
+        return store.mapView?.map.groups[group].roles.values.contains(.gains) == true
+    }
+
+    /// See `Store.headTable`. The anchor may still be in the draft, so the request's key says it.
+    private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
+        guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
+        guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
+        return unsafe name.key.withUnsafeBytes { unsafe store.headTable(of: $0, in: name.table) }
     }
 }

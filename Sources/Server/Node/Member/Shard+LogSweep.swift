@@ -89,6 +89,7 @@ extension Shard {
             guard mayRun(decider), budget > 0, Clock.monotonicNs() < endNs else { return true }
             // The strong records of a group that has moved away are out of date.
             guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
+            if lacksHead(chore.head) { return false }
             let hash = unsafe chore.head.key.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(chore.head.table, $0)
             }

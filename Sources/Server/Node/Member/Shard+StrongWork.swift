@@ -134,6 +134,7 @@ extension Shard {
         case .noMajority: .error(.serviceUnavailable, noMajority)
         case .unconfirmed: .error(.serviceUnavailable, unconfirmed)
         case .notHere: .refused(.moved)
+        case .lacksHead: incompleteLog
         case .outOfMemory: .outOfMemory
         case .tooSlow: .error(.serviceUnavailable, "The request took too long: nothing was changed")
         case .tooLarge: .error(.contentTooLarge, "A value in a cluster must be at most 14 MiB")

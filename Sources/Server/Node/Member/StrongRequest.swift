@@ -1,3 +1,4 @@
+import Replication
 import Storage
 import Buffers
 import Cluster
@@ -13,6 +14,8 @@ final class StrongRequest {
         case unconfirmed
         /// This node no longer holds the group of the request's keys. The request has no effect.
         case notHere
+        /// This node waits for the present head of a log. The request has no effect.
+        case lacksHead
         case outOfMemory
         /// The request's records do not fit in one proposal.
         case tooLarge
@@ -97,4 +100,9 @@ extension Message {
     init(_ keyspace: consuming Keyspace) { unsafe place.initialize(to: keyspace) }
 
     deinit { unsafe place.deinitialize(count: 1).deallocate() }
+
+    func add(_ entry: Entry) {
+        entries.append(entry)
+        bytes += StrongLog.bytes(of: [entry])
+    }
 }

@@ -290,6 +290,7 @@ extension Shard {
         // Client libraries repeat a command after CLUSTERDOWN, which could apply this one twice.
         case .unconfirmed: "-UNCONFIRMED \(unconfirmed)\r\n"
         case .notHere: notHereReply
+        case .lacksHead: "-TRYAGAIN A part of the stream has not reached this node yet\r\n"
         case .outOfMemory: "-OOM command not allowed when used memory > 'maxmemory'.\r\n"
         case .tooSlow:
             "-ERR a script on a strong table is limited to 256 commands and 64 ms: nothing was changed\r\n"

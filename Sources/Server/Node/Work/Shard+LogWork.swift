@@ -100,7 +100,7 @@ extension Shard {
         .error(.conflict, "The key holds a value that is not a log: delete it, or use another key")
     }
 
-    private static var incompleteLog: Outcome {
+    static var incompleteLog: Outcome {
         var outcome = Outcome.error(
             .serviceUnavailable, "A part of the log has not reached this node yet: try again")
         outcome.extras.retryAfterS = 1
