@@ -354,19 +354,38 @@ def a_reader_hears_that_its_log_is_gone_and_follows_the_next(home):
 
 
 @case
-def a_reader_gets_the_entries_of_a_log_that_is_renamed_over_its_own(home):
-    with start(home) as node:
+def a_reader_gets_the_later_entries_of_a_log_that_is_renamed_over_its_own(home):
+    with start(home, "--test-routes") as node:
         alice, redis = Writer(node), Redis(node)
         sources = ["{k}near", "a", "b", "c"]
-        for number, source in enumerate(sources):
-            alice.append("default/" + source.replace("{k}", "%7Bk%7D"), number)
-        alice.append("default/k", "old")
+        paths = ["default/" + quote(source) for source in sources]
+        alice.spread([(path, "earlier") for path in paths])
+        for value, path in [("old", "default/k"), *enumerate(paths)]:
+            # Within a millisecond, the offsets of two shards have no order.
+            node.advance_clock(1)
+            alice.append(path, value)
         reader = Events(node, "/default/subscribe/k")
         reader.expect("following")
         for number, source in enumerate(sources):
             redis("RENAME", source, "k")
             reader.expect("reset", key="k")
             same(reader.values(1), [number])
+
+
+@case
+def after_reset_a_reader_gets_no_entry_before_its_offset(home):
+    with start(home) as node:
+        alice = Writer(node)
+        values = [f"{number:1000}" for number in range(60)]
+        offsets = alice.append("t/k", *values)
+        for seen in [0, 20, 58, 59]:
+            unknown = offsets[seen][:-1] + "7"
+            reader = Events(node, f"/t/subscribe/k?from={unknown}")
+            reader.expect("reset", key="k", offset=offsets[seen])
+            same(reader.backlog(), values[seen + 1:])
+            same(alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"], offsets[seen])
+        alice.append("t/k", "new")
+        same(reader.values(1), ["new"])
 
 
 @case

@@ -2,6 +2,8 @@
 public enum LogPlace: Equatable, Sendable {
     case start, end
     case after(LogOffset)
+    /// Before the first entry with a greater offset, whether the log has this one or not.
+    case beyond(LogOffset)
     /// Before the last entries. Finding the place walks over them.
     case last(Int)
     /// Before the first entry with this id or a greater one.
@@ -92,6 +94,9 @@ extension Keyspace {
             var before = cursor
             cursor.offset = stepBack(&before)?.offset ?? log.start
             cursor.state = before.state
+        case .beyond(let offset):
+            if offset <= log.start { return seek(log, .start) }
+            search(&cursor) { $0.offset <= offset }
         case .from(let id): search(&cursor) { $0.id < id }
         case .since(let ms): search(&cursor) { $0.timeMs < ms }
         case .through(let id): search(&cursor) { $0.id <= id }

@@ -52,10 +52,11 @@ extension Shard {
 
         let log = Log(record)
         var cursor = store.seek(log, from: wish.from)
-        if cursor.state == .gone || (cursor.state == .ahead && !mayBeBehind) {
-            cursor = store.seek(log, .start)
-            add(.reset, at: log.start, topic, &page)
-            page.head.logEnd = log.start
+        if cursor.state == .gone || cursor.state == .ahead {
+            if mayBeBehind, cursor.offset > log.start { return lacksWrites(wish, &page) }
+            cursor = store.seek(log, .beyond(cursor.offset))
+            guard cursor.state == .ready else { return lacksWrites(wish, &page) }
+            add(.reset, at: cursor.offset, topic, &page)
         }
         cursor.holesLeft = LogCursor.holesPerStep
         var idBytes = 0
@@ -99,9 +100,7 @@ extension Shard {
                     ask, $0, after: UnsafeRawBufferPointer(start: nil, count: 0), from: shard)
             }
         }
-        // An eventual table needs no majority.
-        guard store.isInCluster, !store.isStrong(ask.table) else { return afterAllWrites(again) }
-        askPeers(.allWrites) { again(&$0, $1 != nil) }
+        afterAllEntries(of: RecordName(table: ask.table, key: key), again)
     }
 
     private mutating func add(

@@ -44,6 +44,26 @@ extension Shard {
         }
     }
 
+    /// The same for one log. With `hasAll`, an offset that this node does not find is gone.
+    mutating func afterAllEntries(
+        of name: RecordName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    ) {
+        guard store.isInCluster, !store.isStrong(name.table), !store.hasStrongLogs(name.table)
+        else {
+            return afterAllWrites { shard, hasAll in
+                let lacksHead = shard.lacksHead(name)
+                step(&shard, hasAll && !lacksHead)
+            }
+        }
+        askPeers(.allWrites) { shard, result in
+            // If eventual appends need a majority, one may have gone on without this node.
+            let nodes = shard.clusterNodes
+            let isCutOff =
+                2 * nodes.count(where: \.isAlive) < nodes.count && !shard.store.takesMinorityWrites
+            step(&shard, result != nil && !isCutOff)
+        }
+    }
+
     /// Tells another member how many subscribers a key has here. Every shard is asked, and the
     /// key's shard answers.
     mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)

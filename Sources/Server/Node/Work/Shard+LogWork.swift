@@ -71,7 +71,7 @@ extension Shard {
         guard let from = unsafe LogFrom(text) else { return found }
         var cursor = store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
-            cursor = store.seek(Log(record), from: .start)
+            cursor = store.seek(Log(record), .beyond(cursor.offset))
         }
         guard cursor.state == .ready else { return Self.incompleteLog }
         found.body = .placed(record, cursor.offset)

@@ -44,11 +44,19 @@ extension Shard {
                     offset != .zero, offset != .max
                 else { return shard.finish(call, reply) }
                 shard.wait(call)
-                shard.askPeers(.writes(upTo: offset.stamp)) { shard, _ in
+                shard.afterEntries(of: call.name) { shard, hasAll in
+                    guard hasAll else { return shard.finish(call, .incomplete) }
                     shard.read(call, mayCatchUp: false, mayWait: mayWait)
                 }
             }
         }
+    }
+
+    private mutating func afterEntries(
+        of name: LogName, _ step: @escaping (inout Shard, _ hasAll: Bool) -> Void
+    ) {
+        guard let table = table(named: name) else { return afterAllWrites(step) }
+        afterAllEntries(of: RecordName(table: table, key: name.key), step)
     }
 
     private mutating func read(
