@@ -84,6 +84,7 @@ import Testing
             (.accessControlRequestMethod, "Access-Control-Request-Method"),
             (.accessControlRequestHeaders, "Access-Control-Request-Headers"),
             (.userAgent, "User-Agent"), (.transferEncoding, "Transfer-Encoding"),
+            (.idempotencyKey, "Idempotency-Key"),
         ]
         #expect(Set(names.map(\.0)) == Set(HTTPKnownField.allCases))
         #expect(HTTPKnownField.allCases.count == HTTPKnownField.count)

@@ -2,9 +2,11 @@ public import Keyspace
 
 /// Builds a message to another node, or a small file. Numbers are little-endian.
 public struct Packer: Sendable {
-    public private(set) var bytes: [UInt8] = []
+    public var bytes: [UInt8] = []
 
     public init() {}
+
+    public init(capacity: Int) { bytes.reserveCapacity(capacity) }
 
     public mutating func put<T: FixedWidthInteger>(_ value: T) {
         unsafe withUnsafeBytes(of: value.littleEndian) { unsafe bytes.append(contentsOf: $0) }

@@ -32,6 +32,10 @@ func checksum(_ crc: UInt32, _ start: UnsafeRawPointer, _ count: Int) -> UInt32 
     unsafe nt_crc32c(crc, start, count)
 }
 
+public func checksum(of bytes: RawSpan) -> UInt32 {
+    unsafe bytes.withUnsafeBytes { unsafe nt_crc32c(0, $0.baseAddress, $0.count) }
+}
+
 /// The checksum of an array's first bytes.
 func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], _ count: Int) -> UInt32 {
     unsafe bytes.withUnsafeBytes { raw in

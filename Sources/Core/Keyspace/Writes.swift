@@ -147,6 +147,8 @@ extension Keyspace {
         if isClearing, clearings.place(of: records[ref]) != nil {
             return takeOut(ref, hash, at: now)
         }
+        // An idempotency key hides no older record, and its tombstone would push out those of users.
+        if records[ref].table == LogParts.table { return letGo(ref, hash) }
         // Every replica derives the same tombstone, so the expiry needs no new stamp and is not
         // journaled.
         let stamp = records[ref].stamp

@@ -1,3 +1,4 @@
+public import Identity
 public import Keyspace
 public import Wire
 
@@ -62,6 +63,8 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
     public var ageMs: Int64? = nil
     /// `If-None-Match: *`
     public var isOnlyIfAbsent = false
+    /// From `Store.digest(ofIdempotencyKey:)`.
+    public var idempotencyKey: Digest? = nil
 
     public init() {}
 

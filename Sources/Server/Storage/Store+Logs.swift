@@ -94,13 +94,16 @@ extension Store {
             command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
             return changePart(command)
         }
-        // No node may have an append without the side that remembers it, or a retry would double it.
-        if let first = logs.sharedFrom, outbox.changes.count > sharedCount {
-            outbox.changes.insert(outbox.changes.removeLast(), at: first)
-            logs.sharedFrom = first + 1
-        }
+        shareFirst(changeAfter: sharedCount)
         if hasStrongTables, !isDrafting { syncIfStrong(key.table) }
         return reply ?? Reply(.missing)
+    }
+
+    /// No node may have an append without the record that remembers it, or a retry would double it.
+    mutating func shareFirst(changeAfter sharedCount: Int) {
+        guard let first = logs.sharedFrom, outbox.changes.count > sharedCount else { return }
+        outbox.changes.insert(outbox.changes.removeLast(), at: first)
+        logs.sharedFrom = first + 1
     }
 
     /// Makes the writes up to `endLogWrites` one transaction, unless they are part of one already.
@@ -239,11 +242,14 @@ extension Store {
     }
 
     private mutating func changePart(_ command: Command) -> Reply {
-        if isDrafting {
-            guard keyspace.borrowPart(command.key, at: wallMs) else { return Reply(.tooLarge) }
-            unsafe logs.drafted.append(
-                RecordName(table: LogParts.table, key: Array(command.key.bytes)))
-        }
-        return change(command)
+        draftPart(command.key) ? change(command) : Reply(.tooLarge)
+    }
+
+    /// Call before a part is written. False: the draft is full.
+    mutating func draftPart(_ key: Key) -> Bool {
+        guard isDrafting else { return true }
+        guard keyspace.borrowPart(key, at: wallMs) else { return false }
+        unsafe logs.drafted.append(RecordName(table: LogParts.table, key: Array(key.bytes)))
+        return true
     }
 }

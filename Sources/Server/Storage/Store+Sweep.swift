@@ -8,9 +8,11 @@ extension Store {
     /// for other records, without a map, and if the log's anchor is gone.
     public mutating func headTable(of key: UnsafeRawBufferPointer, in table: TableNumber) -> [UInt8]
     {
-        guard table == ReservedTable.logs, mapView != nil,
-            let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key))
-        else { return [] }
+        guard table == ReservedTable.logs, mapView != nil else { return [] }
+        if unsafe key.first == LogParts.Kind.idempotencyKey.rawValue {
+            return unsafe Array(key.dropFirst(RememberedAppend.tableAt))
+        }
+        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key)) else { return [] }
         return unsafe LogAnchor.table(in: anchor.value)
     }
 

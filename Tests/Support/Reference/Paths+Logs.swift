@@ -42,6 +42,11 @@ extension Paths {
                     Parameter(
                         name: "If-None-Match", place: .header,
                         text: "`*`: only if there is no such log yet.", schema: #"{"const":"*"}"#),
+                    Parameter(
+                        name: "Idempotency-Key", place: .header,
+                        text:
+                            "Makes [a retry](logs.md#retry-safely) safe for five minutes: it appends nothing, and gets the first answer.",
+                        schema: #"{"type":"string","pattern":"^[!-~]{1,255}$"}"#),
                 ],
                 body: Body(text: "Any JSON as `value`.", schema: Schemas.reference("Value")),
                 replies: [
@@ -50,7 +55,10 @@ extension Paths {
                         schema:
                             #"{"type":"object","required":["offset"],"properties":{"offset":{"type":"string"}}}"#
                     ), .badRequest, .noToken, .notFound,
-                    .error(409, "The key holds no log, a closed log, or a log that is not JSON."),
+                    .error(
+                        409,
+                        "The key holds no log, a closed log, or a log that is not JSON. Or the `Idempotency-Key` had another value."
+                    ),
                     .changed, .tooLong, .notJSON, .full,
                 ],
                 sample: Sample(

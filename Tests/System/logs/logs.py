@@ -36,6 +36,12 @@ class Writer(Connection):
         """Returns the offsets. `path` is table/key, perhaps with a query."""
         return self.spread([(path, value) for value in values])
 
+    def append_once(self, path, value, key, status=201, headers=()):
+        """Returns the offset, and whether the answer is a replay."""
+        answer = self.expect(status, "POST", "/" + path.replace("/", "/append/", 1), {"value": value}, self.own,
+                             [f"Idempotency-Key: {key}", *headers])
+        return answer.json.get("offset"), answer.headers.get("idempotent-replayed") == "true"
+
     def spread(self, entries):
         offsets = []
         for first in range(0, len(entries), 100):
@@ -411,6 +417,59 @@ def one_websocket_appends_and_follows_many_logs(home):
             offset = talk.ask("append", key=key, value=key)["offset"]
             if key != "b":
                 talk.expect("Appended", key=key, offset=offset)
+
+
+@case
+def a_repeated_idempotency_key_appends_nothing(home):
+    with start(home) as node:
+        alice, bob = Writer(node), Writer(node, "bob")
+        Writer(node, "admin").do(200, "PUT", "/t", {"write": "authenticated"})
+        for log in ["t/a", "t/b", "t/c", "u/a"]:
+            offset, is_replay = alice.append_once(log, 1, "k", headers=["If-None-Match: *"])
+            same(is_replay, False)
+            same(alice.append_once(log, 1, "k", headers=["If-None-Match: *"]), (offset, True))
+            alice.append_once(log, 2, "k", 409)
+        same(bob.append_once("t/a", 2, "k")[1], False)
+        bob.append_once("u/a", 1, "k", 401)
+        alice.append_once("t/a", 3, "k" * 255)
+        for key in ["", "k" * 256]:
+            alice.append_once("t/a", 4, key, 400)
+        alice.append_once("t/a", 4, "refused", 412, ["If-None-Match: *"])
+        same(alice.append_once("t/a", 4, "refused")[1], False)
+        same(Events(node, "/t/subscribe/a?from=start").backlog(), [1, 2, 3, 4])
+        alice.do(200, "DELETE", "/t/key/a")
+        alice.append("t/a?keep=1", 5, 6)
+        same(alice.append_once("t/a", 1, "k")[1], False)
+
+
+@case
+def an_idempotency_key_lasts_five_minutes_through_a_trim_and_a_crash(home):
+    with start(home) as node:
+        alice = Writer(node)
+        first = {log: alice.append_once(f"t/{log}?keep=1", "x" * size, "k")[0] for log, size in [("a", 1), ("b", 50_000)]}
+        alice.spread([("t/a", 2), ("t/b", 2)])
+        node.kill()
+    with start(home, "--test-routes", shards=3) as node:
+        node.advance_clock(200)
+        alice = Writer(node)
+        same(alice.append_once("t/a", "x", "k"), (first["a"], True))
+        same(alice.append_once("t/b", "x" * 50_000, "k"), (first["b"], True))
+        node.advance_clock(101)
+        same(Writer(node).append_once("t/a", "other", "k")[1], False)
+
+
+@case
+def idempotency_keys_count_against_the_quota_until_they_expire(home):
+    with start(home, "--quota-bytes", "16KiB", "--test-routes") as node:
+        def append(writer, key):
+            return writer.ask("POST", "/t/append/k?keep=1", {"value": 1}, writer.own, [f"Idempotency-Key: {key}"]).status
+        alice = Writer(node)
+        same({append(alice, key) for key in range(400)}, {201, 507})
+        same(alice.append_once("t/k", 1, 0)[1], True)
+        node.advance_clock(301)
+        alice = Writer(node)
+        for key in range(400, 600):
+            until(lambda: append(alice, key) == 201, "expired keys still count")
 
 
 @case

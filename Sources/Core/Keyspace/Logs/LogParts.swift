@@ -4,6 +4,7 @@
 /// 'a' {tag} id                 the anchor: its value says under which key the head is
 /// 'p' {tag} id number stamp    a page: entries that no longer fit into the head
 /// 's' {tag} id name            a side record, such as a consumer group
+/// 'k' {tag} digest table       an idempotency key, which needs no anchor because it expires
 /// ```
 ///
 /// The tag is two bytes that put the records into the slot of the head. The id is the stamp of the
@@ -14,6 +15,7 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         case anchor = 0x61
         case page = 0x70
         case side = 0x73
+        case idempotencyKey = 0x6B
     }
 
     let tag: UInt16
@@ -129,7 +131,7 @@ extension Log {
 /// Finding the parts of logs.
 extension Keyspace {
     /// The record or the tombstone of a part.
-    mutating func lastPart(_ key: UnsafeRawBufferPointer) -> Record? {
+    public mutating func lastPart(_ key: UnsafeRawBufferPointer) -> Record? {
         let name = unsafe Key(LogParts.table, key, hashing)
         return unsafe lastVersion(of: name)
             ?? logNotes.pointee.lender?.pointee.lastVersion(of: name)

@@ -29,9 +29,10 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     case accessControlRequestMethod
     case accessControlRequestHeaders
     case userAgent
+    case idempotencyKey
 
     /// The number of known fields. A head has a slot for each.
-    public static var count: Int { 28 }
+    public static var count: Int { 29 }
 
     @inlinable @inline(__always)
     var bit: UInt32 { 1 &<< UInt32(rawValue) }
@@ -46,7 +47,7 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
             | HTTPKnownField.lastEventID.bit | HTTPKnownField.xConsistency.bit
             | HTTPKnownField.xNeedletailToken.bit | HTTPKnownField.secWebSocketKey.bit
             | HTTPKnownField.secWebSocketVersion.bit
-            | HTTPKnownField.accessControlRequestMethod.bit
+            | HTTPKnownField.accessControlRequestMethod.bit | HTTPKnownField.idempotencyKey.bit
     }
 
     /// Fields that do not affect the reply to a public read. Any other field must be examined.
@@ -122,6 +123,8 @@ public enum HTTPKnownField: UInt8, Sendable, BitwiseCopyable, CaseIterable {
                 self = .acceptEncoding
             } else if spells("x-forwarded-for") {
                 self = .xForwardedFor
+            } else if spells("idempotency-key") {
+                self = .idempotencyKey
             } else {
                 return nil
             }

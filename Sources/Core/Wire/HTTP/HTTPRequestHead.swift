@@ -39,7 +39,7 @@ public struct HTTPRequestHead: Sendable, BitwiseCopyable {
     @usableFromInline var fieldsBase: UInt32 = 0
     @usableFromInline var present: UInt32 = 0
     @usableFromInline var repeated: UInt32 = 0
-    @usableFromInline var slots = InlineArray<28, UInt32>(repeating: 0)
+    @usableFromInline var slots = InlineArray<29, UInt32>(repeating: 0)
 
     /// An empty head, for the parser to fill.
     public init() {}

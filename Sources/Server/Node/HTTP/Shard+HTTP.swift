@@ -323,7 +323,7 @@ extension Shard {
         settings.origins.allow(shape.origin, into: &writer)
         HTTPReplyHead.field(
             "Access-Control-Expose-Headers",
-            "ETag, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
+            "ETag, Idempotent-Replayed, Link, RateLimit-Limit, RateLimit-Remaining, RateLimit-Reset, Retry-After, X-Needletail-Token",
             into: &writer)
         guard store.limits.quota != nil else { return }
         writer.write(

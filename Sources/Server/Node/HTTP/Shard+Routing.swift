@@ -313,7 +313,7 @@ extension Shard {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
             HTTPReplyHead.field(
                 "Access-Control-Allow-Headers",
-                "Authorization, Content-Type, Datastar-Request, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
+                "Authorization, Content-Type, Datastar-Request, Idempotency-Key, If-Match, If-None-Match, Last-Event-ID, X-API-Key, X-Consistency, X-Needletail-Token",
                 into: &writer)
             if route == .log {
                 writer.write(", ")

@@ -1,6 +1,7 @@
 import Cluster
 import Compression
 import HTTPAPI
+import Identity
 import Keyspace
 import Storage
 import Wire
@@ -137,6 +138,11 @@ extension Shard {
         packer.put(Int64(options.bytes ?? -1))
         packer.put(options.ageMs ?? -1)
         packer.put(options.isOnlyIfAbsent)
+        if let digest = options.idempotencyKey {
+            var bytes: [UInt8] = []
+            digest.append(to: &bytes)
+            packer.put(bytes)
+        }
         return packer.bytes
     }
 
@@ -160,6 +166,10 @@ extension Shard {
             var options = AppendOptions()
             (options.count, options.bytes) = (limits[0].map { Int($0) }, limits[1].map { Int($0) })
             (options.ageMs, options.isOnlyIfAbsent) = (limits[2], from.takeFlag())
+            if from.left > 0 {
+                let bytes = from.takeBytes()
+                options.idempotencyKey = unsafe Digest(bytes.span.bytes)
+            }
             work.appendOptions = options
         } else if form == .place {
             work.from = from.takeOptional()
@@ -184,6 +194,7 @@ extension Shard {
         let usage = store.limits.quota?.used(by: RecordOwner(rawValue: extras.quotaOwner))
         packer.put(Int64(usage?.keys ?? -1))
         packer.put(Int64(usage?.bytes ?? -1))
+        if extras.isReplayed { packer.put(true) }
     }
 
     mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
@@ -197,6 +208,7 @@ extension Shard {
         let body = from.takeBytes()
         let usage = Quota.Amount(
             keys: Int(from.take(Int64.self)), bytes: Int(from.take(Int64.self)))
+        extras.isReplayed = from.left > 0 && from.takeFlag()
         return PassedAnswer(
             status: status, tag: hasTag ? (version, stamp) : nil, extras: extras, body: body,
             usage: usage.keys < 0 ? nil : usage)

@@ -37,7 +37,13 @@ extension Shard {
             start: type.utf8Start, count: type.utf8CodeUnitCount)
         write.retention = options.retention(replacing: retention)
         if work.ttlMs > 0 { write.expiry = command.expiry }
-        let reply = store.writeLog(write, unsafe NewLogEntry(work.value))
+        let entry = unsafe NewLogEntry(work.value)
+        let reply =
+            if let digest = options.idempotencyKey {
+                store.writeLog(write, entry, remembering: digest)
+            } else {
+                store.writeLog(write, entry)
+            }
         switch reply.status {
         case .done:
             return Outcome(status: .created, body: .offset(reply.end), position: reply.position)
@@ -49,6 +55,22 @@ extension Shard {
         case .missingPage: return Self.incompleteLog
         case .refused(let status): return outcome(refused: status)
         }
+    }
+
+    /// The answer to an append whose `Idempotency-Key` the log knows; nil for any other.
+    @inline(never)
+    mutating func repeatedAppend(_ work: TableWork, _ record: Record?) -> Outcome? {
+        guard let digest = work.appendOptions.idempotencyKey, let record,
+            let first = store.rememberedAppend(digest, to: record)
+        else { return nil }
+        guard unsafe first.has(NewLogEntry(work.value)) else {
+            return .error(.conflict, "This Idempotency-Key was used with another value")
+        }
+        // The first append may not be on the disk yet.
+        var outcome = Outcome(
+            status: .created, body: .offset(first.offset), position: store.keyspace.position)
+        outcome.extras.isReplayed = true
+        return outcome
     }
 
     /// A record, and for a log also the offset at which a subscription with `from` would begin, or

@@ -174,6 +174,8 @@ struct AnswerExtras {
     /// The content type of a body that is user data, not the node's own JSON. Browsers get such a
     /// body in a sandbox.
     var valueType: UInt16? = nil
+    /// The reply is that to an earlier request with the same `Idempotency-Key`.
+    var isReplayed = false
     /// The number of the owner whose quota the reply shows; 0: it shows none.
     var quotaOwner: UInt32 = 0
     /// For HEAD: the length of a long body that was not made.

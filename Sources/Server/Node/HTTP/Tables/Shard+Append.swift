@@ -56,6 +56,13 @@ extension Shard {
             }
             options.isOnlyIfAbsent = true
         }
+        if let field = unsafe request.field(.idempotencyKey) {
+            guard (1...255).contains(field.count) else {
+                throw .bad("Idempotency-Key must be 1 to 255 bytes")
+            }
+            options.idempotencyKey = unsafe store.digest(
+                ofIdempotencyKey: field, for: work.key, by: work.asker.principal)
+        }
         return options
     }
 

@@ -294,6 +294,7 @@ extension Shard {
             writeToken(extras.isAgreed ? shape.union(.agreed) : shape, into: &writer)
         }
         if extras.quotaOwner != 0 { writeQuota(of: extras.quotaOwner, into: &writer) }
+        if extras.isReplayed { HTTPReplyHead.field("Idempotent-Replayed", "true", into: &writer) }
         if extras.noStore { HTTPReplyHead.field("Cache-Control", "no-store", into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         return writer

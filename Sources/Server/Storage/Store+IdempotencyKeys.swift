@@ -1,0 +1,141 @@
+import Cluster
+public import Identity
+import Journal
+public import Keyspace
+
+/// What the hidden record of an `Idempotency-Key` says about its append.
+public struct RememberedAppend {
+    static let lifeMs: Int64 = 5 * 60_000
+    /// The record's key has the kind, the tag and half of the digest before the log's table.
+    static let tableAt = 5 + 16
+    static let valueBytes = 20
+
+    /// Tells the log from a later one at the same key.
+    let logCreated: Stamp
+    public let offset: LogOffset
+    /// Only the writer could forge it, and would deceive only itself.
+    let valueChecksum: UInt32
+
+    public func has(_ entry: NewLogEntry) -> Bool {
+        unsafe checksum(of: entry.bytes.bytes) == valueChecksum
+    }
+}
+
+extension RememberedAppend {
+    fileprivate init(packed: [UInt8]) {
+        var from = Unpacker(packed)
+        logCreated = from.takeStamp()
+        offset = LogOffset(stamp: from.takeStamp())
+        valueChecksum = from.take(UInt32.self)
+    }
+
+    fileprivate var packed: [UInt8] {
+        var packer = Packer(capacity: Self.valueBytes)
+        packer.put(logCreated)
+        packer.put(offset.stamp)
+        packer.put(valueChecksum)
+        return packer.bytes
+    }
+}
+
+/// Each idempotency key is a record of its own in the slot of its log. So it is journaled, agreed and
+/// moved like the log, outlives a trim of its entry, and leaves nothing behind when it expires.
+extension Store {
+    /// The same on every node.
+    public mutating func digest(
+        ofIdempotencyKey key: some Collection<UInt8>, for log: some Collection<UInt8>,
+        by writer: RecordOwner
+    ) -> Digest {
+        let id = owners.identifier(of: writer.rawValue)
+        var packer = Packer(capacity: 17 + key.count + log.count)
+        packer.put(id.high)
+        packer.put(id.low)
+        packer.put(UInt8(key.count))
+        packer.bytes += key
+        packer.bytes += log
+        let text = packer.bytes
+        return unsafe Digest.sha256(text.span.bytes)
+    }
+
+    /// The earlier append with this idempotency key to the log, if there was one.
+    public mutating func rememberedAppend(_ digest: Digest, to head: Record) -> RememberedAppend? {
+        guard head.kind == .log else { return nil }
+        let name = unsafe name(of: digest, Key(head.table, head.key, hash: 0))
+        guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0) }),
+            record.expiresAt > wallMs
+        else { return nil }
+        let first = RememberedAppend(packed: unsafe Array(record.value))
+        guard first.logCreated == head.created else { return nil }
+        if first.offset <= Log(head).start { return first }
+        // An eventual log may have lost the entry in a failover.
+        let state = seek(Log(head), .after(first.offset)).state
+        return state == .gone || state == .ahead ? nil : first
+    }
+
+    /// Appends, and stores the idempotency key, as one transaction. The writer pays for the key.
+    @inline(never)
+    public mutating func writeLog(
+        _ write: LogWrite, _ entry: NewLogEntry, remembering digest: Digest
+    ) -> LogReply {
+        // Nothing can undo the append, so whatever could refuse the key is checked before it.
+        let (name, writer) = (name(of: digest, write.key), keyspace.writer)
+        let bytes = name.count + RememberedAppend.valueBytes
+        guard fitsQuota(keys: 0, bytes: bytes, writer) else {
+            return LogReply(.refused(.overQuota))
+        }
+        let keptBytes = keyspace.bytesKept(from: writer)
+        guard mayGrow(by: bytes + keptBytes) else { return LogReply(.refused(.outOfMemory)) }
+        let room = Self.journalBytes(changes: 1)
+        guard reserveJournal(room) else { return LogReply(.refused(.unwritable)) }
+        let began = beginLogWrites()
+        var reply = writeLog(write, entry)
+        releaseJournalRoom(room)
+        if reply.status == .done, let head = reply.record.take() {
+            let append = unsafe RememberedAppend(
+                logCreated: head.created, offset: reply.end,
+                valueChecksum: checksum(of: entry.bytes.bytes))
+            remember(append, as: name, for: writer.principal)
+        }
+        endLogWrites(began)
+        if hasStrongTables, !isDrafting { syncIfStrong(write.key.table) }
+        reply.position = keyspace.position
+        return reply
+    }
+
+    /// A merge, because the memory limit does not refuse one.
+    private mutating func remember(
+        _ append: RememberedAppend, as name: [UInt8], for owner: RecordOwner
+    ) {
+        unsafe name.withUnsafeBytes { name in
+            let key = unsafe Key(LogParts.table, name, keyspace.hashing)
+            guard draftPart(key) else { return }
+            var clock = keyspace.clock
+            let (stamp, sharedCount) = (clock.next(at: wallMs), outbox.changes.count)
+            unsafe append.packed.withUnsafeBytes { value in
+                let incoming = unsafe Incoming(
+                    key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp,
+                    owner: owner,
+                    expiresAt: wallMs + RememberedAppend.lifeMs)
+                _ = keyspace.merge(incoming, at: wallMs)
+                recordChanges()
+            }
+            shareFirst(changeAfter: sharedCount)
+        }
+    }
+
+    private mutating func name(of digest: Digest, _ log: Key) -> [UInt8] {
+        learn(log.table)
+        let offset = tables[log.table].slotOffset &- tables[LogParts.table].slotOffset
+        let tag = LogParts.tag(forCRC: unsafe Slot.of(log.bytes, offset: offset))
+        var packer = Packer(capacity: RememberedAppend.tableAt + 8 + Tables.nameBytesMax)
+        packer.put(LogParts.Kind.idempotencyKey.rawValue)
+        packer.put(UInt8(ascii: "{"))
+        packer.put(tag.bigEndian)
+        packer.put(UInt8(ascii: "}"))
+        digest.append(to: &packer.bytes)
+        packer.bytes.removeSubrange(RememberedAppend.tableAt...)
+        packer.put(tables[log.table].space.rawValue)
+        unsafe packer.bytes += tableName(log.table)
+        return packer.bytes
+    }
+}
