@@ -224,7 +224,7 @@ class Member(Server):
 
     def received(self):
         """The bytes that the node's own process has read from its open sockets."""
-        text = subprocess.run(["ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
+        text = subprocess.run([*self.inside.split(), "ss", "-tinpHO"], capture_output=True, text=True, check=True).stdout
         return sum(int(count) for line in text.splitlines() if f"pid={self.process.pid}," in line
                    for count in re.findall(r"bytes_received:(\d+)", line))
 

@@ -1,0 +1,312 @@
+#!/usr/bin/env python3
+"""From three members on, only agreed writes change a log of an ordinary table, whichever way they come."""
+import itertools
+import sys
+from contextlib import ExitStack, closing, contextmanager
+
+sys.path[0] += "/.."
+from cluster.pauses import Writers
+from cluster.promises import await_minority, log_in, settle
+from harness import Failure
+from harness.http1 import Connection, request
+from harness.listeners import Socket, Stream
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually
+from harness.resp import Refusal
+from harness.run import binary, case, engine, main, need, same
+
+#: Enough to meet every shard of a node.
+KEYS = "abcdef"
+RULE = '"logs":"strong"'
+
+
+class Cluster(ExitStack):
+    #: A number gives a member its address, and all cases share one network.
+    numbers = itertools.count(1)
+
+    def __init__(self, home, *options):
+        super().__init__()
+        self.home = home
+        self.command = [binary(), "--engine", engine(), *options]
+        self.nodes = []
+
+    def add(self, shards=2):
+        node = Member(next(self.numbers), self.command, self.home, HAS_NETWORK, shards=shards)
+        self.callback(node.kill)
+        node.start(self.nodes[0] if self.nodes else None).wait_ready()
+        if not self.nodes:
+            self.admin = log_in(node, "admin", ADMIN)
+        self.nodes.append(node)
+        return node
+
+    def settle(self):
+        settle(self.nodes)
+        for node in self.nodes:
+            self.append(node, "warm/up", 0)
+            node.wait_ready()
+
+    def try_append(self, node, topic, value, key=None):
+        headers = [f"Idempotency-Key: {key}"] if key else []
+        return node.ask("POST", "/" + topic.replace("/", "/append/"), {"value": value}, self.admin, headers)
+
+    def append(self, node, topic, value, keys=itertools.count(1)):
+        """Retries as a backend does, and returns the offset."""
+        key = f"retry{next(keys)}"
+        return eventually(lambda: self.try_append(node, topic, value, key).json.get("offset"), f"{node.name} takes no append")
+
+    def entries(self, node, topic):
+        """None if the key holds no log."""
+        found, offset = [], -1
+        while True:
+            answer = node.ask("GET", "/" + topic.replace("/", "/log/") + f"?offset={offset}", None, self.admin)
+            if answer.status != 200:
+                return None
+            found += answer.json
+            offset = answer.headers["stream-next-offset"]
+            if "stream-up-to-date" in answer.headers:
+                return found
+
+    def await_entries(self, topic, expected):
+        for node in self.nodes:
+            eventually(lambda: self.entries(node, topic) == expected, f"{topic} on {node.name} is not {expected!r:.200}")
+
+    def set_rule(self, table, rule):
+        eventually(lambda: self.nodes[0].ask("PUT", "/" + table, {"logs": rule}, self.admin).status == 200, "the rule is refused")
+
+    def redis(self, node, table):
+        redis = self.enter_context(closing(Redis(node)))
+        redis("SELECT", table)
+        return redis
+
+    @contextmanager
+    def cut_off(self, node):
+        need(HAS_NETWORK, "network namespaces")
+        others = [other for other in self.nodes if other is not node]
+        node.cut(others)
+        try:
+            await_minority(node)
+            yield
+        finally:
+            node.cut(others, "del")
+        self.settle()
+
+    @contextmanager
+    def appending(self, topic, nodes):
+        """The nodes append to one log meanwhile. Afterwards every node must have each acknowledged entry once."""
+        with Writers(nodes, lambda node, name: self.append(node, topic, name), rest_s=0) as writers:
+            writers.await_more()
+            yield writers
+            writers.await_more()
+        self.append(nodes[0], topic, "end")
+        found = self.entries(nodes[0], topic)
+        same(sorted(writers.acknowledged - set(found)), [])
+        same(len(found), len(set(found)))
+        self.await_entries(topic, found)
+
+
+@contextmanager
+def three_nodes(home):
+    with Cluster(home, "--test-routes") as cluster:
+        for shards in [2, 1, 3]:
+            cluster.add(shards)
+        cluster.settle()
+        yield cluster
+
+
+def refusal(redis, *words):
+    try:
+        reply = redis(*words)
+    except Refusal as error:
+        return str(error)
+    raise Failure(f"{words} was answered {reply}")
+
+
+def names_the_rule(redis, *words):
+    if RULE not in (error := refusal(redis, *words)):
+        raise Failure(f"{words} was refused with: {error}")
+
+
+@case(shared=three_nodes)
+def only_the_databases_of_redis_begin_with_eventual_logs(c):
+    node = c.nodes[0]
+    for table, rule in [("default", "eventual"), ("db15", "eventual"), ("db16", "strong"), ("inbox", "strong")]:
+        same(node.expect(200, "PUT", "/" + table, {}, c.admin).json["logs"], rule)
+    node.expect(400, "PUT", "/inbox", {"logs": "fast"}, c.admin)
+
+
+@case(shared=three_nodes)
+def a_retry_on_another_node_gets_the_first_answer(c):
+    for topic in ["inbox/retried", "default/retried"]:
+        answers = [c.try_append(node, topic, 1, "k") for node in c.nodes]
+        same([answer.headers.get("idempotent-replayed") for answer in answers], [None, "true", "true"])
+        same({(answer.status, answer.body) for answer in answers}, {(201, answers[0].body)})
+        same(c.try_append(c.nodes[1], topic, 2, "k").status, 409)
+        c.await_entries(topic, [1])
+
+
+@case(shared=three_nodes)
+def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
+    node = c.nodes[2]
+    redis = c.redis(node, "ordered")
+    steps = [("POST", "append", 201), ("POST", "append", 201), ("GET", "key", 200), ("DELETE", "key", 200), ("GET", "key", 404),
+             ("POST", "append", 201), ("PUT", "key", 201), ("POST", "append", 409), ("DELETE", "key", 200), ("GET", "key", 404)]
+    with closing(Connection(node, PATIENCE_S)) as http, closing(Socket(node, c.admin)) as socket:
+        for key in KEYS:
+            http.send(b"".join(request(method, f"/ordered/{route}/{key}", {"value": 1} if method[0] == "P" else None, c.admin)
+                               for method, route, _ in steps))
+            same([http.read().status for _ in steps], [status for *_, status in steps])
+            operations = [{"op": "append", "value": 1}, {"op": "delete"}, {"op": "get"}]
+            replies = socket.pipeline(*[{"table": "ordered", "key": key, **one} for one in operations])
+            same([reply["status"] for reply in replies], [201, 200, 404])
+            replies = redis.pipeline(
+                ("XADD", key, "1-1", "n", 1), ("XADD", key, "1-2", "n", 2), ("XLEN", key), ("EXPIREAT", key, 4_000_000_000),
+                ("EXPIRETIME", key), ("DEL", key), ("EXISTS", key), ("XADD", key, "1-1", "n", 1), ("SET", key, "plain"), ("GET", key))
+            same(replies, ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"])
+
+
+@case(shared=three_nodes)
+def what_a_strong_log_does_not_support_is_refused_with_the_rule(c):
+    redis = c.redis(c.nodes[0], "streams")
+    same(redis.pipeline(("SET", "plain", 1), ("FLUSHDB",), ("EXISTS", "plain")), ["OK", "OK", 0])
+    same(redis.pipeline(("MULTI",), ("XADD", "s", "1-1", "n", 1), ("EXPIRE", "s", 1000), ("EXEC",))[-1], ["1-1", 1])
+    redis("XGROUP", "CREATE", "s", "group", 0)
+    same(len(redis("XREADGROUP", "GROUP", "group", "me", "STREAMS", "s", ">")), 1)
+    redis("SADD", "set", 1)
+    for words in [("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"), ("FLUSHDB",), ("MOVE", "s", 1),
+                  ("RENAME", "s", "other"), ("RENAME", "set", "s"), ("SUNIONSTORE", "s", "set"),
+                  *[("DEL", key, "s") for key in KEYS], *[("MSET", key, 1, "s", 1) for key in KEYS],
+                  ("EVAL", "return redis.call('XADD', KEYS[1], '*', 'n', 1)", 1, "s"),
+                  ("EVAL", "return redis.call('DEL', KEYS[1])", 1, "s"), ("EVAL", "return redis.call('FLUSHDB')", 0)]:
+        names_the_rule(redis, *words)
+    redis.pipeline(("MULTI",), ("XADD", "s", "*", "n", 1), ("INCR", "{s}count"))
+    names_the_rule(redis, "EXEC")
+    same(redis.pipeline(("XLEN", "s"), ("SCARD", "set"), ("EXISTS", *KEYS)), [1, 1, 0])
+    c.set_rule("streams", "eventual")
+    same(redis("XREADGROUP", "GROUP", "group", "me", "BLOCK", 1, "STREAMS", "s", ">"), None)
+
+
+@case(shared=three_nodes)
+def logs_are_deleted_by_prefix_and_trimmed_by_age(c):
+    node = c.nodes[0]
+    for key in KEYS:
+        c.append(node, f"old/gone-{key}", 1)
+    node.expect(201, "PUT", "/old/key/gone-plain", {"value": 1}, c.admin)
+    c.append(node, "old/aging?keep_for=100ms", 1)
+    same(node.expect(200, "DELETE", "/old/keys?prefix=gone", None, c.admin).json, {"deleted": len(KEYS) + 1})
+    for key in KEYS:
+        c.await_entries(f"old/gone-{key}", None)
+    c.await_entries("old/aging", [])
+
+
+@case(shared=three_nodes)
+def an_append_sends_its_entry_and_not_the_head(c):
+    def append_to_each(value):
+        with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
+            http.send(b"".join(request("POST", f"/sent/append/{log}", {"value": value}, c.admin) for log in range(count)))
+            same({http.read().status for _ in range(count)}, {201})
+        last = c.append(c.nodes[0], "sent/last", 0)
+        eventually(lambda: last in c.nodes[1].ask("GET", "/sent/key/last").body.decode(), "the appends do not arrive")
+        return c.nodes[1].received()
+    count = 300
+    with_heads = append_to_each("x" * 3000)
+    with_entries = append_to_each("x" * 10)
+    if not 10 * count < with_entries - with_heads < 1500 * count:
+        raise Failure(f"another node received {(with_entries - with_heads) // count} bytes for each short append")
+
+
+@case(shared=three_nodes)
+def a_node_that_lacks_the_head_of_a_log_gets_it_with_the_next_append(c):
+    one, two, _ = c.nodes
+    c.append(one, "audited/1", 1)
+    c.await_entries("audited/1", [1])
+    two.expect(200, "GET", "/_test/damage?n=1&drop=1")
+    eventually(lambda: c.entries(two, "audited/1") is None, "the head is not dropped")
+    c.append(one, "audited/1", 2)
+    c.append(two, "audited/1", 3)
+    c.await_entries("audited/1", [1, 2, 3])
+
+
+@case(shared=three_nodes)
+def the_rule_changes_under_appends_to_all_nodes(c):
+    with c.appending("changing/log", c.nodes) as writers:
+        for rule in ["eventual", "strong"] * 3:
+            c.set_rule("changing", rule)
+            writers.await_more()
+
+
+@case(shared=three_nodes)
+def a_cut_off_node_changes_no_log_and_calls_no_offset_gone(c):
+    one, _, alone = c.nodes
+    redis = c.redis(alone, "inbox")
+    for key in KEYS:
+        c.append(alone, f"inbox/{key}", 1)
+    c.append(alone, "inbox/renewed?ttl=1h", 1)
+    with c.cut_off(alone):
+        for key in KEYS:
+            for method, route in [("POST", "append"), ("POST", "log"), ("PUT", "key"), ("DELETE", "key"), ("DELETE", "log")]:
+                alone.expect(503, method, f"/inbox/{route}/{key}", None if method == "DELETE" else {"value": 2}, c.admin)
+            alone.expect(503, "POST", "/inbox/store", {key: 2}, c.admin)
+            for words in [("XADD", key, "*", "n", 2), ("XTRIM", key, "MAXLEN", 0), ("SET", key, 2), ("DEL", key)]:
+                same(refusal(redis, *words).split()[0], "CLUSTERDOWN")
+            same(c.entries(alone, f"inbox/{key}"), [1])
+        alone.expect(503, "DELETE", "/inbox/keys?prefix=", None, c.admin)
+        names_the_rule(redis, "FLUSHDB")
+        alone.expect(201, "PUT", "/inbox/key/plain", {"value": 2}, c.admin)
+        eventually(lambda: one.hears() == 2, "the node still counts as alive")
+        one.expect(503, "PUT", "/inbox", {"logs": "eventual"}, c.admin)
+
+        offset = c.append(one, "inbox/renewed?ttl=2h", 2)
+        alone.expect(503, "GET", f"/inbox/log/renewed?offset={offset}", None, c.admin)
+        with closing(Stream(alone, f"/inbox/subscribe/renewed?from={offset}", c.admin)) as stream:
+            same([name for name, _ in iter(stream.message, None) if name != "bye"], [])
+
+        # The node can't know that this key holds a log. The later write wins.
+        c.append(one, "inbox/contested", 1)
+        alone.expect(201, "PUT", "/inbox/key/contested", {"value": 2}, c.admin)
+        c.append(one, "warm/up", 0)
+        c.append(one, "inbox/contested", 3)
+    for key in KEYS:
+        c.await_entries(f"inbox/{key}", [1])
+    c.await_entries("inbox/renewed", [1, 2])
+    c.await_entries("inbox/contested", [1, 3])
+
+
+@case
+def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
+    with Cluster(home, "--eviction", "lru", "--max-memory", "32MiB") as c:
+        nodes = [c.add(), c.add()]
+        c.settle()
+        with c.appending("inbox/joined", nodes):
+            c.append(c.add(), "inbox/joined", "third")
+        entries = c.entries(nodes[0], "inbox/joined")
+        c.append(nodes[0], "default/cached", 1)
+        redis = c.redis(nodes[0], 0)
+        for number in range(600):
+            redis("SET", number, "x" * 100_000)
+        same(redis("EXISTS", "cached"), 0)
+        c.await_entries("inbox/joined", entries)
+
+
+@case(added_by="long")
+def a_node_is_replaced_under_appends(home):
+    with three_nodes(home) as c, c.appending("inbox/replaced", c.nodes[:2]):
+        c.nodes[2].wipe()
+        c.nodes[2].start(c.nodes[0]).wait_ready()
+
+
+@case(added_by="long")
+def logs_and_their_idempotency_keys_move_with_their_groups(home):
+    with three_nodes(home) as c, ExitStack() as stack:
+        first = [c.try_append(c.nodes[0], f"inbox/{log}", 1, "k").json for log in range(40)]
+        for key in KEYS:
+            stack.enter_context(c.appending(f"inbox/{key}", c.nodes[:2]))
+        c.add()
+        c.add()
+        eventually(lambda: all("All is well" in node.status() and not node.metric("cluster_groups_moving") for node in c.nodes),
+                   "the groups do not come to rest")
+        for node in c.nodes:
+            answers = [c.try_append(node, f"inbox/{log}", 1, "k") for log in range(40)]
+            same([(answer.json, answer.headers.get("idempotent-replayed")) for answer in answers], [(one, "true") for one in first])
+
+
+HAS_NETWORK = enter_own_network()
+main(keeps_files=True)
