@@ -293,6 +293,10 @@ extension Paths {
                         403,
                         "The credential is neither the admin's nor that of a backend that may write."
                     ), .notJSON,
+                    .error(
+                        503,
+                        "No majority of the cluster has confirmed it. It holds on this node, and spreads later. Repeat it on another node."
+                    ),
                 ],
                 sample: Sample(
                     "/token/revoke", body: #"{"sub":"device-7"}"#,

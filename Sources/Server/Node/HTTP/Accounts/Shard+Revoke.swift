@@ -4,6 +4,7 @@ import HookDelivery
 import Identity
 import Keyspace
 import Machine
+import Replication
 import Storage
 import Wire
 
@@ -67,11 +68,21 @@ extension Shard {
             guard answer?.status == .created else { return shard.deliverStoreBusy(ticket) }
             shard.run(on: 0) { shard in
                 shard.hooks.service.deleteEnded(of: revocation.user, &shard.store)
-                shard.afterReceipts { shard, _ in
-                    shard.run(on: home) { $0.confirm(asked, ticket: ticket) }
+                shard.afterReceipts { shard, receipts in
+                    shard.run(on: home) { shard in
+                        guard receipts.isMajority else { return shard.replyUnconfirmed(ticket) }
+                        shard.confirm(asked, ticket: ticket)
+                    }
                 }
             }
         }
+    }
+
+    private mutating func replyUnconfirmed(_ ticket: UInt64) {
+        sendAnswer(
+            .serviceUnavailable, AnswerExtras(retryAfterS: 1),
+            .error("No majority of the nodes confirmed the revocation: repeat it on another node"),
+            ticket: ticket)
     }
 
     /// Answers in the next second, so that the `iat` of a token that is signed afterwards is greater.
