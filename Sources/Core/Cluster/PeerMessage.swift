@@ -81,6 +81,8 @@ public enum PeerMessage: Equatable, Sendable {
     case groups(map: UInt64, [GroupNote])
     /// The sender lacks changes of a silent member that the receiver has.
     case askRelay
+    /// Sent with each heartbeat. The tallies are the sender's, and those of the members it has chosen.
+    case serving(ServingRule.Report, [MessageGaps.Tally])
 
     /// Whether the receiver can act on the note only once it has reached the end of the sender's chain.
     public var namesOwnMark: Bool {
@@ -129,6 +131,7 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(UInt8(70))
             packer.put(id)
             packer.put(sequence)
+        case .serving(let report, let tallies): packer.put(serving: report, tallies)
         case .askEnd(let id, let isPrompt):
             packer.put(UInt8(6))
             packer.put(id)
@@ -225,6 +228,7 @@ public enum PeerMessage: Equatable, Sendable {
         case 41: note = .askRelay
         case 71: note = .askLogRules(id: from.take(UInt64.self), digest: from.takeBytes())
         case 70: note = .agreed(id: from.take(UInt64.self), sequence: from.take(UInt64.self))
+        case 80: note = .serving(from.takeServingReport(), from.takeTallies())
         case 6: note = .askEnd(id: from.take(UInt64.self), isPrompt: from.left > 0)
         case 7: note = .end(id: from.take(UInt64.self), from.takeMark())
         case 8:
@@ -267,6 +271,15 @@ public enum PeerMessage: Equatable, Sendable {
 }
 
 extension Packer {
+    fileprivate mutating func put(
+        serving report: ServingRule.Report, _ tallies: [MessageGaps.Tally]
+    ) {
+        put(UInt8(80))
+        put(report)
+        put(UInt32(tallies.count))
+        for tally in tallies { put(tally) }
+    }
+
     fileprivate mutating func put(_ ballot: Ballot) {
         put(ballot.isFit)
         put(ballot.choice ?? 0)
@@ -294,6 +307,10 @@ extension Packer {
 }
 
 extension Unpacker {
+    fileprivate mutating func takeTallies() -> [MessageGaps.Tally] {
+        (0..<takeCount(bytesMin: 34)).compactMap { _ in takeTally() }
+    }
+
     fileprivate mutating func takeBallot() -> Ballot? {
         guard left > 0 else { return nil }
         var ballot = Ballot(

@@ -26,8 +26,7 @@ public struct TopicMessage: Equatable, Sendable {
         (self.ownerHigh, self.ownerLow, self.ownerName) = (ownerHigh, ownerLow, ownerName)
     }
 
-    public init?(packed bytes: [UInt8]) {
-        var from = Unpacker(bytes)
+    public init?(from: inout Unpacker) {
         guard from.take(UInt8.self) == Self.format else { return nil }
         self.init(
             table: from.takeBytes(), key: from.takeBytes(), value: from.takeBytes(),
@@ -37,8 +36,7 @@ public struct TopicMessage: Equatable, Sendable {
         guard from.isWhole else { return nil }
     }
 
-    public var packed: [UInt8] {
-        var packer = Packer()
+    public func pack(into packer: inout Packer) {
         packer.put(Self.format)
         for bytes in [table, key, value] { packer.put(bytes) }
         packer.put(isJSON)
@@ -46,7 +44,6 @@ public struct TopicMessage: Equatable, Sendable {
         packer.put(ownerHigh)
         packer.put(ownerLow)
         packer.put(ownerName)
-        return packer.bytes
     }
 
     /// What a node keeps of a message that it has to drop, so that its listeners get `lagged`.

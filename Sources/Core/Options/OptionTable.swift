@@ -231,7 +231,8 @@ extension Option {
         Option(
             "minority-writes", .cluster, .toggle { $0.minorityWrites = $1 }, default: .none,
             doc: "Accept read-modify-writes, such as INCR and LPOP, without a majority. They can "
-                + "overwrite what the majority wrote in the meantime." + sharedNote),
+                + "overwrite what the majority wrote in the meantime. A node that is cut off "
+                + "keeps its listeners." + sharedNote),
         Option(
             "replicas", .cluster, .replicas { $0.replicas = $1 }, default: .value("auto"),
             doc: "The number of replicas of each record in a spread table. auto is more than half "

@@ -45,6 +45,10 @@ public import Synchronization
         case published(channel: [UInt8], message: [UInt8], isSharded: Bool)
         /// A message for the listeners of a key, from another shard or node.
         case message(TopicMessage)
+        /// Published messages of another node were lost. It overtakes the other parcels.
+        case missed(MessageCounts)
+        /// `unfitness` has changed. It overtakes the other parcels.
+        case fitness
         /// The shard answers with `passed` or `failed`.
         case barrier(Barrier, number: UInt64)
         /// This node is the leader until the next barrier `closed`. Its stamps come after this one.
@@ -146,8 +150,8 @@ public import Synchronization
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
     public let lostWrites = Atomic<UInt64>(0)
-    /// Until this monotonic time, a cluster misses a member at the address of this single node.
-    public let expectedUntilMs = Atomic<UInt64>(0)
+    /// The raw value of `unfitness`, or 0.
+    private let unfitnessCode = Atomic<UInt8>(0)
     /// Until this monotonic time, the node refuses requests that other members pass to it.
     public let refusesUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
@@ -164,7 +168,7 @@ public import Synchronization
     public let view: Guarded<ClusterView?>
     /// What this node lacks of the bytes of files; nil: it knows of no file.
     let files = Guarded<OwnFiles?>(nil)
-    /// A sync of this member's disk has waited for so long that the node is not ready.
+    /// A sync of this member's disk has waited for so long that the node is not fit to serve.
     public let isDiskStalled = Atomic(false)
     public let fileWriter = ClusterFileWriter()
     /// Set when the thread starts.
@@ -206,6 +210,14 @@ public import Synchronization
     }
 
     public var shardCount: Int { shardWakers.count }
+
+    /// Why the node is not fit to serve; nil: it is. `ServingRule` decides.
+    public var unfitness: Unfitness? { Unfitness(rawValue: unfitnessCode.load(ordering: .relaxed)) }
+
+    func announce(_ unfitness: Unfitness?) {
+        unfitnessCode.store(unfitness?.rawValue ?? 0, ordering: .relaxed)
+        sendAll(.fitness)
+    }
 
     /// What `leaseUntilMs` is for the lease of a group.
     public func groupLeaseUntilMs(of group: Int) -> UInt64 {
@@ -371,6 +383,8 @@ public struct ClusterView: Sendable {
     }
 
     public var nodes: [Node] = []
+    /// These members live, even if this node's link to them is broken.
+    public var heardByOthers: Set<Origin> = []
     /// nil: every node holds every record.
     public var mapView: MapView?
     public var copies = CopyCount()

@@ -31,7 +31,7 @@ extension ClusterThread {
             } else if subject.hasPrefix("h.") {
                 receiveMessage(payload)
             } else if subject.hasPrefix("c.") {
-                deliver(payload)
+                receivePublished(payload)
             } else if subject.hasPrefix("a.") {
                 receiveAudit(payload)
             } else if subject.hasPrefix("n.") {
@@ -62,23 +62,6 @@ extension ClusterThread {
                 providedFor = count
                 readMembers()
             }
-        }
-    }
-
-    /// Passes a published message to the shards, or drops it if they are too far behind.
-    private func deliver(_ payload: [UInt8]) {
-        if let message = TopicMessage(packed: payload),
-            exchange.mergingBytes.load(ordering: .relaxed) < 2 * Self.mergingBytesMax
-        {
-            exchange.deliver(isCrowded ? message.lost : message)
-        }
-        var from = Unpacker(payload)
-        guard from.take(UInt8.self) == Batch.format else { return }
-        let channel = from.takeBytes()
-        let message = from.takeBytes()
-        let isSharded = from.takeFlag()
-        if from.isWhole, !isCrowded {
-            exchange.deliver(channel, message, isSharded: isSharded)
         }
     }
 

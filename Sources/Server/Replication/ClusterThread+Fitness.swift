@@ -140,6 +140,8 @@ extension ClusterThread {
     /// id 0 asks only for a sign of life.
     func sendEndPromptly(_ id: UInt64, to asker: Origin) {
         replica?.hurryHeartbeat(for: asker)
+        // The asker must learn of missed messages before it is ready and gets new listeners.
+        sendServing(to: asker)
         if !hasUnchainedWrites || !hasMajority {
             fitness.withholdsSinceMs = nil
         } else if id != 0 {

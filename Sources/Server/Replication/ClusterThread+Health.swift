@@ -119,7 +119,10 @@ extension ClusterThread {
         let clocks = ClusterClock.Reading(
             systemMs: Int64(Clock.wallMs()), usedMs: wallMs, stampMs: stampMs)
         for origin in others {
-            let said = own == .well && fitness.missed.contains(origin) ? .catchingUp : own
+            // The others must pass their publishes and listeners to a replica that is fit to serve.
+            let isAway = fitness.missed.contains(origin) || exchange.unfitness != nil
+            let said = own == .well && isAway ? .catchingUp : own
+            sendServing(to: origin)
             send(.health(said, clocks, health.ballot), to: origin)
         }
     }

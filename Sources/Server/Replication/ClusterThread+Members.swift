@@ -253,6 +253,7 @@ extension ClusterThread {
             alive.remove(origin)
             receipts[origin] = nil
             moves.forget(origin)
+            serving.gaps.forget(origin)
             log.info("member", ("origin", Int(origin)), ("status", "removed"))
         }
         supervisor?.change(routes: routes, advertise: settings.engineAddress)
@@ -330,6 +331,7 @@ extension ClusterThread {
         if replica != nil, !fitness.wasAway, hasHeardAll { catchUp = .done }
         view.isCaughtUp = catchUp == .done && nowMs >= awaitsReplicasUntilMs
         view.isReturning = fitness.isReturning
+        view.heardByOthers = serving.rule.heardByOthers
         if isClosed {
             view.waitsFor = "the first copy of all records"
         } else if catchUp != .done {
@@ -341,7 +343,7 @@ extension ClusterThread {
             view.trouble = "The node is catching up with its cluster: changes from the other nodes"
         }
         if hasHeardAll, isMinority(with: alive) {
-            view.trouble = "The node can reach fewer than half of the nodes"
+            view.trouble = Unfitness.cutOff.sentence
         }
         if let block = health.block, block.refusesAll { view.trouble = block.sentence }
         view.isClockFar = clock.isFar

@@ -188,10 +188,12 @@ extension ClusterThread {
     }
 
     /// A cluster misses a member at this address, but this node runs alone: it has probably lost
-    /// its directory. It is not ready while the calls go on, so a load balancer leaves it out.
+    /// its directory. It is not fit to serve while the calls go on.
     private func noteExpected(by member: Membership.Member) {
-        let untilMs = UInt64(nowMs + 3 * Self.callEveryMs)
-        guard exchange.expectedUntilMs.exchange(untilMs, ordering: .relaxed) < nowMs else { return }
+        let wasExpected = nowMs < serving.expectedUntilMs
+        serving.expectedUntilMs = nowMs + 3 * Self.callEveryMs
+        guard !wasExpected else { return }
+        judgeServing()
         log.warn(
             "a cluster expects a member here",
             (

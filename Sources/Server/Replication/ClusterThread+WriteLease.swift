@@ -128,6 +128,7 @@ extension ClusterThread {
         case .ask, .grant, .renew, .renewed: break
         case .groups(let map, let notes): receive(notes, under: map, from: sender)
         case .askRelay: relayForLease()
+        case .serving(let report, let tallies): receive(report, tallies, from: sender)
         case .health(let reported, let clocks, let ballot):
             fitness.ballots[sender] = ballot ?? Ballot(isFit: reported == .well)
             clock.note(clocks, of: sender, at: nowMs)

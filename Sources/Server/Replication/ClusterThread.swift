@@ -91,6 +91,7 @@ final class ClusterThread {
     var standing: WriteBlock?
     var health = MemberHealth()
     var fitness = Fitness()
+    var serving = Serving(0, at: 0)
 
     /// A sync that is in progress: first of all shards, then of the cluster file.
     struct Syncing {
@@ -283,6 +284,7 @@ final class ClusterThread {
         groupLeases = GroupLeases(
             file.origin, silenceMs: settings.silenceMaxMs, firstTicket: UInt64(max(0, wallMs)) << 10
         )
+        serving = Serving(file.origin, at: startedMs)
         isClosed = file.isNew
         if file.isNew { awaitsReplicasUntilMs = nowMs + Self.replicasPatienceMs }
         enter()
@@ -403,7 +405,11 @@ final class ClusterThread {
     /// disk.
     private func end() {
         if replica != nil {
-            for origin in others { send(.farewell, to: origin) }
+            serving.gaps.finish()
+            for origin in others {
+                sendServing(to: origin)
+                send(.farewell, to: origin)
+            }
             // Let the engine forward the farewell notes before it is stopped.
             _ = link?.wait(timeoutMs: 0, alsoReadable: -1)
             usleep(50_000)
@@ -467,6 +473,7 @@ final class ClusterThread {
         if nowMs >= viewDueMs {
             viewDueMs = nowMs + (awaitsReplicasUntilMs > 0 && !isClosed ? Self.soonMs : 100)
             takesMinorityWrites = settings.options().minorityWrites
+            judgeServing()
             readEngineStatus()
             checkReplicas()
             publishView()
@@ -533,13 +540,8 @@ final class ClusterThread {
         case .askPeers(let query): begin(query)
         case .sendMessage(let note, let origin): send(note, to: origin)
         case .published(let channel, let message, let isSharded):
-            var packer = Packer()
-            packer.put(Batch.format)
-            packer.put(channel)
-            packer.put(message)
-            packer.put(isSharded)
-            link?.publish("c.\(journal.next.origin)", packer.bytes)
-        case .message(let message): link?.publish("c.\(journal.next.origin)", message.packed)
+            publish(message, on: channel, isSharded: isSharded)
+        case .message(let message): publish(message)
         case .forget(let origin): if !forgotten.contains(origin) { forgotten.append(origin) }
         case .regroup(let gone): regroup(without: gone)
         case .audit: beginAudit()

@@ -26,6 +26,7 @@ extension Shard {
         if turn.nowMs >= metrics.checks.dueMs { runChecks() }
         turn.isRestricted =
             unsafe turn.nowMs < state.pointee.checks.restrictedUntilMs.load(ordering: .relaxed)
+            || peers.isUnfit
     }
 
     @inline(never)

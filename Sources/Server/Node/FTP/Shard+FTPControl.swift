@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import Files
 import Identity
 import Keyspace
@@ -103,6 +104,7 @@ extension Shard {
         if turn.wallMs >= session.credential.endsAtMs { return .revoked }
         if session.isBusy { return nil }
         if acceptsNoMoreRequests { return .draining }
+        if let why = unfitness, why == .wrongData { return FTPReply(421, "\(why.sentence)") }
         let isLate = !session.credential.hasSignedIn && turn.nowMs >= session.loginDueMs
         return isLate ? FTPReply(421, "Login timed out") : nil
     }

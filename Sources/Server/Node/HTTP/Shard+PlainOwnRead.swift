@@ -28,7 +28,7 @@ extension Shard {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         guard line.flags.isDisjoint(with: [.defersReplies, .refused, .needsTLS, .logsRefusals]),
-            !acceptsNoMoreRequests, !isLoading, !hasLocks,
+            !acceptsNoMoreRequests, !seemsUnfit, !isLoading, !hasLocks,
             !(store.isInCluster && (store.limits.isStrongByDefault || store.mapView != nil))
         else { return 0 }
         let reads = unsafe http.aheadReads

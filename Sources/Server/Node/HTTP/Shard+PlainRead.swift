@@ -42,7 +42,7 @@ extension Shard {
     ) -> Int {
         var keyAt = unsafe http.plainTable.keyPlace(in: bytes, count: count)
         let isAlone = unsafe state.pointee.shardCount == 1
-        guard keyAt > 0, !acceptsNoMoreRequests,
+        guard keyAt > 0, !acceptsNoMoreRequests, !seemsUnfit,
             line.flags.isDisjoint(
                 with: isAlone
                     ? [.defersReplies, .refused, .needsTLS, .logsRefusals]

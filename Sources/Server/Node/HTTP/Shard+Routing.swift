@@ -110,7 +110,10 @@ extension Shard {
                 : replyNotAllowed(line, shape, route)
         }
         guard takes(operation.takes, line, request, shape) else { return }
-        if turn.isRestricted, refuseForMemory(route, line, request, shape) { return }
+        if turn.isRestricted {
+            if refuseAsUnfit(route, line, request, shape) { return }
+            if refuseForMemory(route, line, request, shape) { return }
+        }
         if case .admin = operation.access, !isAdmin(line, request, shape) { return }
         switch route {
         case .record: routeKey(line, request, shape, path)

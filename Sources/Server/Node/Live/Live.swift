@@ -1,4 +1,5 @@
 import Buffers
+import Cluster
 import Storage
 import Keyspace
 
@@ -20,6 +21,8 @@ struct Live: ~Copyable {
     var forms = StreamForms()
     var feeds: Feeds? = nil
     var shedding: Shedding? = nil
+    /// Set while listeners are told of lost messages: those that were lost meanwhile.
+    var laterMissed: MessageCounts? = nil
 
     init(_ start: ShardStart, _ events: borrowing ChangeEvents) {
         let memoryBytes =

@@ -41,10 +41,16 @@ extension Shard {
             for: WaitingMessages.payer(asker), isFlood: delay == .ownFlood)
     }
 
+    /// A node that is not fit to serve might not get a message to all others.
+    var publishRefusal: Outcome? {
+        mutating get { unfitness.map { .error(.serviceUnavailable, $0.sentence) } }
+    }
+
     /// Publishes for a client that may write the key. The outcome is `later` if the message must
     /// wait, unless it `hasWaited` before it came here.
     @inline(never)
     mutating func publish(_ work: TableWork, isJSON: Bool, hasWaited: Bool = false) -> Outcome {
+        if let refusal = publishRefusal { return refusal }
         // Pusher's HTTP API has applied its own limit.
         let isChecked = work.asker == .node(.pusher)
         guard unsafe work.value.count <= TopicMessage.valueBytesMax || isChecked else {

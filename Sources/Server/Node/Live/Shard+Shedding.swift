@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 import Synchronization
 
@@ -16,9 +17,12 @@ struct Shedding {
 
 /// A long drain ends streams at an even pace, so that their clients do not reconnect all at once.
 extension Shard {
-    /// The node drains: it is not ready, and sends new streams elsewhere.
+    /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
     var takesNoStreams: Bool {
-        mutating get { unsafe state.pointee.stage.load(ordering: .relaxed) != .serving }
+        mutating get {
+            unsafe state.pointee.stage.load(ordering: .relaxed) != .serving
+                || (seemsUnfit && unfitness != nil)
+        }
     }
 
     @inline(never)

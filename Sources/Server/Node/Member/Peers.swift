@@ -37,6 +37,8 @@ import Keyspace
     let exchange: ClusterExchange
     /// The first full copy of the records has not arrived yet.
     var isNew = false
+    /// Whether `exchange.unfitness` was set at its last change, for the paths of all requests.
+    var isUnfit = false
     /// How often the other members went on without this node's writes. No receipt confirms those.
     var overtakenCount = 0
 

@@ -56,6 +56,11 @@ extension Shard {
                     setBlocks(slow: slow, refused: refused)
                 } else if case .noMajority = parcel {
                     giveUpStrongRequests()
+                } else if case .fitness = parcel {
+                    peers.isUnfit = unfitness != nil
+                    if peers.isUnfit { dismissListeners() }
+                } else if case .missed(let counts) = parcel {
+                    reportMissed(counts)
                 } else if case .hooks = parcel {
                     tendHooks()
                 } else if case .flows(let news) = parcel {
@@ -137,7 +142,7 @@ extension Shard {
         case .groupLeases(let groups, let stamp):
             store.keyspace.restore(stamp)
             openLeases(of: groups)
-        case .block, .groupBlocks, .flows, .hooks, .noMajority: break
+        case .block, .groupBlocks, .flows, .hooks, .noMajority, .fitness, .missed: break
         case .overtaken(let groups):
             peers.overtakenCount += 1
             withholdConfirmations(of: groups)

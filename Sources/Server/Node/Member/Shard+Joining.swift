@@ -42,7 +42,7 @@ extension Shard {
     }
 
     /// Why this node is not ready to serve as a member; nil if it is.
-    var clusterRefusal: ErrorText? { peers.exchange.refusal(atMs: turn.nowMs) }
+    var clusterRefusal: ErrorText? { peers.exchange.refusal }
 
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
@@ -77,11 +77,9 @@ extension Shard {
 }
 
 extension ClusterExchange {
-    func refusal(atMs nowMs: UInt64) -> ErrorText? {
-        guard let view = self.view.withLock({ $0 }) else {
-            return nowMs < expectedUntilMs.load(ordering: .relaxed)
-                ? "The node runs alone, but a cluster lists its address: see its log" : nil
-        }
+    var refusal: ErrorText? {
+        if let unfitness { return ErrorText(unfitness.sentence) }
+        guard let view = self.view.withLock({ $0 }) else { return nil }
         if Clock.kernelMonotonicNs() > view.expiresNs {
             return "The node's cluster thread has been silent for longer than --ttl"
         }

@@ -9,6 +9,14 @@ extension Shard {
     /// The most memory of messages that wait for the shards.
     private static var queuedMessageBytesMax: Int { 32 << 20 }
 
+    /// Why the node is not fit to serve; nil: it is.
+    var unfitness: Unfitness? {
+        @inline(never) mutating get { peers.exchange.unfitness }
+    }
+
+    /// Cheaper than `unfitness`, and up to a turn late.
+    var seemsUnfit: Bool { peers.isUnfit }
+
     /// A node without a majority ends no presence: the clients may well be on the other side. Of
     /// two nodes, each decides by itself.
     var presenceOutlook: PresenceOutlook {
@@ -23,7 +31,8 @@ extension Shard {
             let living = Set(view.nodes.filter(\.isAlive).map(\.origin) + [origin])
             let hasMajority = 2 * living.count > view.nodes.count || view.nodes.count == 2
             return PresenceOutlook(
-                origin: origin, living: living, mayEnd: hasMajority && view.isCaughtUp)
+                origin: origin, living: living.union(view.heardByOthers),
+                mayEnd: hasMajority && view.isCaughtUp)
         }
     }
 

@@ -56,10 +56,7 @@ import Synchronization
             return "The node is shutting down"
         }
         if !durability.isReady { return "The node is still loading" }
-        if exchange.isDiskStalled.load(ordering: .relaxed) {
-            return "A sync of the node's disk has waited for over 5 s"
-        }
-        return exchange.refusal(atMs: Clock.monotonicMs())
+        return exchange.refusal
     }
 
     func run() {

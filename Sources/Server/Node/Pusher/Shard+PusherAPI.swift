@@ -1,3 +1,4 @@
+import Cluster
 import HTTPAPI
 import Machine
 import Pusher
@@ -45,6 +46,9 @@ extension Shard {
     }
 
     private mutating func begin(_ call: APICall, _ line: Line, _ shape: ReplyShape) {
+        if let why = unfitness, why == .wrongData || !call.messages.isEmpty {
+            return replyUnfit(why, line, shape)
+        }
         // The pause keeps a connection's events in order, and bounds what it holds to one request.
         let ticket = awaitAnswer(line, shape, pauses: true)
         guard let query = call.query else { return finish(call, Census(), ticket) }

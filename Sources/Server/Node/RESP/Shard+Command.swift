@@ -1,3 +1,4 @@
+import Cluster
 import Keyspace
 import Machine
 import Monitoring
@@ -58,7 +59,7 @@ extension Shard {
             unsafe resp.pointee.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
-        if turn.isRestricted, unsafe refuseForMemory(session, facts) { return true }
+        if turn.isRestricted, unsafe isRefusedNow(line, session, facts) { return true }
         if words.count > 1024, unsafe session.pointee.context.asker.isOrdinaryUser,
             let refusal = Call.wordsRefusal(facts, words)
         {
@@ -332,6 +333,31 @@ extension Shard {
         guard facts.command != .exec else { return false }
         unsafe resp.pointee.out.error("OOM the node uses more memory than it can account for")
         return true
+    }
+
+    /// Refuses a command because the node is not fit to serve, or for memory. True: it is answered.
+    @inline(never)
+    private mutating func isRefusedNow(
+        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+    ) -> Bool {
+        guard let why = unfitness, Self.isRefused(facts, for: why) else {
+            return unsafe refuseForMemory(session, facts)
+        }
+        unsafe breakQueue(session)
+        unsafe resp.pointee.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
+        if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
+            line.flags.insert(.closeAfterReply)
+        }
+        return true
+    }
+
+    private static func isRefused(_ facts: CommandFacts, for why: Unfitness) -> Bool {
+        switch facts.command {
+        case .publish, .spublish, .subscribe, .psubscribe, .ssubscribe: true
+        case .ping, .client, .config, .cluster: false
+        // A command that may run while the node loads needs no records.
+        default: why == .wrongData && !facts.flags.contains(.loading)
+        }
     }
 
     // MARK: Commands of any shape

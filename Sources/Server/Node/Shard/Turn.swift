@@ -12,6 +12,7 @@ struct Turn {
     /// The last request may have taken long, so the loop that serves it reads the clock now.
     var isClockDue = false
     /// Some client waits after a slow turn, or new work is refused for memory: see `Checks`.
+    /// Or the node is not fit to serve.
     var isRestricted = false
     var nowMs: UInt64
     /// Milliseconds since 1970.

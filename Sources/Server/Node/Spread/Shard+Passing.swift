@@ -76,6 +76,7 @@ extension Shard {
         _ work: TableWork, inUnknown table: [UInt8]? = nil, from line: Line?,
         ticket: (inout Shard) -> UInt64
     ) -> Submitted {
+        if work.kind == .publish, let refusal = publishRefusal { return .done(refusal) }
         if work.kind != .get, line != nil, let refusal = writeRefusal { return .done(refusal) }
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return .busy }
         let token = line.flatMap { clientToken(of: $0) }

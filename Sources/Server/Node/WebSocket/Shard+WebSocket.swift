@@ -1,4 +1,5 @@
 import Accounts
+import Cluster
 import Glibc
 import HTTPAPI
 import Identity
@@ -98,6 +99,7 @@ extension Shard {
         line.flags.remove(.closeAfterReply)
         metrics.counters.webSocketsOpened &+= 1
         metrics.counters.webSocketsOpen &+= 1
+        if seemsUnfit { dismissCarrier(of: line) }
         if takesNoStreams { unsafe sendGoodbye(to: line, session) }
         return true
     }
@@ -355,7 +357,7 @@ extension Shard {
         return true
     }
 
-    /// The node shuts down, so this connection ends.
+    /// The node shuts down or is not fit to serve, so this connection ends.
     mutating func sendGoodbye(
         to line: Line, _ session: UnsafeMutablePointer<WebSocketSession>
     ) {
@@ -364,7 +366,8 @@ extension Shard {
         {
             sendControl(number, "bye")
         }
-        unsafe end(line, session, .goingAway, "The node is draining")
+        let why = unfitness?.sentence ?? "The node is draining"
+        unsafe end(line, session, .goingAway, why)
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or

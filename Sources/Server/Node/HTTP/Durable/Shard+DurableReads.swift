@@ -200,6 +200,9 @@ extension Shard {
         var listener = Listener(credential: call.credential, network: call.network)
         listener.needsToken = !found.isPublic
         resume(call) { shard, line in
+            if found.follows, let why = shard.unfitness, shard.transport.flow(of: line) == nil {
+                return shard.replyUnfit(why, line, call.shape)
+            }
             let mayFollow = !line.flags.contains(.defersReplies) && !shard.takesNoStreams
             if isEvents {
                 return shard.sendEvents(call, found, on: line, mayFollow ? wanted : nil, listener)

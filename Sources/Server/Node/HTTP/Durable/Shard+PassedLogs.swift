@@ -198,7 +198,8 @@ extension Shard {
     /// Ends a long poll or a stream of events, for a client that has left or a node that stops.
     mutating func endPassedLiveRead(_ line: Line) {
         guard let passed = peers.passing.logRequests[line.number], passed.isLive else { return }
-        end(passed, .later("The node is shutting down"))
+        let why = unfitness?.sentence ?? "The node is shutting down"
+        end(passed, .later(ErrorText(why)))
     }
 
     mutating func dropPassedLog(_ line: Line) {

@@ -1,0 +1,164 @@
+/// Why a node is not fit to serve, and lets its clients go.
+public enum Unfitness: UInt8, Sendable {
+    case cutOff = 1
+    case diskStalled, brokenLink
+    /// The node runs alone at a member's address. It refuses reads and writes too.
+    case wrongData
+
+    public var sentence: StaticString {
+        switch self {
+        case .cutOff: "The node can reach fewer than half of the nodes"
+        case .diskStalled: "A sync of the node's disk has waited for over 5 s"
+        case .brokenLink: "The node's link to another node is broken"
+        case .wrongData: "The node runs alone, but a cluster lists its address: see its log"
+        }
+    }
+}
+
+/// Decides whether this node is fit to serve.
+///
+/// Neither end of a broken link can tell it from the other's death. So a witness, which hears both,
+/// chooses one of them. See docs/internals/decisions/0046.
+public struct ServingRule: Sendable {
+    /// What the node knows of itself.
+    public struct Outlook: Sendable {
+        /// The other members that it hears.
+        public var heard: Set<Origin>
+        public var memberCount: Int
+        public var takesMinorityWrites = false
+        public var isDiskStalled = false
+        /// A cluster expects a member with other data at its address.
+        public var hasWrongData = false
+        /// The strong log's messages arrive, so it reaches the leader of NATS.
+        public var hearsLog = true
+
+        public init(heard: Set<Origin>, memberCount: Int) {
+            self.heard = heard
+            self.memberCount = memberCount
+        }
+    }
+
+    /// Of the two ends of a broken link, the one with the later case is chosen.
+    enum Handicap: UInt8, Sendable {
+        case none, lacksLog
+        /// It has started or was cut off, and its links come back one after another.
+        case returning
+        case chosen, unfit
+    }
+
+    /// Sent to all members with each heartbeat.
+    public struct Report: Equatable, Sendable {
+        var heard: Set<Origin> = []
+        var handicap = Handicap.returning
+        /// The members that the sender has chosen as a witness.
+        public internal(set) var chosen: Set<Origin> = []
+    }
+
+    private struct Link: Hashable {
+        let low: Origin
+        let high: Origin
+    }
+
+    static let cutOffMs: Int64 = 5000
+    /// NATS tries a lost route again every second, so a restart breaks a link for less than this.
+    static let brokenMs: Int64 = 3000
+    /// A choice outlasts its last report, so that another witness can take over.
+    static let chosenMs: Int64 = 1000
+    private static let returningMs: Int64 = 15_000
+
+    public private(set) var report = Report()
+    private let me: Origin
+    private var others: [Origin: (report: Report, atMs: Int64)] = [:]
+    private var brokenSinceMs: [Link: Int64] = [:]
+    private var minoritySinceMs: Int64?
+    private var returningUntilMs = Int64.min
+    private var chosenUntilMs = Int64.min
+
+    public init(_ me: Origin) { self.me = me }
+
+    /// The members that live according to those which this node hears.
+    public var heardByOthers: Set<Origin> { Set(others.values.flatMap(\.report.heard)) }
+
+    public mutating func receive(_ report: Report, from sender: Origin, at now: Int64) {
+        others[sender] = (report, now)
+    }
+
+    /// Renews `report`. nil: the node is fit.
+    public mutating func judge(_ outlook: Outlook, at now: Int64) -> Unfitness? {
+        others = others.filter { outlook.heard.contains($0.key) }
+        let heardCount = outlook.heard.count + 1
+        let isMinority = 2 * heardCount < outlook.memberCount
+        minoritySinceMs = isMinority ? minoritySinceMs ?? now : nil
+        if isMinority { returningUntilMs = now + Self.returningMs }
+        if heardCount == outlook.memberCount { returningUntilMs = .min }
+        if others.values.contains(where: { $0.report.chosen.contains(me) }) {
+            chosenUntilMs = now + Self.chosenMs
+        }
+        let unfitness = unfitness(outlook, at: now)
+        let chosen = choose(at: now)
+        report = Report(
+            heard: outlook.heard, handicap: handicap(unfitness, outlook, at: now), chosen: chosen)
+        return unfitness
+    }
+
+    private func unfitness(_ outlook: Outlook, at now: Int64) -> Unfitness? {
+        if outlook.hasWrongData { return .wrongData }
+        if outlook.isDiskStalled { return .diskStalled }
+        if let minoritySinceMs, now - minoritySinceMs >= Self.cutOffMs, !outlook.takesMinorityWrites
+        {
+            return .cutOff
+        }
+        return now < chosenUntilMs ? .brokenLink : nil
+    }
+
+    private func handicap(_ unfitness: Unfitness?, _ outlook: Outlook, at now: Int64) -> Handicap {
+        if let unfitness { return unfitness == .brokenLink ? .chosen : .unfit }
+        if now < returningUntilMs { return .returning }
+        return outlook.hearsLog ? .none : .lacksLog
+    }
+
+    // MARK: As a witness
+
+    private mutating func choose(at now: Int64) -> Set<Origin> {
+        let ends = others.filter { $0.value.report.heard.contains(me) }.sorted { $0.key < $1.key }
+        var broken: [Link: Int64] = [:]
+        var chosen: Set<Origin> = []
+        for (low, one) in ends {
+            for (high, other) in ends where low < high {
+                if one.report.heard.contains(high), other.report.heard.contains(low) { continue }
+                let link = Link(low: low, high: high)
+                let sinceMs = brokenSinceMs[link] ?? now
+                broken[link] = sinceMs
+                // Only new reports of both ends count, so a death is never taken for a broken link.
+                guard min(one.atMs, other.atMs) - sinceMs >= Self.brokenMs else { continue }
+                let firstWitness = one.report.heard.intersection(other.report.heard).min()
+                guard firstWitness == me, chosen.isDisjoint(with: [low, high]) else { continue }
+                chosen.insert(rank(low, one.report) > rank(high, other.report) ? low : high)
+            }
+        }
+        brokenSinceMs = broken
+        return chosen
+    }
+
+    private func rank(_ origin: Origin, _ said: Report) -> (UInt8, Int) {
+        // The member may not have heard of this node's last choice yet.
+        let least: Handicap = report.chosen.contains(origin) ? .chosen : .none
+        return (max(said.handicap.rawValue, least.rawValue), -said.heard.count)
+    }
+}
+
+extension Packer {
+    mutating func put(_ report: ServingRule.Report) {
+        put(report.heard.sorted())
+        put(report.handicap.rawValue)
+        put(report.chosen.sorted())
+    }
+}
+
+extension Unpacker {
+    mutating func takeServingReport() -> ServingRule.Report {
+        ServingRule.Report(
+            heard: Set(takeBytes()), handicap: .init(rawValue: take(UInt8.self)) ?? .unfit,
+            chosen: Set(takeBytes()))
+    }
+}

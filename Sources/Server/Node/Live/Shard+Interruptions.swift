@@ -1,0 +1,94 @@
+import Cluster
+import Keyspace
+
+/// Tells listeners that the cluster fails them: their node is not fit to serve, or has missed messages.
+extension Shard {
+    private static var visitedPerTurnMax: Int { 512 }
+    private static var messagesWereLost: StaticString {
+        "Published messages of another node were lost, and the client may have missed one"
+    }
+
+    // MARK: A node that is not fit to serve
+
+    mutating func dismissListeners() {
+        visit(transport.lineNumbers) {
+            $0.dismissListener($1)
+        } then: { _ in
+        }
+    }
+
+    /// A load balancer chooses another node only for a new connection. So an HTTP/2 connection has
+    /// to end with its stream.
+    mutating func dismissCarrier(of line: Line) {
+        if let carrier = transport.carrier(of: line) { drainSession(carrier) }
+    }
+
+    private mutating func dismissListener(_ line: Line) {
+        guard let why = unfitness?.sentence else { return }
+        switch (line.session, line.stream) {
+        case (.resp, _): closeIfSubscribed(line, because: why)
+        case (.webSocket, _), (.http, .events), (.http, .passed):
+            recordEnding(line, because: "\(why)")
+            dismissCarrier(of: line)
+            drainSession(line)
+        default: break
+        }
+    }
+
+    // MARK: Lost messages
+
+    /// Nobody knows the topics of lost messages, so every listener may have missed them.
+    mutating func reportMissed(_ counts: MessageCounts) {
+        guard live.laterMissed == nil else {
+            live.laterMissed?.add(counts)
+            return
+        }
+        live.laterMissed = .zero
+        visit(transport.lineNumbers) { shard, line in
+            if case .events(let number) = line.stream, counts.topics > 0 {
+                shard.reportMissed(UInt32(clamping: counts.topics), to: number)
+            }
+            shard.closeIfSubscribed(line, because: Self.messagesWereLost)
+        } then: { shard in
+            if let later = shard.live.laterMissed.take(), later != .zero {
+                shard.reportMissed(later)
+            }
+        }
+    }
+
+    private mutating func reportMissed(_ count: UInt32, to number: UInt32) {
+        let stream = live.subscribers[number]
+        // The entries of a log are stored, so its reader has missed none.
+        guard Int(stream.subscriptionCount) > stream.logs?.namedCount ?? 0,
+            stream.logs?.dialect ?? .events == .events,
+            stream.flags.isDisjoint(with: [.ended, .headWaits])
+        else { return }
+        recordLag(of: number, because: Self.messagesWereLost)
+        live.subscribers[number].skipped += min(count, .max - stream.skipped)
+        live.subscribers[number].flags.insert(.lagging)
+        askNext(number)
+    }
+
+    // MARK: All connections
+
+    /// The Redis protocol has no other way to tell a subscriber.
+    private mutating func closeIfSubscribed(_ line: Line, because reason: StaticString) {
+        guard unsafe line.resp?.pointee.isSubscribed == true else { return }
+        recordEnding(line, because: "\(reason)")
+        close(line)
+    }
+
+    /// Visits the open lines, over several turns if they are many.
+    private mutating func visit(
+        _ lines: Range<UInt32>, _ step: @escaping (inout Shard, Line) -> Void,
+        then finish: @escaping (inout Shard) -> Void
+    ) {
+        for index in lines.prefix(Self.visitedPerTurnMax) {
+            let line = transport.line(index)
+            if line.state == .open { step(&self, line) }
+        }
+        let rest = lines.dropFirst(Self.visitedPerTurnMax)
+        guard !rest.isEmpty else { return finish(&self) }
+        runLater(on: number) { $0.visit(rest, step, then: finish) }
+    }
+}

@@ -1,0 +1,119 @@
+import Cluster
+import Testing
+
+/// Members that exchange their reports every 100 ms, through the wire's encoding.
+private struct Mesh {
+    var cut: Set<Set<Origin>> = []
+    var dead: Set<Origin> = []
+    var adjust: (Origin, inout ServingRule.Outlook) -> Void = { _, _ in }
+    private(set) var unfit: [Origin: Unfitness] = [:]
+    private(set) var changeCount = 0
+    private var nodes: [(members: Members, rule: ServingRule)]
+    private var nowMs: Int64 = 0
+
+    init(_ count: Origin, silenceMs: (Origin) -> Int64 = { _ in 1500 }) {
+        nodes = (1...count).map { me in
+            var members = Members(me, silenceMaxMs: silenceMs(me))
+            for other in 1...count { members.add(other, at: nil) }
+            return (members, ServingRule(me))
+        }
+        run(seconds: 1)
+    }
+
+    mutating func run(seconds: Int) {
+        for _ in 0..<seconds * 10 {
+            nowMs += 100
+            for place in nodes.indices where !dead.contains(nodes[place].members.me) { step(place) }
+        }
+    }
+
+    private mutating func step(_ place: Int) {
+        let me = nodes[place].members.me
+        let others = nodes.map(\.members.me).filter { $0 != me }
+        for other in others where !dead.contains(other) && !cut.contains([me, other]) {
+            let sent = PeerMessage.serving(nodes[Int(other) - 1].rule.report, [])
+            guard case .serving(let report, _) = PeerMessage.unpack(sent.packed(from: other))?.note
+            else { continue }
+            nodes[place].members.noteAlive(other, at: nowMs)
+            nodes[place].rule.receive(report, from: other, at: nowMs)
+        }
+        let heard = others.filter { nodes[place].members.isAlive($0, at: nowMs) }
+        var outlook = ServingRule.Outlook(heard: Set(heard), memberCount: nodes.count)
+        adjust(me, &outlook)
+        let verdict = nodes[place].rule.judge(outlook, at: nowMs)
+        if verdict != unfit[me] { changeCount += 1 }
+        unfit[me] = verdict
+    }
+}
+
+@Suite("Fit to serve") struct ServingTests {
+    @Test func `a node that is cut off is unfit after five seconds, until it is back`() {
+        var mesh = Mesh(3)
+        mesh.cut = [[1, 2], [1, 3]]
+        mesh.run(seconds: 6)
+        #expect(mesh.unfit == [:])
+        mesh.run(seconds: 1)
+        #expect(mesh.unfit == [1: .cutOff])
+        mesh.cut = []
+        mesh.run(seconds: 10)
+        #expect(mesh.unfit == [:] && mesh.changeCount == 2)
+    }
+
+    @Test func `exactly half stays fit, and so does a minority that takes writes`() {
+        var mesh = Mesh(4)
+        mesh.dead = [3, 4]
+        mesh.run(seconds: 20)
+        mesh.adjust = { $1.takesMinorityWrites = true }
+        mesh.dead = [2, 3, 4]
+        mesh.run(seconds: 20)
+        #expect(mesh.changeCount == 0)
+    }
+
+    @Test func `a death makes nobody unfit, however late a witness notices it`() {
+        var mesh = Mesh(3) { $0 == 2 ? 20_000 : 1500 }
+        mesh.dead = [1]
+        mesh.run(seconds: 30)
+        #expect(mesh.changeCount == 0)
+    }
+
+    @Test(arguments: [1, 2] as [Origin])
+    func `the end of a broken link that lacks the log is chosen, for good`(_ deaf: Origin) {
+        var mesh = Mesh(5)
+        mesh.cut = [[1, 2]]
+        mesh.adjust = { $1.hearsLog = $0 != deaf }
+        mesh.run(seconds: 6)
+        mesh.adjust = { $1.hearsLog = $0 == deaf }
+        mesh.dead = [3]
+        mesh.run(seconds: 20)
+        #expect(mesh.unfit == [deaf: .brokenLink] && mesh.changeCount == 1)
+        mesh.dead.insert(3 - deaf)
+        mesh.run(seconds: 4)
+        #expect(mesh.unfit == [:])
+    }
+
+    @Test func `a node with two broken links is the only one that is chosen`() {
+        var mesh = Mesh(5)
+        mesh.cut = [[1, 2], [1, 3]]
+        mesh.run(seconds: 20)
+        #expect(mesh.unfit == [1: .brokenLink] && mesh.changeCount == 1)
+    }
+
+    @Test func `a node that returns with a broken link does not displace one that has stayed`() {
+        var mesh = Mesh(3)
+        mesh.cut = [[1, 2], [1, 3]]
+        mesh.run(seconds: 10)
+        mesh.cut = [[1, 3]]
+        mesh.run(seconds: 30)
+        #expect(mesh.unfit == [1: .brokenLink])
+    }
+
+    @Test func `the chosen end serves again when the other one's disk stalls`() {
+        var mesh = Mesh(3)
+        mesh.cut = [[1, 2]]
+        mesh.run(seconds: 6)
+        #expect(mesh.unfit == [2: .brokenLink])
+        mesh.adjust = { $1.isDiskStalled = $0 == 1 }
+        mesh.run(seconds: 2)
+        #expect(mesh.unfit == [1: .diskStalled])
+    }
+}

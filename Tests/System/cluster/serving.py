@@ -1,0 +1,352 @@
+#!/usr/bin/env python3
+"""A node that is not fit to serve lets its clients go, and no message between nodes vanishes in silence.
+
+Each case has new nodes. --long adds the cases that watch for a while, or need more nodes.
+"""
+import itertools
+import signal
+import sys
+import time
+from contextlib import ExitStack
+
+sys.path[0] += "/.."
+from attacks.http2_talk import head, preface
+from cluster.pauses import StrongCluster, Writers
+from cluster.promises import is_down
+from harness import Failure, ftp
+from harness.channels import APP, PATH, Client, call, trigger
+from harness.faults import HANG, Faults
+from harness.http1 import Connection, Link, request
+from harness.listeners import SIGNING_KEY, Socket, Stream, granted
+from harness.members import PATIENCE_S, Member, enter_own_network, eventually
+from harness.run import binary, case, engine, main, need, same
+
+ADMIN = granted("admin", needletail="admin")
+#: Longer than any node needs to find itself unfit, and than the linger of a presence.
+WATCH_S = 15
+
+
+class Scene(ExitStack):
+    #: A number gives a member its address, and all cases share one network.
+    numbers = itertools.count(1)
+
+    def __init__(self, home):
+        super().__init__()
+        self.home = home
+
+    def add(self, member=None, flags=(), environment=()):
+        node = Member(next(self.numbers), [binary(), "--engine", engine(), *flags], self.home, HAS_NETWORK, shards=2)
+        self.callback(node.kill)
+        node.environment = dict(environment, **APP, JWT_SECRET=SIGNING_KEY)
+        return node.start(member).wait_ready()
+
+    def start(self, count=3, flags=(), first_environment=()):
+        first = self.add(None, flags, first_environment)
+        first.expect(201, "POST", "/chat/append/log", {"value": 0}, ADMIN)
+        nodes = [first, *(self.add(first, flags) for _ in range(count - 1))]
+        await_all(nodes)
+        return nodes
+
+
+def await_all(nodes):
+    eventually(lambda: all(node.hears() == len(nodes) and is_ready(node) for node in nodes), "the nodes do not meet")
+
+
+def is_ready(node):
+    return node.ask("GET", "/ready").status == 200
+
+
+def why_not_ready(node):
+    return node.ask("GET", "/ready").json.get("error", "")
+
+
+def publish(node, value=1, key="room"):
+    return node.ask("POST", f"/chat/publish/{key}", {"value": value}, ADMIN).status
+
+
+def watch(is_well, what):
+    for _ in range(WATCH_S * 10):
+        if not is_well():
+            raise Failure(what)
+        time.sleep(0.1)
+
+
+def check_closed(subscriber):
+    same(subscriber.socket.recv(1), b"")
+
+
+class Listeners:
+    """One listener of each kind."""
+
+    def __init__(self, node):
+        self.log = Stream(node, "/chat/subscribe/log?from=start", ADMIN, timeout=PATIENCE_S)
+        while self.log.event()["event"] != "following":
+            pass
+        self.stream = Stream(node, "/chat/subscribe/room", ADMIN, timeout=PATIENCE_S)
+        self.socket = Socket(node, ADMIN, "/chat/subscribe/room", timeout=PATIENCE_S)
+        self.pusher = Client(node, timeout=PATIENCE_S).join("news")
+        self.redis = node.connect()
+        self.redis("SUBSCRIBE", "news")
+
+    def check_event(self, name):
+        for listener in self.stream, self.socket:
+            # In a spread table, a change of the replica gives `reset`.
+            while (got := listener.event()["event"]) == "reset":
+                pass
+            same(got, name)
+
+    def check_served_by(self, node):
+        same(publish(node), 202)
+        trigger(node, "news")
+        node.redis("PUBLISH", "news", "hello")
+        self.check_served()
+
+    def check_served(self):
+        self.check_event("Published")
+        same(self.pusher.next()[0], "news")
+        same(self.redis.reply()[-1], "hello")
+
+    def check_dismissed(self):
+        self.check_event("bye")
+        same(self.log.event()["event"], "bye")
+        same(self.socket.receive(), 1001)
+        same(self.pusher.next(), 4100)
+        check_closed(self.redis)
+
+    def check_told_of_gap(self):
+        self.check_event("lagged")
+        same(self.pusher.next(), 4100)
+        check_closed(self.redis)
+
+
+def http2_streams(node, count):
+    link = Link(node, PATIENCE_S)
+    link.send(preface(1 << 30) + b"".join(head(id, b"GET", b"/chat/subscribe/many", ()) for id in range(1, 2 * count, 2)))
+    return link
+
+
+def read_to_end(link):
+    return b"".join(iter(lambda: link.socket.recv(1 << 16), b""))
+
+
+def check_turns_clients_away(node, reason):
+    eventually(lambda: reason in why_not_ready(node), f"/ready does not say '{reason}'")
+    same(is_down(node, "SUBSCRIBE", "news"), True)
+    same(publish(node), 503)
+    same(call(node, "events", {"channel": "news", "name": "news", "data": ""}).status, 503)
+    same(is_down(node, "PUBLISH", "news", "hello"), True)
+    same(Stream(node, "/chat/subscribe/room", ADMIN).message(), None)
+    same(b"retry:" in read_to_end(http2_streams(node, 1)), True)
+    same(Socket(node, ADMIN).receive(), 1001)
+    same(Socket(node, path=PATH).receive(), 4100)
+    node.expect(503, "GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN)
+
+
+@case
+def a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
+    need(HAS_NETWORK, "network namespaces")
+    alone, *others = nodes = s.start()
+    alice = granted("alice")
+    listeners = Listeners(alone)
+    alone.cut(others)
+    alone.expect(503, "POST", "/token/revoke", {"sub": "alice"}, ADMIN)
+    alone.expect(401, "GET", "/hooks", None, alice)
+    others[0].expect(200, "GET", "/hooks", None, alice)
+    listeners.check_dismissed()
+    check_turns_clients_away(alone, "fewer than half")
+    alone.expect(201, "PUT", "/chat/key/plain", {"value": 1}, ADMIN)
+    alone.expect(200, "GET", "/chat/key/plain", None, ADMIN)
+    alone.cut(others, "del")
+    await_all(nodes)
+    eventually(lambda: others[0].ask("GET", "/hooks", None, alice).status == 401, "the revocation does not spread")
+    others[0].expect(200, "POST", "/token/revoke", {"sub": "alice"}, ADMIN)
+    Listeners(alone).check_served_by(others[0])
+
+
+def await_choice(*ends):
+    """Returns the end of a broken link that was chosen, and then the other one."""
+    chosen, = eventually(lambda: [node for node in ends if "link" in why_not_ready(node)], "both ends stay ready")
+    return chosen, next(node for node in ends if node is not chosen)
+
+
+@case
+def one_end_of_a_broken_link_lets_its_clients_go(s):
+    need(HAS_NETWORK, "network namespaces")
+    one, two, witness = s.start()
+    listeners = {node: Listeners(node) for node in (one, two)}
+    one.cut([two])
+    for node in one, two:
+        same(publish(node, key="other"), 202)
+    chosen, other = await_choice(one, two)
+    listeners[chosen].check_dismissed()
+    check_turns_clients_away(chosen, "link")
+    listeners[other].check_told_of_gap()
+    Listeners(other.wait_ready()).check_served_by(witness)
+    other.kill()
+    chosen.wait_ready()
+
+
+@case(added_by="long")
+def the_choice_at_a_broken_link_lasts_and_removes_no_client_of_the_fit_nodes(s):
+    need(HAS_NETWORK, "network namespaces")
+    nodes = s.start()
+    leader, follower, witness = StrongCluster(nodes).settle()
+    clients = [Client(node).join("presence-room", node.name) for node in (leader, follower, witness)]
+    watcher = clients[-1]
+    eventually(lambda: watcher.heard() == [] and len(watcher.members["presence-room"]) == 3, "a member is missing")
+    leader.cut([follower])
+    chosen, other = await_choice(leader, follower)
+    print("the leader was chosen" if chosen is leader else "the follower was chosen")
+    watch(lambda: is_ready(other) and is_ready(witness) and not is_ready(chosen), "the choice changes")
+    same(watcher.heard(), [("pusher_internal:member_removed", "presence-room", {"user_id": chosen.name})])
+    leader.cut([follower], "del")
+    await_all(nodes)
+
+
+@case(added_by="long")
+def the_fit_nodes_of_a_spread_cluster_publish_to_every_key_despite_a_broken_link(s):
+    need(HAS_NETWORK, "network namespaces")
+    nodes = s.start(5)
+    await_spread(nodes)
+    nodes[0].cut([nodes[1]])
+    chosen, _ = await_choice(*nodes[:2])
+    check_turns_clients_away(chosen, "link")
+    for node in nodes:
+        wanted = {503 if node is chosen else 202}
+        eventually(lambda: {publish(node, key=key) for key in range(50)} == wanted, f"{node.name} does not answer {wanted}")
+
+
+def await_spread(nodes):
+    eventually(lambda: {len(group) for group in nodes[0].map().get("groups", [])} == {3}, "the tables are not spread")
+
+
+@case(added_by="long")
+def a_node_with_a_stalled_disk_lets_its_clients_go_while_a_member_restarts(s):
+    faults = Faults(s.home)
+    stalled, other, _ = nodes = s.start(first_environment=faults.environment)
+    listeners = Listeners(stalled)
+    for name in "sync", "cluster_sync":
+        faults.arm(name, HANG)
+    other.kill()
+    other.start()
+    listeners.check_dismissed()
+    check_turns_clients_away(stalled, "disk")
+    for name in "sync", "cluster_sync":
+        faults.disarm(name)
+    await_all(nodes)
+    Listeners(stalled).check_served_by(other)
+
+
+@case
+def a_wiped_node_serves_only_its_operator(s):
+    wiped, other = s.start(2)
+    wiped.wipe()
+    other.signal(signal.SIGSTOP)
+    wiped.start(None, "--ftp", f"{wiped.host}:0").wait_ready()
+    wiped.expect(200, "PUT", "/chat", {"read": "public"}, ADMIN)
+    wiped.expect(201, "PUT", "/chat/key/early", {"value": 1}, ADMIN)
+    # A repeated read takes a shorter way through the node.
+    wiped.expect(200, "GET", "/chat/key/early")
+    # More streams than a shard ends in one turn.
+    links = [http2_streams(wiped, 100) for _ in range(12)]
+    wiped.expect(201, "POST", "/chat/append/log", {"value": 0}, ADMIN)
+    poll = Connection(wiped, PATIENCE_S)
+    poll.send(request("GET", "/chat/log/log?offset=now&live=long-poll", None, ADMIN))
+    eventually(lambda: wiped.metric("streams_open") == 1201, "the streams do not open")
+    files = ftp.connect(wiped, "admin", ADMIN, host=wiped.host)
+    other.signal(signal.SIGCONT)
+    same({read_to_end(link).count(b"event: bye") for link in links}, {100})
+    eventually(lambda: wiped.metric("streams_open") == 0, "a stream stays open")
+    same(poll.read().status, 204)
+    files.putcmd("MKD folder")
+    same(files.getline()[:3], "421")
+    check_turns_clients_away(wiped, "runs alone")
+    for path in "/chat/key/early", "/chat/keys", "/hooks", "/v1/kv/key":
+        wiped.expect(503, "GET", path, None, ADMIN)
+    wiped.expect(503, "GET", "/chat/key/early")
+    wiped.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN)
+    same([is_down(wiped, "GET", "key"), is_down(wiped, "SET", "key", 1)], [True, True])
+    for path in "/health", "/metrics", "/admin/problems":
+        wiped.expect(200, "GET", path, None, ADMIN)
+    same("a cluster lists its address" in wiped.status(), True)
+
+
+@case(added_by="long")
+def a_single_node_serves_again_when_no_cluster_expects_a_member_there(s):
+    wiped, other = s.start(2)
+    wiped.wipe()
+    check_turns_clients_away(wiped.start(), "runs alone")
+    other.kill()
+    same(publish(wiped.wait_ready()), 202)
+
+
+def check_keeps_its_listeners(node, victims):
+    listeners = Listeners(node)
+    for victim in victims:
+        victim.kill()
+    watch(lambda: is_ready(node), "the node is not ready")
+    listeners.check_served_by(node)
+
+
+@case(added_by="long")
+def exactly_half_of_the_nodes_keep_their_listeners(s):
+    nodes = s.start(4, ["--replicas", "all"])
+    check_keeps_its_listeners(nodes[0], nodes[2:])
+
+
+@case(added_by="long")
+def a_node_with_minority_writes_keeps_its_listeners(s):
+    nodes = s.start(3, ["--minority-writes"])
+    check_keeps_its_listeners(nodes[0], nodes[1:])
+
+
+# Gaps
+
+@case
+def listeners_hear_of_a_lost_last_message(s):
+    sender, receiver = s.start(2)
+    listeners = Listeners(receiver)
+    listeners.check_served_by(sender)
+    # It takes the message with it, and no later one reveals the gap.
+    sender.signal_engine(signal.SIGSTOP)
+    eventually(lambda: sender.hears() == 1, "the engine does not stop")
+    same(publish(sender), 202)
+    sender.signal_engine(signal.SIGKILL)
+    listeners.check_told_of_gap()
+    eventually(lambda: "published messages missed" in receiver.log(), "the gap is not logged")
+    eventually(lambda: receiver.ask("POST", "/chat/append/log", {"value": 1}, ADMIN).status == 201, "no append works")
+    same(listeners.log.event()["event"], "Appended")
+
+
+@case(added_by="long")
+def listeners_of_a_spread_cluster_hear_of_a_lost_last_message(s):
+    nodes = s.start(5)
+    await_spread(nodes)
+    receiver, *others = nodes
+    listeners = Listeners(receiver)
+    listeners.check_served_by(others[0])
+    receiver.signal_engine(signal.SIGSTOP)
+    eventually(lambda: all(node.hears() == 4 for node in others), "the engine does not stop")
+    same(publish(others[0]), 202)
+    receiver.signal_engine(signal.SIGKILL)
+    listeners.check_told_of_gap()
+
+
+@case(added_by="long")
+def joins_and_clean_restarts_alarm_no_listener(s):
+    first, *others = nodes = s.start(3, ["--replicas", "all"])
+    listeners = Listeners(first)
+    with Writers([first], lambda node, key: publish(node, key=key) == 202):
+        for node in others * 2:
+            listeners.check_served_by(node)
+            node.drain()
+            Listeners(node.start().wait_ready()).check_served_by(first)
+            listeners.check_served()
+        new = s.add(first)
+        Listeners(new).check_served_by(new)
+        listeners.check_served()
+    same([node.name for node in [*nodes, new] if "published messages missed" in node.log()], [])
+
+
+HAS_NETWORK = enter_own_network()
+main(Scene, keeps_files=True)
