@@ -22,7 +22,7 @@ enum BackupCommand {
         Usage: \(usage)
 
         Writes all tables, accounts and rules to the file DEST, or to stdout if DEST is -.
-        URL is a running node, on loopback or with https://. DIR is the directory of a stopped node.
+        URL is a running node, on this machine or with https://. DIR is a stopped node's directory.
         Without either, it finds the node as `needletail status` does, such as the systemd service.
         Exit codes: 0 complete and verified, 3 complete except for the contents of some files,
         1 any other failure, 64 usage error.

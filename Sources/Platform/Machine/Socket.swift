@@ -41,6 +41,12 @@ public struct SocketAddress: Sendable {
         unsafe named { unsafe getsockname(fd, $0, $1) }
     }
 
+    /// Whether both ends of a connection have the same address. Its bytes then cross no network.
+    public static func hasEqualEnds(_ fd: Int32) -> Bool {
+        guard let local = local(of: fd), let peer = peer(of: fd) else { return false }
+        return local.with(port: peer.port).text == peer.text
+    }
+
     /// Starts a non-blocking connect. The socket becomes writable once the connect has succeeded or
     /// failed (SO_ERROR). The caller closes it. `source` chooses among the machine's addresses.
     public func beginConnection(from source: SocketAddress? = nil) throws(SystemError) -> Int32 {
@@ -68,7 +74,7 @@ public struct SocketAddress: Sendable {
     }
 
     /// False: `errno` says why not.
-    fileprivate func bind(_ fd: Int32) -> Bool {
+    public func bind(_ fd: Int32) -> Bool {
         unsafe withUnsafePointer(to: storage) { pointer in
             unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
                 unsafe Glibc.bind(fd, $0, length) == 0

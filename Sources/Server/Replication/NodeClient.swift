@@ -58,7 +58,7 @@ public struct NodeClient {
         return reply
     }
 
-    /// A token or a body is sent only over TLS or on loopback.
+    /// A token or a body is sent only over TLS or within this machine.
     public func request(
         _ method: String, _ path: String, token: String? = nil, body: String = ""
     ) throws(Failure) -> (status: Int, body: Body) {
@@ -110,14 +110,16 @@ public struct NodeClient {
         } catch {
             throw Failure(description: "\(error)")
         }
-        guard isSecure || socket.isLoopback || !hasSecret else {
-            throw Failure(
-                description: "\(address) is not on loopback: the admin's credential needs https://")
-        }
         let fd = socket.openStream()
         let unanswered = Failure(description: "nobody answers at \(address)")
         guard fd >= 0 else { throw unanswered }
         let body = Body(fd, address)
+        // A connection from an address to itself stays on this machine.
+        if hasSecret, !isSecure, !socket.isLoopback, !socket.with(port: 0).bind(fd) {
+            throw Failure(
+                description:
+                    "\(address) is not on this machine: the admin's credential needs https://")
+        }
         var time = timeval(tv_sec: min(connectMsMax, silenceMsMax) / 1000, tv_usec: 0)
         let size = socklen_t(MemoryLayout<timeval>.size)
         unsafe setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &time, size)
@@ -127,8 +129,7 @@ public struct NodeClient {
         guard isSecure else { return body }
         // A connection that stays on this machine needs no proof, as with plain HTTP on loopback.
         // So these commands also work when the certificate has expired.
-        let staysHere =
-            socket.isLoopback || body.localAddress?.with(port: socket.port).text == socket.text
+        let staysHere = socket.isLoopback || SocketAddress.hasEqualEnds(fd)
         body.tls = EngineTLS(
             fd, host: address.host, peer: "node", verifies: !(isFromSettings && staysHere))
         guard body.tls != nil else { throw Failure(description: "OpenSSL cannot be initialized") }

@@ -117,7 +117,7 @@ extension Paths {
                         schema: #"{"type":"string","format":"binary"}"#,
                         type: "application/octet-stream"),
                     .badRequest, .error(401, "No token, or one that has expired."),
-                    .error(403, "Not the admin, or the connection is neither TLS nor loopback."),
+                    .error(403, "Not the admin, or the connection is neither TLS nor local."),
                     .error(409, "Another backup is in progress."),
                     .error(503, "The node is not ready, or the backup failed: the log says why."),
                 ],

@@ -21,7 +21,7 @@ extension Shard {
         guard isPrivate(line, request) else {
             return replyError(
                 line, shape, .forbidden,
-                "A backup is served only over TLS, or on loopback without a proxy")
+                "A backup is served only over TLS, or to the node's own machine without a proxy")
         }
         guard let snapshotter = store.durability.snapshotter, store.durability.isReady else {
             return replyLoading(line, shape)
@@ -51,10 +51,13 @@ extension Shard {
         start(backup)
     }
 
-    /// Whether nobody on a network can read the reply.
+    /// Whether nobody on a network can read the reply. This grants no access: a TCP proxy on this
+    /// machine passes for a local client, so the route needs the admin's token in any case.
     private mutating func isPrivate(_ line: Line, _ request: borrowing Request) -> Bool {
-        transport.isSecure(line)
-            || PeerAddress.of(transport.fd(of: line)).isLoopback && !request.isForwarded
+        if transport.isSecure(line) { return true }
+        if request.isForwarded { return false }
+        let fd = transport.fd(of: line)
+        return PeerAddress.of(fd).isLoopback || SocketAddress.hasEqualEnds(fd)
     }
 
     mutating func continueBackup(_ line: Line) {
