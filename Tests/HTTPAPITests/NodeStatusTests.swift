@@ -3,14 +3,15 @@ import Testing
 
 @Suite struct NodeStatusTests {
     private func status(
-        ready: String = #"{"status":"ready"}"#, problems: String? = "", own: String = ""
+        ready: String = #"{"status":"ready"}"#, problems: String? = "", own: String = "",
+        others: String = ""
     ) -> NodeStatus? {
         let metrics =
             #"{"node_id":"one","timestamp":200000,"version":"1.0","uptime_seconds":7300,"#
             + #""key_count":1,"tables":2,"keyspace_bytes":2048,"memory":{"limit_bytes":1048576},"#
             + (problems.map { #""problems":[\#($0)],"# } ?? "")
             + #""connections":{"open":3,"limit":100},"streams":{"open":2}}"#
-        let membership = #"{"a:1":{"status":"alive","node_id":"one"\#(own)}}"#
+        let membership = #"{"a:1":{"status":"alive","node_id":"one"\#(own)}\#(others)}"#
         return NodeStatus(
             ready: Array(ready.utf8), metrics: Array(metrics.utf8),
             membership: Array(membership.utf8))
@@ -37,6 +38,19 @@ import Testing
         #expect(found?.lines[1] == "It is late. Hurry. (b, for 0 s)")
         #expect(
             found?.lines.last == "spread   3 copies, this node holds 64 of 128 groups, 2 moving")
+    }
+
+    @Test func `another member's problem names that member, and a dead member is named once`() {
+        let full = #"{"name":"a","since":200000,"message":"Full.","remedy":"Empty.","node":"b:1"}"#
+        let dead = #"{"name":"member_dead","since":200000,"message":"Dead.","remedy":"Start."}"#
+        let others = #","b:1":{"status":"alive","problems":[\#(full),\#(dead)]}"#
+        #expect(status(others: others)?.isWell == false)
+        let lines = status(problems: "\(full),\(dead)", others: others)?.lines ?? []
+        #expect(
+            lines.filter { $0.hasSuffix(")") } == [
+                "Full. Empty. (a, for 0 s)", "Dead. Start. (member_dead, for 0 s)",
+                "On b:1: Full. Empty. (a, for 0 s)",
+            ])
     }
 
     @Test func `a node that lists no problems at all is not taken for a healthy one`() {

@@ -74,6 +74,8 @@ public enum PeerMessage: Equatable, Sendable {
     case askAboutClients(id: UInt64, AdminQuestion)
     /// The receiver lists its problems, and answers with `connections`.
     case askProblems(id: UInt64)
+    /// The sender's problems, as JSON objects with commas between them.
+    case problems(String)
     case connections(id: UInt64, ConnectionRows)
     /// The sender can work with a map. It adds its report once it has one.
     case standing(zone: String, Report?)
@@ -189,6 +191,9 @@ public enum PeerMessage: Equatable, Sendable {
         case .askProblems(let id):
             packer.put(UInt8(50))
             packer.put(id)
+        case .problems(let rows):
+            packer.put(UInt8(60))
+            packer.put(rows)
         case .connections(let id, let rows):
             packer.put(UInt8(20))
             packer.put(id)
@@ -259,6 +264,7 @@ public enum PeerMessage: Equatable, Sendable {
             guard let question = from.takeAdminQuestion() else { return nil }
             note = .askAboutClients(id: id, question)
         case 50: note = .askProblems(id: from.take(UInt64.self))
+        case 60: note = .problems(from.takeText())
         case 20:
             note = .connections(
                 id: from.take(UInt64.self),

@@ -5,7 +5,7 @@ enum StatusCommand {
     static let help = """
         Usage: \(usage)
 
-        Checks the health of a running node, and prints its problems and a few metrics.
+        Prints the problems of a running node and of the others in its cluster, and a few metrics.
         Exit codes: 0 healthy, 1 there are problems, 2 no node answers, 64 usage error.
 
           needletail status https://db.example.com:6660

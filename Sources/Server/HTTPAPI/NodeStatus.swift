@@ -1,9 +1,16 @@
 import Wire
 
-/// What `needletail status` says: the node's problems and a few lines of metrics, from a node's answers.
+/// What `needletail status` says: the problems of all members and a few lines of metrics, from one
+/// node's answers.
 public struct NodeStatus: Equatable, Sendable {
     public let lines: [String]
     public let isWell: Bool
+
+    /// Every member reports these in the same words, so one line is enough.
+    private static let clusterProblems = [
+        "member_dead", "member_behind", "groups_unreachable", "copies_missing", "files_missing",
+        "outbox_behind", "outbox_failed",
+    ]
 
     /// Takes the bodies of `/ready`, `/metrics` and `/membership?detail=1`. nil: they are not a
     /// node's.
@@ -14,7 +21,7 @@ public struct NodeStatus: Equatable, Sendable {
         guard !id.isEmpty, ready["status"].text == "ready" || !ready["error"].text.isEmpty,
             let own = members.first(where: { $0.value["node_id"].text == id })
         else { return nil }
-        let problems = Self.problems(metrics)
+        let problems = Self.problems(metrics, members: members.map(\.value))
         isWell = problems.isEmpty
 
         let alive = members.filter { $0.value["status"].text != "dead" }
@@ -76,14 +83,21 @@ public struct NodeStatus: Equatable, Sendable {
     }
 
     /// One line for each problem: what is wrong, and what to do about it.
-    private static func problems(_ metrics: Field) -> [String] {
+    private static func problems(_ metrics: Field, members: [Field]) -> [String] {
         guard !metrics["problems"].bytes.isEmpty else {
             return ["This node is too old to list its problems. Use its own needletail binary."]
         }
-        return metrics["problems"].elements.map {
-            let age = time(ms: metrics["timestamp"].number - $0["since"].number)
-            return "\($0["message"].text) \($0["remedy"].text) (\($0["name"].text), for \(age))"
+        func line(_ problem: Field) -> String {
+            let age = time(ms: metrics["timestamp"].number - problem["since"].number)
+            return "\(problem["message"].text) \(problem["remedy"].text) "
+                + "(\(problem["name"].text), for \(age))"
         }
+        let own = metrics["problems"].elements
+        let others = members.flatMap { $0["problems"].elements }.filter { problem in
+            let isSaid = own.contains { $0["message"].text == problem["message"].text }
+            return !isSaid || !clusterProblems.contains(problem["name"].text)
+        }
+        return own.map(line) + others.map { "On \($0["node"].text): \(line($0))" }
     }
 
     private static func count(_ number: Int, _ noun: String) -> String {

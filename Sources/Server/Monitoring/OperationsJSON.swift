@@ -124,6 +124,7 @@ public struct OperationsJSON {
             if let map = cluster.mapView?.map {
                 text += ",\"groups\":\(map.served(by: node.origin).count)"
             }
+            if let rows = node.problems { text += ",\"problems\":[\(rows)]" }
             if isMe, let mapView = cluster.mapView {
                 text +=
                     ",\"map\":{\"number\":\(mapView.map.number),\"replicas\":\(mapView.map.replicas)"

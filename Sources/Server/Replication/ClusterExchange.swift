@@ -380,6 +380,8 @@ public struct ClusterView: Sendable {
         /// The member's replication lag, in milliseconds.
         public var lagMs: Int64
         public var zone = ""
+        /// What another living member has last said in `PeerMessage.problems`.
+        public var problems: String?
     }
 
     public var nodes: [Node] = []

@@ -317,7 +317,8 @@ extension ClusterThread {
                     lastHeardMs: isMe ? wallMs : last?.atMs ?? 0,
                     isLeader: !leader.isEmpty && member.engineName == leader,
                     lagMs: isMe ? 0 : lagMs(of: member.origin),
-                    zone: moves.announced[member.origin]?.zone ?? ""))
+                    zone: moves.announced[member.origin]?.zone ?? "",
+                    problems: isAlive ? sharedProblems.others[member.origin] : nil))
         }
         // Wait for a message from every member. After a timeout, silent members count as dead.
         // Each slow turn extends `doubtUntilMs`, so a busy machine needs a fixed deadline too.

@@ -2,6 +2,17 @@ import Cluster
 import Keyspace
 import Machine
 
+/// The members tell each other their problems unasked. Anybody may ask for the status, and such a
+/// request must neither wait for other nodes nor make them work.
+struct SharedProblems {
+    /// A message may be lost.
+    static let repeatMs: Int64 = 1000
+
+    var own = ""
+    var repeatDueMs: Int64 = 0
+    var others: [Origin: String] = [:]
+}
+
 /// The cluster's entries in the node's list of problems.
 extension ClusterThread {
     /// A member confirms changes within three seconds. deploy/alerts.yaml has the same bound.
@@ -84,6 +95,15 @@ extension ClusterThread {
         problems.begin(
             .slowTurn, "The cluster thread sent no heartbeats for \(ms) ms.",
             forMs: Problem.recentMs)
+    }
+
+    func shareProblems() {
+        let rows = String(Problems.rows(problems.all, node: settings.address).dropLast())
+        guard rows != sharedProblems.own || nowMs >= sharedProblems.repeatDueMs else { return }
+        sharedProblems.own = rows
+        sharedProblems.repeatDueMs = nowMs + SharedProblems.repeatMs
+        sharedProblems.others = sharedProblems.others.filter { alive.contains($0.key) }
+        for origin in others { send(.problems(rows), to: origin) }
     }
 
     func sendProblems(_ id: UInt64, to asker: Origin) {

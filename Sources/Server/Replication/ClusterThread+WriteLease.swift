@@ -165,6 +165,7 @@ extension ClusterThread {
         case .askAboutClients(let id, let question):
             exchange.send(.answerAdmin(question, id: id, asker: sender), to: 0)
         case .askProblems(let id): sendProblems(id, to: sender)
+        case .problems(let rows): sharedProblems.others[sender] = rows
         case .connections(let id, let rows):
             // A repeated question finds the connection closed, so the first answer counts.
             if queries[id]?.connections[sender] == nil { queries[id]?.connections[sender] = rows }

@@ -192,6 +192,7 @@ final class ClusterThread {
     var sentBytes: UInt64 = 0
     var appends = AppendMetrics()
     var audits = Auditing()
+    var sharedProblems = SharedProblems()
     /// During shutdown, the deadline for the last changes to reach the engine.
     private var endMs: Int64?
 
@@ -477,6 +478,7 @@ final class ClusterThread {
             readEngineStatus()
             checkReplicas()
             publishView()
+            shareProblems()
         }
         tendCatchUp()
     }
