@@ -26,6 +26,8 @@ public import Synchronization
         case merge([Entry])
         /// Later parcels wait until `fileWriter` has ended the write of this version.
         case awaitFile(number: UInt64)
+        /// Later parcels wait until this snapshot has ended. See `BackupCut`.
+        case cut(snapshot: UInt64)
         /// The shard replies `synced` once all earlier changes are durable.
         case sync(number: UInt64)
         /// Requests the next slice of a scan of the shard's records. The first request starts the
@@ -116,6 +118,7 @@ public import Synchronization
         case flows([FlowPacket], to: Origin, generation: UInt64)
         case passed(number: UInt64)
         case failed(number: UInt64)
+        case wantCut(snapshot: UInt64, GroupSet)
         case wantLease(anew: Bool)
         case wantGroupLease(Int, anew: Bool)
         case disk(shard: Int, isFull: Bool)

@@ -45,11 +45,8 @@ extension ClusterThread {
         for (origin, notes) in outputs.notes {
             send(.groups(map: groupLeases.number, notes), to: origin)
         }
-        if !outputs.leave.isEmpty {
-            setBarrier(.closed(outputs.leave)) {
-                $0.setBarrier(.drained) { $0.groupLeases.left(outputs.leave) }
-            }
-        }
+        let kept = cut?.keepLeases(of: outputs.leave) ?? []
+        giveUpLeases(of: outputs.leave.subtracting(kept))
         if !outputs.arrive.isEmpty {
             let stamp = floor(afterMs: outputs.afterMs)
             setBarrier(.merged) { $0.openLeases(of: outputs.arrive, after: stamp) }
@@ -57,6 +54,11 @@ extension ClusterThread {
         if blocks != (groupLeases.slow, groupLeases.refused) {
             exchange.sendAll(.groupBlocks(slow: groupLeases.slow, refused: groupLeases.refused))
         }
+    }
+
+    func giveUpLeases(of groups: GroupSet) {
+        guard !groups.isEmpty else { return }
+        setBarrier(.closed(groups)) { $0.setBarrier(.drained) { $0.groupLeases.left(groups) } }
     }
 
     private func openLeases(of groups: GroupSet, after stamp: Stamp) {

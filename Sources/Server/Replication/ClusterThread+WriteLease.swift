@@ -253,12 +253,16 @@ extension ClusterThread {
             unread = []
             let stamp = floor(afterMs: afterMs)
             setBarrier(.merged) { $0.openLease(hasMajority: hasMajority, after: stamp) }
-        case .leave: setBarrier(.closed(nil)) { $0.setBarrier(.drained) { $0.lease.left() } }
+        case .leave: if cut?.keepCommonLease() != true { giveUpLease() }
         case .fetch(let origin):
             if replica?.map == nil { askCopy(of: origin) } else { send(.askRelay, to: origin) }
         case .overtaken: exchange.sendAll(.overtaken(nil))
         case .passedOver(let origin): warnOfPassing(origin)
         }
+    }
+
+    func giveUpLease() {
+        setBarrier(.closed(nil)) { $0.setBarrier(.drained) { $0.lease.left() } }
     }
 
     /// The stamp after which a new write leader writes.

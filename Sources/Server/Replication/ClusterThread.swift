@@ -160,6 +160,7 @@ final class ClusterThread {
     /// A mark is nil until the chain has all writes that its client waits for.
     var receiptWaits: [(wait: ReceiptWait, mark: Mark?, endMs: Int64)] = []
     var checkDueMs: Int64 = 0
+    var cut: BackupCut?
     var queries: [UInt64: PeerQuery] = [:]
 
     var strong = StrongLog()
@@ -448,6 +449,7 @@ final class ClusterThread {
         tendFlows()
         watchDisk()
         sendHealth()
+        tendCut()
         tendLease()
         tendReceipts()
         tendQueries()
@@ -532,6 +534,7 @@ final class ClusterThread {
             flows.send(packets, to: peer, generation: generation, at: nowMs)
         case .passed(let number): passed(number)
         case .failed(let number): barriers[number] = nil
+        case .wantCut(let snapshot, let groups): beginCut(ofSnapshot: snapshot, groups)
         case .wantLease(let anew): lease.want(anew: anew, at: nowMs)
         case .wantGroupLease(let group, let anew): groupLeases.want(group, anew: anew, at: nowMs)
         case .disk(let shard, isFull: true): health.fullShards.insert(shard)

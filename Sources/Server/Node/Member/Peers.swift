@@ -79,6 +79,8 @@ import Keyspace
     var mergeLock: UInt64?
     /// When to retry a merge that found the journal full or a key locked.
     var retryMs: UInt64 = 0
+    /// The last cut that this shard has asked the cluster thread for, and its deadline.
+    var cut: (snapshot: UInt64, endMs: UInt64)?
     var syncs: [Sync] = []
     var walks: [UInt64: Walk] = [:]
     var accounts: [[UInt8]] = []

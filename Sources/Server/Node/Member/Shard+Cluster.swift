@@ -115,6 +115,7 @@ extension Shard {
         case .open(let stamp): beginServing(after: stamp)
         case .merge(let entries): return merge(entries, until: endNs)
         case .awaitFile(let number): return awaitClusterFile(number)
+        case .cut(let snapshot): return passCut(ofSnapshot: snapshot)
         case .sync(let number): beginSync(number)
         case .walk(let request):
             guard case .sweep(let groups, let stamp) = request.scope else {

@@ -16,7 +16,8 @@ public final class LiveBackup: @unchecked Sendable {
 
     private let snapshotter: Snapshotter
     private let options: [UInt8]
-    private let fileGroups: GroupSet
+    /// The groups whose records and files count in this backup.
+    let groups: GroupSet
     private let waker: Waker
     private let ready = Guarded(Next.waiting)
     /// Only the worker touches it. Closing a deleted file waits for the disk, too.
@@ -34,7 +35,7 @@ public final class LiveBackup: @unchecked Sendable {
         _ snapshotter: Snapshotter, rules: [String], filesOf groups: GroupSet = .all,
         waking waker: Waker
     ) {
-        fileGroups = groups
+        self.groups = groups
         self.snapshotter = snapshotter
         options = RestoredOptions.contents(rules)
         self.waker = waker
@@ -75,7 +76,7 @@ public final class LiveBackup: @unchecked Sendable {
         do throws(JournalFailure) {
             writer = try BackupWriter(disk, options: options, endingAt: ends) {
                 // See `VersionID.group`.
-                fileGroups.has((Int($0.suffix(2), radix: 16) ?? 0) & 127)
+                groups.has((Int($0.suffix(2), radix: 16) ?? 0) & 127)
             }
             readBlock()
         } catch {

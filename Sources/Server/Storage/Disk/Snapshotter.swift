@@ -1,3 +1,4 @@
+public import Cluster
 import Journal
 import Keyspace
 import Machine
@@ -10,7 +11,8 @@ public import Synchronization
 /// 1. Each shard begins a new segment of its journal and reports where it begins (`begin`). When all
 ///    have, a worker creates the file.
 /// 2. Each shard walks its records and hands them over in rows, which the worker packs and writes
-///    (`walked`).
+///    (`walked`). A backup in a cluster then waits until all shards have stopped merging at one cut
+///    (`holdsMerges`), which divides no transaction of another node.
 /// 3. No shard begins a long transaction until none is in progress anywhere (`calmed`), and then
 ///    the same for short ones (`settled`). Then each reports how far its journal goes (`ended`). So
 ///    every transaction that a walk has seen is complete, and nobody has to look up its outcome in
@@ -41,6 +43,8 @@ public import Synchronization
         var beganMs: UInt64
         var journalBytesAtStart: UInt64
         var backup: LiveBackup?
+        /// The shards that have reached the backup's cut.
+        var atCut: Set<Int> = []
     }
 
     @safe private struct State {
@@ -165,6 +169,45 @@ public import Synchronization
         request(at: nowMs)
     }
 
+    // MARK: A backup's cut
+
+    /// The snapshot of a backup, from the end of its walks until its journals' ends are fixed.
+    public var endingBackup: (snapshot: UInt64, groups: GroupSet)? {
+        state.withLock { endingBackup($0) }
+    }
+
+    private func endingBackup(_ state: State) -> (snapshot: UInt64, groups: GroupSet)? {
+        guard let backup = state.run?.backup else { return nil }
+        switch unsafe signals.pointee.stage.load(ordering: .acquiring) {
+        case .cutting, .calming, .settling, .ending:
+            return (unsafe signals.pointee.number.load(ordering: .relaxed), backup.groups)
+        case .idle, .beginning, .walking, .syncing, .finishing: return nil
+        }
+    }
+
+    /// A shard has merged all that lies before the cut. True: it must merge no more yet.
+    public func holdsMerges(of shard: Int, forSnapshot number: UInt64) -> Bool {
+        state.withLock { state in
+            guard endingBackup(state)?.snapshot == number else { return false }
+            state.run?.atCut.insert(shard)
+            if state.run?.atCut.count == epoch.shards { endCutting() }
+            return true
+        }
+    }
+
+    /// Lets the snapshot go on, if it waits for a cut.
+    public func endCutting() {
+        let result = unsafe signals.pointee.stage.compareExchange(
+            expected: .cutting, desired: .calming, ordering: .acquiringAndReleasing)
+        if result.exchanged { wakeAll() }
+    }
+
+    /// Fails the backup. Its snapshot ends as any other does.
+    public func abandonCut(because reason: String) {
+        state.withLock { $0.run?.backup.take() }?.fail(reason)
+        endCutting()
+    }
+
     func onWorker(_ body: @escaping @Sendable () -> Void) { WorkerStep.submit(to: worker, body) }
 
     // MARK: What shards say
@@ -181,7 +224,10 @@ public import Synchronization
     }
 
     /// Called when a shard has scanned all its records.
-    func walked() { count(then: .calming) }
+    func walked() {
+        let isForBackup = state.withLock { $0.run?.backup != nil }
+        count(then: isForBackup ? .cutting : .calming)
+    }
 
     /// Called when a shard has no long writer in progress and blocks new ones.
     func calmed() { count(then: .settling) }
@@ -361,7 +407,7 @@ public import Synchronization
 @safe public struct SnapshotSignals: ~Copyable {
     /// The stage of the running snapshot.
     public enum Stage: UInt8, AtomicRepresentable {
-        case idle, beginning, walking, calming, settling, ending, syncing, finishing
+        case idle, beginning, walking, cutting, calming, settling, ending, syncing, finishing
     }
 
     /// The number of the running or last snapshot. Shards compare it with the last one that they
@@ -391,8 +437,8 @@ public import Synchronization
     let rows: SnapshotRows
     fileprivate var snapshotter: Unmanaged<Snapshotter>?
 
-    static func make(shard: Int, _ inbox: CompletionInbox) -> Place {
-        let place = Place.allocate(capacity: 1)
+    static func make(shard: Int, _ inbox: CompletionInbox) -> Self.Place {
+        let place = Self.Place.allocate(capacity: 1)
         unsafe place.initialize(
             to: RowsJob(
                 job: Job(inbox: inbox) { memory in

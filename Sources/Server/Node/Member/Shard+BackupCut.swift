@@ -1,0 +1,30 @@
+import Cluster
+import Replication
+import Storage
+
+/// Ends a backup's snapshot between the transactions of other nodes. See `BackupCut`.
+extension Shard {
+    /// Asks for the cut once the walks are done. The deadline is kept here, because the cluster
+    /// thread's parcels wait on a full disk, and the snapshot must end even then.
+    mutating func tendBackupCut() {
+        guard let snapshotter = store.durability.snapshotter,
+            let (snapshot, groups) = snapshotter.endingBackup
+        else { return }
+        guard store.isInCluster else { return snapshotter.endCutting() }
+        guard let cut = peers.cut, cut.snapshot == snapshot else {
+            peers.cut = (snapshot, turn.nowMs + UInt64(BackupCut.patienceMs))
+            return peers.exchange.send(.wantCut(snapshot: snapshot, groups))
+        }
+        guard turn.nowMs >= cut.endMs else { return }
+        snapshotter.abandonCut(
+            because: "a transaction has not ended, or a majority has not answered: try again")
+    }
+
+    /// False: later parcels must wait, because the backup's snapshot has not ended.
+    mutating func passCut(ofSnapshot snapshot: UInt64) -> Bool {
+        guard store.durability.snapshotter?.holdsMerges(of: number, forSnapshot: snapshot) == true
+        else { return true }
+        peers.retryMs = turn.nowMs + 1
+        return false
+    }
+}
