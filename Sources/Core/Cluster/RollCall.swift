@@ -97,7 +97,7 @@ public struct RollCall: Equatable, Sendable {
 
 /// The parts of a cluster's id. The id changes when members are removed by force.
 public struct ClusterID {
-    /// The first id of the cluster.
+    /// What all ids of the cluster begin with.
     public let lineage: Substring
     /// The version of the membership with which the id began; 0 for the first id.
     public let generation: UInt64
@@ -107,6 +107,9 @@ public struct ClusterID {
         lineage = parts.first ?? ""
         generation = parts.dropFirst().first.flatMap { UInt64($0) } ?? 0
     }
+
+    /// The first id of a cluster whose founder has a lineage. `tag` tells its foundings apart.
+    public static func first(lineage: String, tag: Substring) -> String { "\(lineage)_0_\(tag)" }
 
     /// The id under which these members go on. `tag` tells equal generations apart.
     public func next(for membership: Membership, tag: String) -> String {

@@ -15,8 +15,12 @@ static const unsigned char mirror_guards[] = {
 #embed "../../../deploy/migrations/outbox/0002-mirror-guards.sql"
     , 0};
 
+static const unsigned char one_cluster[] = {
+#embed "../../../deploy/migrations/outbox/0003-one-cluster.sql"
+    , 0};
+
 // A null pointer ends each series.
-static const unsigned char *const migrations[][3] = {{accounts}, {outbox, mirror_guards}};
+static const unsigned char *const migrations[][4] = {{accounts}, {outbox, mirror_guards, one_cluster}};
 
 int postgres_series_length(int series) {
     int count = 0;

@@ -74,7 +74,7 @@ public enum Problem: String, CaseIterable, Sendable {
             "GET /admin/hooks shows the error. Fix the receiver, and PUT the hook to retry at once."
         case .outboxAway: "The node's log says why. Start PostgreSQL, or fix OUTBOX_URL."
         case .outboxNotMigrated: "Run needletail migrate with OUTBOX_URL, or upgrade the node."
-        case .outboxTaken: "Give OUTBOX_URL to one node only, or to the nodes of one cluster."
+        case .outboxTaken: "Remove OUTBOX_URL here, or stop the other and run needletail migrate."
         case .outboxBehind: "The log of the reading node says why: look for 'outbox calls wait'."
         case .outboxFailed: "Read the reasons in needletail.failed, and delete its rows."
         case .certificateExpiring: "Renew it: the node reloads the file automatically."

@@ -33,14 +33,18 @@ public final class OutboxRound: Sendable {
 public final class OutboxReader: @unchecked Sendable {
     /// What the reader needs of its node. These are called on the reader's thread.
     public struct Host: Sendable {
+        /// Names the node's cluster, or the single node, as the owner of the outbox.
+        let lineage: String
         let isReady: @Sendable () -> Bool
         let isInCluster: @Sendable () -> Bool
         let apply: @Sendable (OutboxRound) -> Void
 
         public init(
-            isReady: @escaping @Sendable () -> Bool, isInCluster: @escaping @Sendable () -> Bool,
+            lineage: String, isReady: @escaping @Sendable () -> Bool,
+            isInCluster: @escaping @Sendable () -> Bool,
             apply: @escaping @Sendable (OutboxRound) -> Void
         ) {
+            self.lineage = lineage
             (self.isReady, self.isInCluster, self.apply) = (isReady, isInCluster, apply)
         }
     }
@@ -54,6 +58,8 @@ public final class OutboxReader: @unchecked Sendable {
     private static let stopMs: UInt64 = 3000
     /// The calls of a long transaction are old when it commits, and that is no problem.
     private static let lagGraceMs: UInt64 = 2000
+    /// What a refusal stands for: no lease, no calls, and none of the owner's problems.
+    private static let rowWithoutLease = ["0", "0", "f", "0", "f"]
 
     private let postgres: Postgres
     private let valueBytesMax: Int
@@ -71,6 +77,7 @@ public final class OutboxReader: @unchecked Sendable {
     private var lastFailure = ""
     private var isLate = false
     private var isShutOut = false
+    private var isRefused = false
 
     /// Loads libpq, and does not connect yet.
     public init(_ url: Secret, valueBytesMax: Int, _ log: Logger) throws {
@@ -115,8 +122,8 @@ public final class OutboxReader: @unchecked Sendable {
                 }
                 state.isInCluster = host.isInCluster()
                 let mayRead = !isLast && host.isReady()
-                let hasCalls = try advance(as: name, mayRead: mayRead)
-                report(isShutOut: mayRead && !state.hasLease && !state.isInCluster)
+                let hasCalls = try advance(as: name, of: host.lineage, mayRead: mayRead)
+                report(isShutOut: mayRead && !state.hasLease && !state.isInCluster && !isRefused)
                 if hasCalls {
                     apply(Batch(try read()), host)
                 } else if !isLast {
@@ -144,20 +151,24 @@ public final class OutboxReader: @unchecked Sendable {
     }
 
     /// Tells the database what is finished, and keeps the lease. Returns whether calls are ready.
-    private func advance(as name: String, mayRead: Bool) throws(Postgres.Failure) -> Bool {
+    private func advance(as name: String, of lineage: String, mayRead: Bool) throws(Postgres
+        .Failure) -> Bool
+    {
         let (askedMs, hadLease) = (Clock.monotonicMs(), state.hasLease)
         let request = state.request(at: askedMs, mayRead: mayRead)
         _ = try postgres.takeNotifications()
         let failures = settlement.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }
         let delayed = settlement.delayed.map { Logger.quoted(String(decoding: $0, as: UTF8.self)) }
         let rows = try postgres.run(
-            "SELECT * FROM needletail.outbox_advance($1, $2, $3, $4, $5, $6, $7)",
+            "SELECT * FROM needletail.outbox_advance_for($1, $2, $3, $4, $5, $6, $7, $8)",
             [
-                name, "\(request.leaseMs)", "\(Self.callsMax)", "\(request.retries)",
+                lineage, name, "\(request.leaseMs)", "\(Self.callsMax)", "\(request.retries)",
                 "{\(settlement.finished.map(String.init).joined(separator: ","))}",
                 "{\(failures.joined(separator: ","))}", "[\(delayed.joined(separator: ","))]",
             ])
-        guard let row = rows.first, row.count == 5 else { throw postgres.unexpectedAnswer }
+        report(isRefused: rows.isEmpty)
+        let row = rows.first ?? Self.rowWithoutLease
+        guard row.count == 5 else { throw postgres.unexpectedAnswer }
         settlement = Settlement()
         state.answered(
             request, askedMs: askedMs, leaseLeftMs: UInt64(row[0]) ?? 0, isBehind: row[2] == "t")
@@ -234,7 +245,15 @@ public final class OutboxReader: @unchecked Sendable {
         problems.end(.outboxAway)
     }
 
-    /// A single node never gets the calls that another reads. The lease of a dead one ends by itself.
+    private func report(isRefused: Bool) {
+        guard isRefused != self.isRefused else { return }
+        self.isRefused = isRefused
+        let message = "The outbox in PostgreSQL belongs to another node or cluster."
+        problems.set(.outboxTaken, isRefused ? message : nil, source: 1)
+    }
+
+    /// A single node never gets the calls that a former member of its cluster reads. The lease of a
+    /// dead one ends by itself.
     private func report(isShutOut: Bool) {
         guard isShutOut != self.isShutOut else { return }
         self.isShutOut = isShutOut

@@ -18,6 +18,9 @@ public struct ClusterBootstrap {
     public private(set) var savedRules: [String] = []
     /// The file of a cluster's last survivor, which runs as a single node.
     public private(set) var alone: ClusterFile?
+    /// The name that stays the same while a node grows into a cluster, or a cluster shrinks. A node
+    /// with an outbox always has one.
+    public private(set) var lineage: String?
     private let nodeID: String
     private let bound: SocketAddress
     private let directory: String
@@ -73,7 +76,14 @@ public struct ClusterBootstrap {
         if let conflict = configuration.takeOver(savedRules, of: fixed) {
             throw SystemError("open \(directory)", EINVAL, hint: conflict)
         }
+        lineage = try findLineage(cluster ?? known)
         return cluster
+    }
+
+    private func findLineage(_ file: ClusterFile?) throws(SystemError) -> String? {
+        if let file { return String(ClusterID(file.clusterID).lineage) }
+        if let kept = try LineageFile.read(directory) { return kept }
+        return configuration.outboxURL == nil ? nil : try LineageFile.make(directory)
     }
 
     private mutating func rejoinOrJoin(_ known: ClusterFile?) throws(SystemError) -> ClusterFile? {
@@ -168,6 +178,7 @@ public struct ClusterBootstrap {
         settings.join = configuration.join.map { "\($0)" }
         settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
         settings.alone = alone
+        settings.lineage = lineage
         exchange.allow { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)
             exchange.keys.withLock { $0 = keys }

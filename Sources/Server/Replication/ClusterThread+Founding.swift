@@ -108,8 +108,13 @@ extension ClusterThread {
             return answer(request, .refused("the cluster has reached its limit of 255 nodes"))
         }
         let id = JoinMessages.uniqueName()
-        file.clusterID =
-            settings.alone.map { ClusterID($0.clusterID).next(for: file.membership, tag: id) } ?? id
+        if let alone = settings.alone {
+            file.clusterID = ClusterID(alone.clusterID).next(for: file.membership, tag: id)
+        } else if let lineage = settings.lineage {
+            file.clusterID = ClusterID.first(lineage: lineage, tag: id.prefix(LineageFile.digits))
+        } else {
+            file.clusterID = id
+        }
         EngineSupervisor.wipe(directory: settings.directory)
         admissions.before = settings
         settings = founder

@@ -34,6 +34,8 @@ struct ClusterSettings: Sendable {
     var seeksHost = false
     /// The file of a cluster's last survivor, while it runs as a single node.
     var alone: ClusterFile?
+    /// See `ClusterBootstrap.lineage`.
+    var lineage: String?
 }
 
 /// The extra thread of a cluster node. It owns the replica, the engine and the engine link.

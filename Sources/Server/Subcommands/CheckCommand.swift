@@ -1,4 +1,5 @@
 import Accounts
+import Replication
 import Storage
 import Glibc
 import Journal
@@ -101,7 +102,7 @@ public enum CheckCommand {
             let other = FileDisk(directory: fd)
             // The node's id, its secrets, and the options that a restore has left.
             let names = [DataDirectory.idName, SigningKey.file.name, KeyspaceSeed.file.name]
-            for name in names + [FileNames.options] {
+            for name in names + [LineageFile.name, FileNames.options] {
                 guard try disk.list("").contains(name) else { continue }
                 let bytes = try disk.contents(name, bytesMax: .max) ?? []
                 let file = try other.create(name)

@@ -21,6 +21,7 @@ from harness.listeners import SIGNING_KEY, Stream, granted
 from harness.members import PATIENCE_S, Member, eventually
 from harness.postgres import PASSWORD, Postgres, Session, SQLError
 from harness.producers import START
+from harness.resp import Refusal
 from harness.run import binary, case, engine, main, option, options, same
 from harness.spread import Spread
 
@@ -834,17 +835,58 @@ def a_large_mirror_ends_equal_to_its_table(s):
         compare()
 
 
-@case(mode="long")
-def a_second_single_node_has_a_problem(s):
-    s.start()
-    s.reader()
-    other = Member(2, [binary()], s.home)
+# The owner
+
+def another_node(s):
+    other = Member(2, [binary(), "--engine", engine()], s.home, shards=1)
     other.environment = s.environment
     s.callback(other.kill)
-    s.has_problems("outbox_taken", node=other.start().wait_ready())
+    return other
+
+
+@case
+def a_second_node_gets_no_calls_until_migrate_hands_the_outbox_over(s):
+    s.start()
+    s.reader()
+    other = another_node(s).start().wait_ready()
+    s.has_problems("outbox_taken", node=other)
     s.has_problems()
+    # On a busy machine the lease must not run out.
+    s.sql("UPDATE needletail.outbox_lease SET ends_at = now() + '1 h'")
+    same("It stays with" in s.migrate().stdout, True)
     s.node.drain()
+    s.sql("UPDATE needletail.outbox_lease SET ends_at = now(); SELECT needletail.put('t/k', '1')")
+    other.drain()
+    s.has_problems("outbox_taken", node=other.start().wait_ready())
+    same(s.waiting(), 1)
+
+    same("goes to the next" in s.migrate().stdout, True)
+    s.drain()
+    same(s.records("t", other), {"k": 1})
     s.has_problems(node=other)
+    s.has_problems("outbox_taken", node=s.node.start().wait_ready())
+
+
+@case(mode="long")
+def the_outbox_stays_with_a_node_that_grows_into_a_cluster_and_with_its_survivor(s):
+    first = s.start("--engine", engine())
+    s.drain("SELECT needletail.append('t/log', '1')")
+    second = another_node(s).start(first).wait_ready()
+    first.drain()
+    first.start().wait_ready()
+    s.drain("SELECT needletail.append('t/log', '2')")
+    first.kill()
+
+    def is_alone():
+        with suppress(Refusal):
+            second.redis("CLUSTER", "FORGET", first.name, "FORCE")
+        return "single node" in second.log()
+    eventually(is_alone, "the survivor does not go on alone")
+    s.drain("SELECT needletail.append('t/log', '3')")
+    second.drain()
+    second.start().wait_ready()
+    s.drain("SELECT needletail.append('t/log', '4')")
+    same((s.entries("t/log", second), "outbox_taken" in first.log() + second.log()), ([1, 2, 3, 4], False))
 
 
 # Measurements

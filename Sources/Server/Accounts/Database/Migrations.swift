@@ -22,11 +22,29 @@ public enum Migrations {
             let sql = unsafe String(cString: postgres_series_sql(purpose.series, Int32(done + 1)))
             try postgres.run(sql, timeoutMs: timeoutMs)
         }
+        // An owner that has waited for this migration has not stopped, although it has no lease.
+        let handover = purpose == .outbox && found == latest ? try handOver(postgres) : ""
         try postgres.run("COMMIT")
         let name = purpose == .outbox ? "outbox" : "database"
         return found == latest
-            ? "The \(name) is at version \(latest) already."
+            ? "The \(name) is at version \(latest) already." + handover
             : "The \(name) went from version \(found) to \(latest)."
+    }
+
+    /// Frees the outbox for another cluster. People repeat the command at each deployment, so it
+    /// takes nothing from an owner that still reads.
+    private static func handOver(_ postgres: Postgres) throws(Postgres.Failure) -> String {
+        try postgres.run("LOCK TABLE needletail.outbox_lease IN EXCLUSIVE MODE")
+        let rows = try postgres.run(
+            "SELECT ends_at > clock_timestamp() FROM needletail.outbox_lease WHERE cluster_id <> ''"
+        )
+        if rows.isEmpty { return "" }
+        if rows == [["t"]] {
+            return "\nIt stays with the node or cluster that reads it. To hand it over, stop that "
+                + "one, wait 5 s, and repeat this command."
+        }
+        try postgres.run("UPDATE needletail.outbox_lease SET cluster_id = ''")
+        return "\nIts reader has stopped, so it goes to the next node or cluster that reads it."
     }
 
     /// A node never migrates the schema itself, so its role does not need that privilege.

@@ -167,12 +167,13 @@ import Synchronization
     }
 
     private func startOutboxReader() throws(SystemError) {
-        guard let reader = unsafe state.pointee.outboxReader else { return }
+        guard let reader = unsafe state.pointee.outboxReader, let lineage = setup.bootstrap.lineage
+        else { return }
         let check: ProblemCheck = unsafe state.pointee.problemCheck
         let (inbox, exchange) = (unsafe state.pointee.files.inboxes[0], parts.exchange)
         let wasMember = setup.cluster != nil
         let host = OutboxReader.Host(
-            isReady: { check.whyNotReady == nil },
+            lineage: lineage, isReady: { check.whyNotReady == nil },
             isInCluster: { wasMember || exchange.view.withLock { $0 != nil } },
             apply: inbox.later { (shard, round: OutboxRound) in shard.apply(round) })
         try reader.start(nodeID: setup.facts.nodeID, host)
