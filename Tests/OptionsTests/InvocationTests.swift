@@ -26,6 +26,15 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
 }
 
 @Suite("Command line") struct InvocationTests {
+    @Test func `JOIN is one address, or several different ones with commas`() throws {
+        let secret = ["CLUSTER_SECRET": "0123456789abcdef"]
+        let join = try configuration(["1", "one:1, [::1]:2,3"], secret).join
+        #expect(join.map(\.description) == ["one:1", "[::1]:2", "127.0.0.1:3"])
+        for wrong in ["one:1,", "one:1,one:1", "one:1,two:0", "one:1,two"] {
+            #expect(complaint(["1", wrong], secret)?.contains("JOIN") == true, "\(wrong)")
+        }
+    }
+
     @Test func `a node takes over all options of its cluster`() throws {
         let rules = [
             "--consistency strong", "--table-read owner", "--table-write admin", "--signup open",

@@ -59,8 +59,8 @@ public struct Configuration: Sendable {
     public var streamBufferBytes = 0
 
     // The cluster.
-    /// A member to join.
-    public var join: Address?
+    /// A member to join, or a list of nodes that may name this one.
+    public var join: [Address] = []
     /// The path of `nats-server`, or addresses with passwords; nil: the node searches for the program.
     public var engine: String?
     public var isEngineOnCommandLine = false
@@ -189,7 +189,7 @@ public struct Configuration: Sendable {
             return
                 "--token-issuer and --token-audience: need --token-keys as well"
         }
-        if join != nil, clusterSecret == nil {
+        if !join.isEmpty, clusterSecret == nil {
             return "JOIN: needs the cluster's CLUSTER_SECRET in the environment"
         }
         if let memoryBytesMax, let shards,

@@ -177,6 +177,25 @@ public struct Meaning: Sendable {
             { text in Address(text).flatMap { ports.contains($0.port) ? $0 : nil } }, set)
     }
 
+    static func addresses(
+        _ set: @escaping @Sendable (inout Configuration, [Address]) -> Void
+    ) -> Meaning {
+        Meaning(
+            "HOST:PORT,…",
+            "HOST:PORT, [IPV6]:PORT, PORT or :PORT with a port from 1 to 65535, or several "
+                + "different ones with commas",
+            { (text: String) -> [Address]? in
+                var all: [Address] = []
+                for word in text.split(separator: ",", omittingEmptySubsequences: false) {
+                    guard let address = Address(String(word.drop { $0 == " " })), address.port > 0,
+                        !all.contains(address)
+                    else { return nil }
+                    all.append(address)
+                }
+                return all
+            }, set)
+    }
+
     static func ports(
         _ set: @escaping @Sendable (inout Configuration, ClosedRange<UInt16>) -> Void
     ) -> Meaning {

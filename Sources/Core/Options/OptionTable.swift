@@ -11,12 +11,13 @@ extension Option {
             doc: "The listen address. 8080 means 127.0.0.1:8080 (this machine only), and :8080 "
                 + "means all IPv4 addresses. With port 0 the kernel picks a free port."),
         Option(
-            "JOIN", .node, .address(ports: 1...65535) { $0.join = $1 },
+            "JOIN", .node, .addresses { $0.join = $1 },
             default: .automatic("none: the node runs alone, or rejoins its cluster"),
             way: .position,
-            brief: "The address of any node of the cluster to join.",
-            doc: "The address of any node of the cluster to join. Both nodes need the same "
-                + "CLUSTER_SECRET."),
+            brief: "All nodes of the cluster, with commas, or one to join.",
+            doc: "The addresses of all nodes of the cluster, or of any one to join. A list may "
+                + "name this node. Its first node founds the cluster once all others have "
+                + "answered that they have no data. All need the same CLUSTER_SECRET."),
         Option(
             "dir", .node,
             .text("PATH", "the path of a directory", where: { !$0.isEmpty }) { $0.dir = $1 },

@@ -5,7 +5,7 @@ import Journal
 public import Machine
 public import Options
 
-/// Enters a cluster at startup. The node rejoins its known members, joins the configured member, or
+/// Enters a cluster at startup. The node rejoins its known members, joins a configured member, or
 /// runs alone until another node joins it.
 public struct ClusterBootstrap {
     /// The time limit for sending the last changes and stopping the engine.
@@ -22,6 +22,7 @@ public struct ClusterBootstrap {
     /// with an outbox always has one.
     public private(set) var lineage: String?
     private let nodeID: String
+    private let listener: Int32
     private let bound: SocketAddress
     private let directory: String
     private let log: Logger
@@ -36,8 +37,9 @@ public struct ClusterBootstrap {
     private var unsaved: ClusterFile?
 
     public init(
-        _ configuration: Configuration, nodeID: String, bound: SocketAddress, directory: String,
-        log: Logger, pusherApp: String?, whyUnreadable: @escaping (String) -> String?
+        _ configuration: Configuration, nodeID: String, listener: Int32, bound: SocketAddress,
+        directory: String, log: Logger, pusherApp: String?,
+        whyUnreadable: @escaping (String) -> String?
     ) throws(SystemError) {
         do throws(EngineFailure) {
             engine = try EngineSource(
@@ -47,6 +49,7 @@ public struct ClusterBootstrap {
         }
         self.configuration = configuration
         self.nodeID = nodeID
+        self.listener = listener
         self.bound = bound
         self.directory = directory
         self.log = log
@@ -68,6 +71,7 @@ public struct ClusterBootstrap {
             known?.rules = rules
             unsaved = known
         }
+        advertiseIfListed(known.flatMap(Self.savedAddress))
         // The last survivor ignores its former join address.
         if isAlone { alone = known }
         let cluster = isAlone ? nil : try rejoinOrJoin(known)
@@ -120,25 +124,68 @@ public struct ClusterBootstrap {
             }
             return known
         }
-        guard let member = configuration.join else { return nil }
-        let journals = directory + "/" + FileNames.journals
-        if unsafe access(journals, F_OK) == 0 {
-            throw SystemError(
-                "join \(member)", ENOTEMPTY,
-                hint:
-                    "\(directory) already has records: start with an empty --dir, or export them "
-                    + "and import them afterwards")
-        }
+        guard let first = configuration.join.first else { return nil }
+        let isList = configuration.join.count > 1
+        let hasData = unsafe access(directory + "/" + FileNames.journals, F_OK) == 0
+        if hasData, !isList { throw refusalForData }
         do throws(EngineFailure) {
             try engine.check(directory: directory)
         } catch {
-            throw SystemError("join \(member)", ENOENT, hint: "\(error)")
+            throw SystemError(joinCall, ENOENT, hint: "\(error)")
         }
         let keys = deriveKeys(from: secret)
+        let name = JoinMessages.uniqueName()
+        guard isList else {
+            return try join(first, as: name, keys, patienceMs: Joining.onlyMemberMs)
+        }
+        let own = Introduction(hasData: hasData, name: name, first: "\(first)")
+        let port = WaitingPort(listener: listener, own, keys)
+        return try port.serve { () throws(SystemError) in try foundOrJoin(as: own, keys) }
+    }
+
+    /// nil: the node starts alone, and the others of the list join it.
+    private mutating func foundOrJoin(as own: Introduction, _ keys: ClusterKeys) throws(SystemError)
+        -> ClusterFile?
+    {
+        let survey = JoinSurvey(
+            addresses: configuration.join, advertise: configuration.advertise, own: own, keys: keys,
+            log: log)
+        while true {
+            let (step, ownAddress) = try survey.run()
+            advertiseIfListed(ownAddress)
+            if step == .found {
+                log.info("founding a cluster", ("hint", "the node runs alone until another joins"))
+                return nil
+            }
+            guard case .join(let members) = step,
+                let member = members.randomElement().flatMap({ Address($0) })
+            else { throw refusalForData }
+            do throws(SystemError) {
+                return try join(member, as: own.name, keys, patienceMs: Joining.listedMemberMs)
+            } catch {
+                guard error.code == ETIMEDOUT else { throw error }
+            }
+        }
+    }
+
+    private var joinCall: String {
+        "join " + configuration.join.map(\.description).joined(separator: ",")
+    }
+
+    private var refusalForData: SystemError {
+        SystemError(
+            joinCall, ENOTEMPTY,
+            hint:
+                "\(directory) already has records: start with an empty --dir, or export them "
+                + "and import them afterwards")
+    }
+
+    private func join(_ member: Address, as name: String, _ keys: ClusterKeys, patienceMs: UInt64)
+        throws(SystemError) -> ClusterFile
+    {
         let joining = Joining(
             member: member, objection: objection, keys: keys, directory: directory, log: log,
-            engine: engine, engineListen: engineListen)
-        let name = JoinMessages.uniqueName()
+            engine: engine, engineListen: engineListen, patienceMs: patienceMs)
         return try joining.join { local in
             let host = advertisedHost(local)
             return Membership.Member(
@@ -163,7 +210,7 @@ public struct ClusterBootstrap {
     ) throws(SystemError) {
         try unsaved?.write(directory)
         guard let secret = configuration.clusterSecret else { return }
-        let saved = cluster.flatMap { $0.membership[$0.origin] }.flatMap { Address($0.address) }
+        let saved = cluster.flatMap(Self.savedAddress)
         let isOpen = configuration.listen.isUnspecified && configuration.advertise == nil
         let host = isOpen ? saved?.host ?? advertisedHost(nil) : advertisedHost(nil)
         var settings = ClusterSettings(
@@ -222,6 +269,19 @@ public struct ClusterBootstrap {
     }
 
     // MARK: Addresses
+
+    private static func savedAddress(_ file: ClusterFile) -> Address? {
+        file.membership[file.origin].flatMap { Address($0.address) }
+    }
+
+    /// A node that listens on all addresses goes by its entry in the list. That may be a name, which
+    /// outlasts the address of a container.
+    private mutating func advertiseIfListed(_ own: Address?) {
+        guard configuration.listen.isUnspecified, configuration.advertise == nil, let own,
+            !own.isUnspecified, configuration.join.count > 1, configuration.join.contains(own)
+        else { return }
+        configuration.advertise = own
+    }
 
     /// An address with `host` in the place of 0.0.0.0 or `::`, which no other node can connect to.
     static func reachable(_ address: String, at host: String) -> String {

@@ -25,8 +25,8 @@ extension ClusterThread {
             exchange.send(.refusal(ticket: ticket, status: status, why: why), to: shard)
         }
         func reply(_ text: [UInt8], for purpose: String, _ nonce: [UInt8]) {
-            let sealed = keys.seal([Batch.format] + text, for: JoinMessages.purpose(purpose, nonce))
-            exchange.send(.answer(ticket: ticket, body: JoinMessages.body(sealed)), to: shard)
+            let body = JoinMessages.answer(text, for: purpose, nonce, keys)
+            exchange.send(.answer(ticket: ticket, body: body), to: shard)
         }
         guard let sealed = JoinMessages.sealed(in: body) else {
             return refuse(400, "The body looks like {\"sealed\":\"…\"}")
@@ -49,6 +49,10 @@ extension ClusterThread {
                 return refuse(409, "This node belongs to no cluster")
             }
             return reply(answer.packed, for: "roll call", Array(text[..<JoinMessages.nonceBytes]))
+        }
+        if let nonce = keys.open(sealed, for: Introduction.question) {
+            let own = Introduction(isMember: journal.next.origin > 0)
+            return reply(own.packed, for: Introduction.question, nonce)
         }
         if let nonce = keys.open(sealed, for: "rules") {
             return reply(JoinMessages.packed(rules: settings.rules()), for: "rules", nonce)

@@ -80,7 +80,8 @@ extension ClusterThread {
             calls.dueMs = nowMs + Self.callEveryMs
             let silent = journal.next.membership.members
                 .filter { !members.isAlive($0.origin, at: nowMs) }.map(\.address)
-            if !silent.isEmpty { (silent + [settings.join].compactMap { $0 }).forEach(call) }
+            let listed = settings.join.filter { $0 != settings.address }
+            if !silent.isEmpty { (silent + listed).forEach(call) }
             var membership = journal.next.membership
             if isConnected, let me = ownCall?.sender, membership.move(me) {
                 membership.number += 1

@@ -28,8 +28,8 @@ struct ClusterSettings: Sendable {
     var heartbeatMs: Int64
     /// See `TurnCheck`.
     var turnNsMax: UInt64
-    /// The member's address from the command line.
-    var join: String?
+    /// The addresses in `JOIN`.
+    var join: [String] = []
     /// The node listens on all addresses, and the machine no longer has the one that it advertised.
     var seeksHost = false
     /// The file of a cluster's last survivor, while it runs as a single node.

@@ -19,6 +19,13 @@ enum JoinMessages {
 
     static func purpose(_ name: String, _ nonce: [UInt8]) -> String { "join \(name) \(hex(nonce))" }
 
+    /// The body that answers `MemberPort.ask`.
+    static func answer(_ text: [UInt8], for name: String, _ nonce: [UInt8], _ keys: ClusterKeys)
+        -> [UInt8]
+    {
+        body(keys.seal([Batch.format] + text, for: purpose(name, nonce)))
+    }
+
     static func packed(rules: [String]) -> [UInt8] {
         var packer = Packer()
         packer.put(texts: rules)
@@ -71,6 +78,35 @@ enum JoinMessages {
             text.append(digits[Int(byte & 15)])
         }
         return String(decoding: text, as: UTF8.self)
+    }
+}
+
+/// What a node says of itself to one that goes through its `JoinList`.
+struct Introduction {
+    static let question = "introduction"
+
+    var hasData = true
+    var isMember = false
+    /// A waiting node recognizes itself by this, under any address.
+    var name = ""
+    /// The first address of a waiting node's list.
+    var first = ""
+
+    var packed: [UInt8] {
+        var packer = Packer()
+        packer.put(hasData)
+        packer.put(isMember)
+        packer.put(name)
+        packer.put(first)
+        return packer.bytes
+    }
+
+    static func unpack(_ bytes: [UInt8]) -> Introduction? {
+        var from = Unpacker(bytes)
+        let read = Introduction(
+            hasData: from.takeFlag(), isMember: from.takeFlag(), name: from.takeText(),
+            first: from.takeText())
+        return from.isWhole ? read : nil
     }
 }
 

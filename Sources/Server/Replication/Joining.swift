@@ -14,9 +14,12 @@ struct Joining {
     let log: Logger
     let engine: EngineSource
     let engineListen: String
-
     /// How long to keep trying while the member is unreachable or its cluster has no leader.
-    private static let patienceMs: UInt64 = 60_000
+    let patienceMs: UInt64
+
+    static let onlyMemberMs: UInt64 = 60_000
+    /// Another member of the list may do better. All trials must fit in this time.
+    static let listedMemberMs: UInt64 = 20_000
     private static let pauseMs: UInt64 = 300
     private static let trialMs: UInt64 = 5000
     private static let trialsMax = 3
@@ -26,7 +29,7 @@ struct Joining {
     func join(
         _ describe: (SocketAddress?) -> Membership.Member
     ) throws(SystemError) -> ClusterFile {
-        let endMs = Clock.monotonicMs() + Self.patienceMs
+        let endMs = Clock.monotonicMs() + patienceMs
         var why = ""
         var met: [String] = []
         var failedTrials = 0

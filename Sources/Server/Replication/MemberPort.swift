@@ -22,14 +22,23 @@ struct MemberPort {
     func ask(
         _ question: String, saying text: [UInt8], answeredFor purpose: String
     ) -> (answer: [UInt8], local: SocketAddress?)? {
+        guard
+            case .success(let answer, let local) = call(
+                question, saying: text, answeredFor: purpose)
+        else { return nil }
+        return (answer, local)
+    }
+
+    /// As `ask`, with the reason of a failure.
+    func call(_ question: String, saying text: [UInt8], answeredFor purpose: String) -> Posted {
         let nonce = Randomness.bytes(JoinMessages.nonceBytes)
-        let body = JoinMessages.body(keys.seal(nonce + text, for: question))
-        guard case .success(let reply, let local) = post(body),
-            let sealed = JoinMessages.sealed(in: reply),
+        let posted = post(JoinMessages.body(keys.seal(nonce + text, for: question)))
+        guard case .success(let reply, let local) = posted else { return posted }
+        guard let sealed = JoinMessages.sealed(in: reply),
             let answer = keys.open(sealed, for: JoinMessages.purpose(purpose, nonce)),
             answer.first == Batch.format
-        else { return nil }
-        return (Array(answer.dropFirst()), local)
+        else { return .failed(.refused("\(member) has not proved CLUSTER_SECRET")) }
+        return .success(body: Array(answer.dropFirst()), local: local)
     }
 
     // MARK: HTTP

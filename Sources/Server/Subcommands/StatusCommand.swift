@@ -29,7 +29,7 @@ public enum StatusCommand {
                 switch code {
                 case 308: "use https://"
                 case 404: "if the node has --operations, give that address"
-                case 503: "the node may be at its connection limit"
+                case 503: "the node may wait for its cluster, or be at its connection limit"
                 default: "is this a node?"
                 }
             complain("\(url.address) answers with \(code), and gives no status: \(advice)")

@@ -47,8 +47,9 @@ struct Setup {
         try RestoredOptions.apply(disk, in: path, to: &configuration)
         listeners = try Listeners(configuration)
         var bootstrap = try ClusterBootstrap(
-            configuration, nodeID: directory.nodeID, bound: listeners.main.address,
-            directory: path, log: log, pusherApp: PusherApp(configuration)?.fingerprint,
+            configuration, nodeID: directory.nodeID, listener: listeners.main.fd,
+            bound: listeners.main.address, directory: path, log: log,
+            pusherApp: PusherApp(configuration)?.fingerprint,
             whyUnreadable: TokenKeys.whyUnreadable)
         cluster = try bootstrap.enter()
         self.bootstrap = bootstrap

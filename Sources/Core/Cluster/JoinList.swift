@@ -1,0 +1,80 @@
+/// Decides what a node that belongs to no cluster does with the list of addresses in `JOIN`.
+///
+/// A silent node may hold the cluster's data. So a cluster is founded only when every node has
+/// answered, and a first node that has lost its disk never founds a second one.
+public struct JoinList: Sendable {
+    public enum Answer: Equatable, Sendable {
+        /// The address is that of the node which asks.
+        case me
+        /// The node has no data. `first` begins its own list.
+        case empty(first: String)
+        /// The node has data, and runs alone.
+        case single
+        case member
+        /// The node is silent, or has not proved CLUSTER_SECRET.
+        case unknown(why: String)
+    }
+
+    public enum Step: Equatable, Sendable {
+        /// The node starts as a single node, which the others then join.
+        case found
+        case join(anyOf: [String])
+        case wait(for: [String], why: String)
+        /// The node has data, and would have to join another.
+        case refuse
+    }
+
+    private let nodes: [(address: String, answer: Answer)]
+
+    /// The nodes are in the order of the list.
+    public init(_ nodes: [(address: String, answer: Answer)]) { self.nodes = nodes }
+
+    public var ownAddress: String? { addresses(.me).first }
+
+    public func step(hasData: Bool) -> Step {
+        let members = addresses(.member)
+        let singles = addresses(.single)
+        if hasData {
+            guard members.isEmpty, singles.isEmpty else { return .refuse }
+            return ownAddress != nil ? .found : waitForUnknown ?? .refuse
+        }
+        if !members.isEmpty { return .join(anyOf: members) }
+        if singles.count > 1 {
+            return .wait(for: singles, why: "each runs alone with its own data: empty all but one")
+        }
+        if singles.isEmpty { return waitForUnknown ?? stepAmongEmptyNodes }
+        // A single node meets one engine at a time. All nodes sort alike, whatever their lists.
+        for case (let address, .empty) in nodes where address < ownAddress ?? "" {
+            return .wait(for: [address], why: "it joins first")
+        }
+        return .join(anyOf: singles)
+    }
+
+    private var stepAmongEmptyNodes: Step {
+        // A name that resolves wrongly may stand for a node with data.
+        guard addresses(.me).count <= 1 else {
+            return .wait(for: addresses(.me), why: "each leads to this node: correct the list")
+        }
+        let first = nodes[0]
+        for case (let address, .empty(let theirs)) in nodes where theirs != first.address {
+            return .wait(
+                for: [address], why: "its JOIN begins with \(theirs): give all nodes the same list")
+        }
+        if first.answer == .me { return .found }
+        return .wait(for: [first.address], why: "the first node of the list founds the cluster")
+    }
+
+    private var waitForUnknown: Step? {
+        var silent: [String] = []
+        var reasons: [String] = []
+        for case (let address, .unknown(let why)) in nodes {
+            silent.append(address)
+            reasons.append(why)
+        }
+        return silent.isEmpty ? nil : .wait(for: silent, why: reasons.joined(separator: "; "))
+    }
+
+    private func addresses(_ answer: Answer) -> [String] {
+        nodes.filter { $0.answer == answer }.map(\.address)
+    }
+}

@@ -1,0 +1,56 @@
+import Cluster
+import Engine
+import Glibc
+import Machine
+import Options
+
+/// Asks the nodes in `JOIN` until `JoinList` has a step other than waiting. There is no time limit,
+/// because an operator may set up the next machine an hour later.
+struct JoinSurvey {
+    let addresses: [Address]
+    /// A node behind NAT may not reach itself at this address.
+    let advertise: Address?
+    let own: Introduction
+    let keys: ClusterKeys
+    let log: Logger
+
+    private static let timeoutMs = 3000
+    private static let pauseMs: UInt64 = 200
+
+    func run() throws(SystemError) -> (step: JoinList.Step, ownAddress: Address?) {
+        var logged: JoinList.Step?
+        while true {
+            let list = JoinList(addresses.map { ("\($0)", ask($0)) })
+            let step = list.step(hasData: own.hasData)
+            guard case .wait(let awaited, let why) = step else {
+                return (step, list.ownAddress.flatMap { Address($0) })
+            }
+            if step != logged {
+                log.info(
+                    "waiting for nodes", ("addr", awaited.joined(separator: ",")), ("why", why))
+            }
+            logged = step
+            if Signals().wait(timeoutMs: Self.pauseMs) != nil {
+                throw SystemError("join", EINTR, hint: "stopped while it waited: \(why)")
+            }
+        }
+    }
+
+    private func ask(_ address: Address) -> JoinList.Answer {
+        if address == advertise { return .me }
+        guard (try? SocketAddress.resolve(host: address.host, port: address.port)) != nil else {
+            return .unknown(why: "the name \(address.host) does not resolve")
+        }
+        let port = MemberPort(member: address, keys: keys, timeoutMs: Self.timeoutMs)
+        switch port.call(Introduction.question, saying: [], answeredFor: Introduction.question) {
+        case .failed(.wait(let why)), .failed(.refused(let why)): return .unknown(why: why)
+        case .failed: break
+        case .success(let bytes, _):
+            guard let other = Introduction.unpack(bytes) else { break }
+            if other.name == own.name { return .me }
+            if other.isMember { return .member }
+            return other.hasData ? .single : .empty(first: other.first)
+        }
+        return .unknown(why: "\(address) runs an incompatible version")
+    }
+}

@@ -1,0 +1,106 @@
+import Engine
+import Glibc
+import Machine
+import Synchronization
+
+/// Answers on the node's port while it waits for the nodes of its `JoinList`.
+///
+/// The shards cannot do that, because they start with the cluster's options and keys. Other nodes get
+/// the introduction, `/health` gets 200, and all other requests get 503.
+final class WaitingPort: Sendable {
+    private struct Caller {
+        let fd: Int32
+        let endMs: UInt64
+        var request: [UInt8] = []
+    }
+
+    /// A new caller pushes the oldest out, so idle connections cannot keep the other nodes away.
+    private static let callersMax = 64
+    private static let requestBytesMax = 8 << 10
+    private static let requestMsMax: UInt64 = 2000
+    private static let pollMs: Int32 = 50
+
+    private let listener: Int32
+    private let introduction: Introduction
+    private let keys: ClusterKeys
+    private let isStopping = Atomic(false)
+
+    init(listener: Int32, _ introduction: Introduction, _ keys: ClusterKeys) {
+        self.listener = listener
+        self.introduction = introduction
+        self.keys = keys
+    }
+
+    /// Answers on another thread until `body` has ended.
+    func serve<Value>(during body: () throws(SystemError) -> Value) throws(SystemError) -> Value {
+        let thread = try Thread.start(name: "waiting") { self.run() }
+        let result = Result(catching: body)
+        isStopping.store(true, ordering: .relaxed)
+        thread.join()
+        return try result.get()
+    }
+
+    private func run() {
+        var callers: [Caller] = []
+        while !isStopping.load(ordering: .relaxed) {
+            var polled = (callers.map(\.fd) + [listener]).map {
+                pollfd(fd: $0, events: Int16(POLLIN), revents: 0)
+            }
+            _ = unsafe poll(&polled, nfds_t(polled.count), Self.pollMs)
+            let nowMs = Clock.monotonicMs()
+            for place in callers.indices.reversed() {
+                let isDone = polled[place].revents != 0 && receive(&callers[place])
+                if isDone || nowMs >= callers[place].endMs { close(callers.remove(at: place).fd) }
+            }
+            guard polled.last?.revents != 0, let fd = Listener.accept(from: listener) else {
+                continue
+            }
+            if callers.count == Self.callersMax { close(callers.removeFirst().fd) }
+            callers.append(Caller(fd: fd, endMs: nowMs + Self.requestMsMax))
+        }
+        for caller in callers { close(caller.fd) }
+    }
+
+    /// True: the connection is finished.
+    private func receive(_ caller: inout Caller) -> Bool {
+        var room = [UInt8](repeating: 0, count: Self.requestBytesMax - caller.request.count)
+        let count = unsafe recv(caller.fd, &room, room.count, Int32(MSG_DONTWAIT))
+        guard count > 0 else { return true }
+        caller.request += room.prefix(count)
+        guard let (status, body) = reply(to: caller.request) else { return false }
+        let head =
+            "HTTP/1.1 \(status)\r\nContent-Type: application/json\r\nCache-Control: no-store\r\n"
+            + "Content-Length: \(body.count)\r\nConnection: close\r\n\r\n"
+        let isHeadOnly = caller.request.starts(with: "HEAD ".utf8)
+        FileBytes.write(Array(head.utf8) + (isHeadOnly ? [] : body), to: caller.fd)
+        return true
+    }
+
+    /// nil: the request is not complete.
+    private func reply(to request: [UInt8]) -> (status: String, body: [UInt8])? {
+        let blankLine = Array("\r\n\r\n".utf8)
+        guard let headEnd = request.indices.first(where: { request[$0...].starts(with: blankLine) })
+        else { return nil }
+        let target = request.drop { $0 != UInt8(ascii: " ") }
+        if target.starts(with: " /health ".utf8) {
+            return ("200 OK", Array(#"{"status":"healthy"}"#.utf8))
+        }
+        if target.starts(with: " /cluster/join ".utf8) {
+            let body = Array(request[(headEnd + blankLine.count)...])
+            guard let sealed = JoinMessages.sealed(in: body) else { return nil }
+            if let nonce = keys.open(sealed, for: Introduction.question) {
+                let answer = JoinMessages.answer(
+                    introduction.packed, for: Introduction.question, nonce, keys)
+                return ("200 OK", answer)
+            }
+            // A node that joins this one by its address alone gives up at a 403.
+            if keys.open(sealed, for: "join hello") == nil {
+                return (
+                    "403 Forbidden", Array(#"{"error":"CLUSTER_SECRET is different here"}"#.utf8)
+                )
+            }
+        }
+        let error = #"{"error":"The node waits for the other nodes of its cluster: see its log"}"#
+        return ("503 Service Unavailable", Array(error.utf8))
+    }
+}
