@@ -3,7 +3,7 @@
 #   export CLUSTER_SECRET=$(openssl rand -hex 16) ADMIN_PASSWORD=$(openssl rand -hex 16)
 #   docker compose up
 #
-# The nodes advertise their names, because a container may get another address at its next start.
+# Each node finds its own name in the list, so a container may get another address at its next start.
 
 x-node: &node
   build: .
@@ -12,23 +12,21 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 20s
   environment:
+    NEEDLETAIL_JOIN: one:6660,two:6660,three:6660
     CLUSTER_SECRET: ${CLUSTER_SECRET:?set it to 16 characters or more}
     ADMIN_PASSWORD: ${ADMIN_PASSWORD:?set the password of the user admin}
 
 services:
   one:
     <<: *node
-    command: ["0.0.0.0:6660", "--advertise", "one:6660"]
     ports: ["127.0.0.1:6660:6660"]
     volumes: ["one:/data"]
   two:
     <<: *node
-    command: ["0.0.0.0:6660", "one:6660", "--advertise", "two:6660"]
     ports: ["127.0.0.1:6661:6660"]
     volumes: ["two:/data"]
   three:
     <<: *node
-    command: ["0.0.0.0:6660", "one:6660", "--advertise", "three:6660"]
     ports: ["127.0.0.1:6662:6660"]
     volumes: ["three:/data"]
 

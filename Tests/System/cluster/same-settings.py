@@ -1,0 +1,241 @@
+#!/usr/bin/env python3
+"""Nodes with one list in JOIN form one cluster, and any of them gives its backup and its status.
+
+--long has the settings of compose.yaml (as root), a restore, a move, and the backups of a spread cluster.
+"""
+import itertools
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+sys.path[0] += "/.."
+from cluster.promises import log_in
+from cluster.spread import spread_databases
+from cluster.strong import make_strong
+from harness import TOP
+from harness.members import ADMIN, PATIENCE_S, Member, enter_own_network, eventually, run, together
+from harness.resp import Refusal
+from harness.run import binary, case, engine, main, need, same
+
+EVENTUAL, STRONG = 0, 9
+#: A record of this length travels later than the short ones of its transaction.
+LONG_BYTES = 5000
+
+
+class Scene(ExitStack):
+    #: A number gives a member its address, and all cases share one network.
+    numbers = itertools.count(1)
+
+    def __init__(self, home):
+        super().__init__()
+        self.home = home
+
+    def member(self, has_network):
+        # On a busy machine a slow node must not count as dead.
+        node = Member(next(self.numbers), [binary(), "--engine", engine(), "--ttl", "5s"], self.home, has_network, shards=2)
+        self.callback(node.kill)
+        return node
+
+    def listed(self, count=3):
+        nodes = [self.member(HAS_NETWORK) for _ in range(count)]
+        for node in nodes:
+            node.environment["NEEDLETAIL_JOIN"] = ",".join(one.address for one in nodes)
+        return nodes
+
+    def restore(self, source, target):
+        """Takes a backup as the nightly timer does, on the source's machine."""
+        path = f"{self.home}/{target.name}.backup"
+        # On a busy machine a node may be unready for a moment.
+        eventually(lambda: command(source, "backup", path).returncode == 0, "no backup")
+        source.refuse_lines("a transaction has not ended", "the backup found no cut")
+        same(command(target, "restore", path, target.directory).returncode, 0)
+        return target
+
+
+def command(node, *words):
+    settings = {"PATH": os.environ["PATH"], "NEEDLETAIL_LISTEN": node.address, "ADMIN_PASSWORD": ADMIN}
+    ran = subprocess.run([*node.inside.split(), binary(), *words], env=settings, capture_output=True, text=True, timeout=PATIENCE_S)
+    if ran.returncode:
+        print(ran.stderr, end="")
+    return ran
+
+
+def await_line(node, text):
+    eventually(lambda: text in node.log()[node.run_start:].replace('"', ""), f"{node.name} does not log: {text}")
+
+
+def await_waiting(node, *awaited):
+    await_line(node, f"waiting for nodes addr={','.join(one.address for one in awaited)} ")
+    same([node.ask("GET", path).status for path in ("/health", "/ready", "/default/key/gate")], [200, 503, 503])
+
+
+def await_cluster(nodes, addresses=None):
+    wanted = sorted(addresses or [node.address for node in nodes])
+    for node in nodes:
+        eventually(lambda: sorted(node.wait_ready().ask("GET", "/membership").json) == wanted, f"{node.name} lists other members")
+    together(Member.wait_ready, nodes)
+
+
+def keys_of(prefix):
+    return [f"{prefix}{number}" for number in range(8)]
+
+
+@contextmanager
+def transactions(writers):
+    """Each writer is a node, a database and a prefix. Its transactions give all keys of the prefix one number."""
+    stops = threading.Event()
+    begun = set()
+
+    def write(node, database, prefix):
+        long, *short = keys_of(prefix)
+        with closing(node.connect()) as redis:
+            redis("SELECT", database)
+            for number in itertools.count():
+                if stops.is_set():
+                    return
+                with suppress(Refusal):
+                    redis.pipeline(("MULTI",), ("SET", long, f"{number:{LONG_BYTES}}"), *[("SET", key, number) for key in short], ("EXEC",))
+                    begun.add(prefix)
+                stops.wait(0.01 * len(writers))
+    with ThreadPoolExecutor(len(writers)) as pool:
+        running = [pool.submit(write, *writer) for writer in writers]
+        try:
+            eventually(lambda: len(begun) == len(writers), "the transactions do not run")
+            yield
+        finally:
+            stops.set()
+        for one in running:
+            one.result()
+
+
+def check_backups(s, sources, writers):
+    with transactions(writers):
+        restored = [s.restore(source, s.member(has_network=False)) for source in sources]
+    for node in restored:
+        with closing(node.start().wait_ready().connect()) as redis:
+            for _, database, prefix in writers:
+                redis("SELECT", database)
+                numbers = {int(value) for value in redis("MGET", *keys_of(prefix))}
+                same((prefix, numbers), (prefix, {max(numbers)}))
+        node.kill()
+
+
+@case
+def the_first_node_waits_for_all_and_never_founds_a_second_cluster(s):
+    first, second, third = nodes = s.listed()
+    third.start()
+    await_waiting(first.start(), second)
+    s.enter_context(socket.create_connection((third.host, third.port)))
+    second.environment["CLUSTER_SECRET"] = "the secret of another cluster"
+    second.start()
+    await_line(first, "CLUSTER_SECRET is different")
+    second.kill()
+    del second.environment["CLUSTER_SECRET"]
+    second.start()
+    await_cluster(nodes)
+    second.redis("SET", "gate", "B44")
+
+    together(Member.drain, [second, third])
+    first.wipe()
+    await_waiting(first.start(), second, third)
+    together(Member.start, [second, third])
+    await_cluster(nodes)
+    eventually(lambda: first.redis("GET", "gate") == "B44", "the node lacks the cluster's records")
+    same(first.log().count("founding a cluster"), 1)
+
+
+@case
+def any_member_gives_whole_transactions_and_the_problems_of_all(s):
+    first, second, third = nodes = together(Member.start, s.listed())
+    await_cluster(nodes)
+    make_strong(first)
+    if HAS_NETWORK:
+        second.expect(403, "GET", "/admin/backup", None, log_in(second, "admin", ADMIN))
+    writers = [(first, EVENTUAL, "eventual"), (first, STRONG, "{strong}")]
+    check_backups(s, [second, third], [*writers, (third, EVENTUAL, "other")])
+    third.drain()
+    check_backups(s, [second], writers)
+
+    Path(third.directory, "last-backup").touch()
+    os.utime(third.directory + "/last-backup", (1, 1))
+    third.start().wait_ready()
+    eventually(lambda: re.search(rf"On {third.address}: .*\(backup_overdue", first.status()), "the status lacks the problem")
+    same(command(first, "status").returncode, 1)
+    eventually(lambda: command(third, "backup", s.home + "/new.backup").returncode == 0, "no backup")
+    eventually(lambda: "backup_overdue" not in first.status(), "the problem stays")
+
+
+@case(mode="long")
+def the_others_join_a_restored_node_wherever_the_list_names_it(s):
+    old = s.member(has_network=False).start().wait_ready()
+    old.redis("SET", "gate", "B44")
+    first, second, third = nodes = s.listed()
+    s.restore(old, third)
+    together(Member.start, nodes)
+    await_cluster(nodes)
+    same(first.redis("GET", "gate"), "B44")
+    second.wipe()
+    s.restore(old, second).start().ends_with("already has records")
+
+
+@case(mode="long")
+def a_single_node_grows_by_the_list_and_all_nodes_move(s):
+    first, *others = nodes = s.listed()
+    del first.environment["NEEDLETAIL_JOIN"]
+    first.start().wait_ready().redis("SET", "gate", "B44")
+    together(Member.start, others)
+    await_cluster(nodes)
+    together(Member.drain, nodes)
+    moved = s.listed()
+    for old, new in zip(nodes, moved):
+        os.rename(old.directory, new.directory)
+        new.command = old.command
+    together(Member.start, moved)
+    await_cluster(moved)
+    same([node.redis("GET", "gate") for node in moved], ["B44"] * 3)
+
+
+@case(mode="long")
+def the_settings_of_compose_form_a_cluster_while_names_appear(s):
+    need(HAS_NETWORK and os.readlink("/proc/self/ns/mnt") != os.readlink(f"/proc/{os.getppid()}/ns/mnt"), "root's namespaces")
+    join = re.search(r"NEEDLETAIL_JOIN: (\S+)", Path(TOP, "compose.yaml").read_text())[1]
+    hosts = Path(s.home, "hosts")
+    hosts.touch()
+    run(f"mount --bind {hosts} /etc/hosts")
+    s.callback(run, "umount /etc/hosts")
+    nodes = s.listed()
+    for node, address in zip(nodes, join.split(",")):
+        name, port = address.split(":")
+        node.port = int(port)
+        node.environment["NEEDLETAIL_JOIN"] = join
+        await_line(node.start(), f"the name {name} does not resolve")
+        with hosts.open("a") as file:
+            print(node.host, name, file=file)
+    await_cluster(nodes, join.split(","))
+    together(Member.drain, nodes)
+    together(Member.start, nodes)
+    await_cluster(nodes, join.split(","))
+
+
+@case(mode="long")
+def the_backup_of_a_spread_cluster_holds_whole_transactions(s):
+    nodes = together(Member.start, s.listed(4))
+    await_cluster(nodes)
+    spread_databases(nodes)
+    *living, last = nodes
+    writers = [(living[number % 3], EVENTUAL, f"{{{number}}}") for number in range(6)]
+    writers += [(nodes[0], STRONG, "{strong}"), (nodes[1], 1, "unspread")]
+    check_backups(s, nodes, writers)
+    last.kill()
+    eventually(lambda: all(node.hears() == len(living) for node in living), "a dead node counts as alive")
+    check_backups(s, living, writers)
+
+
+HAS_NETWORK = enter_own_network()
+main(Scene, keeps_files=True)
