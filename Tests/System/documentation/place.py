@@ -32,7 +32,7 @@ class Place:
         with open(os.path.join(self.folder, ".curlrc"), "w") as settings_of_curl:
             settings_of_curl.write("silent\nshow-error\n")
         self.environment = {
-            **os.environ, "PATH": commands + ":" + os.environ["PATH"], "HOME": self.folder,
+            **os.environ, "PATH": f"{commands}:{top}/.build/engine:{os.environ['PATH']}", "HOME": self.folder,
             "PYTHONPATH": os.path.join(top, "clients", "python"), "PYTHONUNBUFFERED": "1",
             # What the node was started with, a reader has in the environment, too.
             **(settings or {})}
