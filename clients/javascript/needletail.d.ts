@@ -51,7 +51,7 @@ export interface WatchOptions extends Options {
    * `live`: connected. `away`: not connected, so published messages are missed. Records and logs catch up later.
    * `away` has no error if the stream was closed on purpose, as in a hidden tab over HTTP/1.1.
    * `refused`: this may not be watched, even with a fresh token, and the watch is over.
-   * Only for `follow`: `closed`, the log has ended; `reset`, entries were dropped, and the oldest that is kept comes next.
+   * Only for `follow`: `closed`, the log has ended; `reset`, entries were dropped, and it goes on with the next one that the log has.
    */
   onState?: (state: 'live' | 'away' | 'refused' | 'closed' | 'reset', error?: Error & Partial<Refusal>) => void
   /** Seconds without a heartbeat after which the connection is made anew: 45, three heartbeats. */
@@ -110,8 +110,18 @@ export function notify(topics: string[], options?: NotifyOptions): Promise<{
   stop(): Promise<void>
 }>
 
-/** Appends an entry to the log at `/TABLE/append/KEY`, and makes the log if there is none. */
-export function append(url: string | URL, value: unknown, options?: Options): Promise<{ offset: string }>
+export interface AppendOptions extends Options {
+  /** Random by default. With your own, you can safely repeat the call within five minutes. */
+  idempotencyKey?: string
+  /** The seconds during which a failed append is sent again: 60 by default, and at most 240. */
+  retryFor?: number
+}
+
+/**
+ * Appends an entry to the log at `/TABLE/append/KEY`, and makes the log if there is none.
+ * It retries, and the entry is stored once. If it gives up, the entry may have been stored.
+ */
+export function append(url: string | URL, value: unknown, options?: AppendOptions): Promise<{ offset: string }>
 /** Sends a message that is not stored to the listeners of a key, at `/TABLE/publish/KEY`. */
 export function publish(url: string | URL, value: unknown, options?: Options): Promise<unknown>
 /** The record, or whatever else the path answers with, such as `/TABLE/count`; undefined where there is nothing. */
@@ -141,4 +151,4 @@ export interface Client {
 }
 
 /** The functions of this module for the node at `base`, with `defaults` among the options of each call. */
-export function createClient(base: string | URL, defaults?: WatchOptions): Client
+export function createClient(base: string | URL, defaults?: WatchOptions & Pick<AppendOptions, 'retryFor'>): Client

@@ -16,6 +16,11 @@
 /** @typedef {{ name: string, isPrefix: boolean }} Topic `table/key`, or the start of such names */
 
 const REQUEST_TIMEOUT_MS = 60_000
+/** A node remembers an idempotency key for five minutes. A later retry could append again. */
+const APPEND_RETRY_MS_MAX = 240_000
+/** An append soon leaves a frozen node. Later attempts wait longer, in case the link is slow. */
+const ATTEMPT_MS_MIN = 5000
+const ATTEMPT_MS_MAX = 15_000
 /** The longest time between two attempts to connect. A hidden page saves its battery. */
 const RETRY_MS_MAX = 5000
 const HIDDEN_RETRY_MS_MAX = 30_000
@@ -62,9 +67,27 @@ export function post(url, body, options) {
   return requestJSON('POST', url, options, body)
 }
 
-/** Adds an entry to the log at `/TABLE/append/KEY`. */
-export function append(url, value, options) {
-  return post(url, { value }, options)
+/**
+ * Adds an entry to the log at `/TABLE/append/KEY`. It retries, and the entry is stored once.
+ * @param {string | URL} url
+ * @param {unknown} value
+ * @param {import('./needletail.js').AppendOptions} [options]
+ */
+export async function append(url, value, options = {}) {
+  const { idempotencyKey, retryFor = 60 } = options
+  const { href } = locate(url, options)
+  const body = JSON.stringify({ value })
+  const headers = {
+    'Content-Type': 'application/json',
+    'Idempotency-Key': idempotencyKey || randomKey(),
+  }
+  return retry(Math.min(retryFor * 1000, APPEND_RETRY_MS_MAX), async (signal, isRetry) => {
+    // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
+    // then choose another node. Browsers ignore this header.
+    if (isRetry) headers.Connection = 'close'
+    const response = await request(href, options, { method: 'POST', signal, headers, body })
+    return response.json()
+  })
 }
 
 /** Sends a message that is not stored, at `/TABLE/publish/KEY`. */
@@ -194,6 +217,40 @@ async function request(url, options, init) {
   // The node answers a failed condition with the current record.
   if (body.version) error.record = body
   throw error
+}
+
+/** Calls `send` until it succeeds, fails for good, or `limitMs` have passed. */
+async function retry(limitMs, send) {
+  const beganAt = Date.now()
+  let timeoutMs = ATTEMPT_MS_MIN
+  for (let failures = 0; ; failures += 1) {
+    try {
+      return await send(AbortSignal.timeout(Math.ceil(timeoutMs)), failures > 0)
+    } catch (error) {
+      if (!isTemporary(error)) throw error
+      const backoffMs = (50 + 50 * Math.random()) * Math.min(20, 2 ** failures)
+      const delayMs = (error.retryAfter ?? 0) * 1000 + backoffMs
+      if (Date.now() + delayMs >= beganAt + limitMs) throw error
+      await new Promise((resolve) => setTimeout(resolve, delayMs))
+      // The device may have slept for much longer.
+      const spentMs = Date.now() - beganAt
+      if (spentMs >= limitMs) throw error
+      timeoutMs = Math.min(Math.max(ATTEMPT_MS_MIN, spentMs), ATTEMPT_MS_MAX, limitMs - spentMs)
+    }
+  }
+}
+
+/** `fetch` reports every failure of the network as a TypeError. */
+function isTemporary(error) {
+  if (error?.status) return [408, 429, 502, 503, 504].includes(error.status)
+  return ['TypeError', 'TimeoutError', 'AbortError'].includes(error?.name)
+}
+
+function randomKey() {
+  // Node.js 18 has no global `crypto`.
+  const bytes = globalThis.crypto?.getRandomValues(new Uint8Array(8))
+    ?? Uint8Array.from({ length: 8 }, () => Math.random() * 256)
+  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join('')
 }
 
 function tokenOf({ token }) {

@@ -6,8 +6,8 @@ const HTTPS = 'https://node.test'
 
 /** A request of the client. The test plays the node. */
 class Request {
-  constructor(url, { method = 'GET', headers, signal }, resolve, reject) {
-    Object.assign(this, { method, headers, signal, resolve, reject })
+  constructor(url, { method = 'GET', headers, body, signal }, resolve, reject) {
+    Object.assign(this, { method, headers, body, signal, resolve, reject })
     this.url = decodeURIComponent(url)
     this.at = Date.now()
     signal?.addEventListener('abort', () => this.fail(signal.reason))
@@ -76,6 +76,11 @@ class World {
       Object.defineProperty(globalThis, name, { value, configurable: true })
     }
     Date.now = () => this.now
+    AbortSignal.timeout = (delayMs) => {
+      const controller = new AbortController()
+      setTimeout(() => controller.abort(new DOMException('Too late', 'TimeoutError')), delayMs)
+      return controller.signal
+    }
     // Each backoff is as long as it can be.
     Math.random = () => 1
     console.warn = (text) => this.warnings.push(text)
@@ -114,6 +119,14 @@ class World {
   setHidden(isHidden) {
     document.hidden = isHidden
     return this.fire(document, 'visibilitychange')
+  }
+
+  /** Returns the answer or the error, and when it came. */
+  async append(options, value = 1) {
+    const result = this.client.append('/t/append/k', value, { base: HTTP, ...options })
+      .then((answer) => ({ answer, at: this.now }), (error) => ({ error, at: this.now }))
+    await this.pass(3_600_000)
+    return result
   }
 
   async listen(options, path = '/t/subscribe', verb = 'watch') {
@@ -383,6 +396,52 @@ const tests = {
     same(world.open.length, 0)
     await world.setHidden(false)
     match(world.last.url, /from=t\/log:05$/)
+  },
+
+  async 'goes on at its offset after a reset, and returns within a second of a crash'(world) {
+    const { states } = await world.listen({ from: '05' }, '/t/subscribe/log', 'follow')
+    world.last.send({ key: 'log', offset: '05' }, 'event: reset')
+    await world.pass()
+    world.last.fail()
+    await world.pass(1100)
+    same(states, ['live', 'reset', 'away', 'live'])
+    match(world.last.url, /from=t\/log:05$/)
+  },
+
+  async 'repeats an append with the same key and body'(world) {
+    const value = { attempts: 0 }
+    const answers = [
+      (request) => request.fail(),
+      hang,
+      (request) => request.refuse(502),
+      (request) => request.refuse(503, 'No majority', { 'Retry-After': '1' }),
+      (request) => request.refuse(504),
+      (request) => request.resolve({ ok: true, json: async () => ({ offset: '07' }) }),
+    ]
+    world.answer = (request) => answers[value.attempts++](request)
+    same((await world.append({}, value)).answer, { offset: '07' })
+    same(world.pauses, [100, 5200, 400, 1800, 1600])
+    same(new Set(world.requests.map(({ headers, body }) => headers['Idempotency-Key'] + body)).size, 1)
+    match(world.last.headers['Idempotency-Key'], /^[0-9a-f]{16}$/)
+    same([world.requests[0].headers.Connection, world.last.headers.Connection], [undefined, 'close'])
+  },
+
+  async 'gives an append up after a minute'(world) {
+    world.answer = hang
+    const { error, at } = await world.append()
+    same([error.name, at, world.requests.length], ['TimeoutError', 60_000, 6])
+  },
+
+  async 'does not repeat an append that is refused, or whose key the node may have forgotten'(world) {
+    world.answer = (request) => request.refuse(409, 'Another value')
+    same((await world.append({ idempotencyKey: 'mine' })).error.status, 409)
+    same(world.requests.map(({ headers }) => headers['Idempotency-Key']), ['mine'])
+    world.answer = (request) => {
+      request.fail()
+      setTimeout(() => { world.now += 300_000 }, 10)
+    }
+    await world.append({ retryFor: 3600 })
+    same(world.requests.length, 2)
   },
 
   async 'holds a key only while visible'(world) {

@@ -23,6 +23,7 @@ from node import Node
 from relay import Relay
 
 from harness import Failure
+from harness.receiver import Receiver
 from harness.run import case, main, need
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -158,14 +159,31 @@ for name, kind in own_client.KINDS.items():
         case(test, name=f"Python's {name} {test.__name__.replace('_', ' ')}")
 
 
+def unsteady_node():
+    """A stand-in that accepts only the fourth append. Its offset describes the attempts."""
+    def accept(_):
+        ports = {post.port for post in stand_in.posts}
+        contents = {(post.headers["idempotency-key"], post.body) for post in stand_in.posts}
+        offset = f"{len(stand_in.posts)} attempts, {len(ports)} connections, {len(contents)} key and body"
+        return 201, {}, json.dumps({"offset": offset}).encode()
+
+    def refuse(_):
+        return 503, {}
+    stand_in = Receiver()
+    answers = iter([refuse, stand_in.hang_up, stand_in.never, accept])
+    stand_in.answers["/t/append/k"] = lambda post: next(answers, refuse)(post)
+    return stand_in
+
+
 @case
 def in_swift():
     need(shutil.which("swift"), "swift")
     top = HERE.parents[2]
-    done = subprocess.run(
-        ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
-        env={**os.environ, "NODE": through, "CONTROL": control, "NO_COLOR": "1"}, text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    with unsteady_node() as unsteady:
+        done = subprocess.run(
+            ["swift", "test", "--package-path", top / "clients/swift", "--scratch-path", top / ".build/swift-client"],
+            env={**os.environ, "NODE": through, "CONTROL": control, "UNSTEADY": unsteady.url, "NO_COLOR": "1"}, text=True,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     passed = re.findall(r'Test "(.*)" passed', done.stdout)
     for name in passed:
         yield f"the Swift client {name}", None

@@ -6,8 +6,6 @@
 """
 import asyncio
 import contextlib
-import importlib.util
-import os
 import pathlib
 import ssl
 import subprocess
@@ -19,19 +17,11 @@ from unittest import mock
 from node import ADMIN, Node, free_port
 
 from harness import TOP, Failure
+from harness.packages import find_httpx, pip
 from harness.receiver import Receiver
 from harness.run import binary, case, main, same
 
-
-def pip(*words):
-    subprocess.run([sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *words], check=True)
-
-
-PACKAGES = TOP + "/.build/python-client"
-if not importlib.util.find_spec("httpx"):
-    if not os.path.isdir(PACKAGES + "/httpx"):
-        pip("install", "--no-compile", "--target", PACKAGES, "httpx")
-    sys.path.insert(0, PACKAGES)
+find_httpx()
 import httpx  # noqa: E402
 from own_client import KINDS, Client, Refused, needletail, refusal  # noqa: E402
 
@@ -117,33 +107,99 @@ def stops_watching_when_its_user_is_signed_out(kind):
         same(kind(address(node), tokens["phone"]).get("inbox", "17")["value"], "hello")
 
 
-def hang_up(_):
-    raise ConnectionError
+@with_both
+def appends_once_under_its_callers_key(kind):
+    with Node("--shards", "1", JWT_SECRET=SECRET) as node:
+        client = kind(address(node), sign(17))
+        append = partial(client.append, "t", "log", idempotency_key="invoice 7")
+        same(append("ready"), append("ready"))
+        same(refusal(append, "paid").status, 409)
+        client.append("t", "log", "ready")
+        client.append("t", "log", "ready")
+        same(client.count_after("t", "log", None), 3)
 
 
 @with_both
-def repeats_an_append_only_if_it_was_not_stored(kind):
-    """A stand-in for the node, below a path prefix. The receiver's 204 has no offset, which ends each call."""
+def repeats_an_append_with_the_same_key_on_new_connections(kind):
+    def accept(_):
+        return 201, {"Content-Type": "application/json"}, b'{"offset":"7"}'
+
+    with Receiver() as node:
+        answers = iter([lambda _: (503, {}, b'{"error":"No majority"}'), lambda _: (502, {}), node.hang_up, lambda _: (504, {})])
+        node.answers["/t/append/k"] = lambda post: next(answers, accept)(post)
+        client = kind(node.url)
+        same(client.append("t", "k", 1), "7")
+        same(len({(post.headers["idempotency-key"], post.body) for post in node.posts}), 1)
+        # The next call does not return to the node that answered 503.
+        client.append("t", "k", 1)
+        same(len({post.port for post in node.posts}), 6)
+
+
+@case
+def an_append_leaves_a_frozen_node_after_5_s_and_gives_up_after_a_minute():
+    def attempts(**settings):
+        def wait(seconds):
+            clock.monotonic.return_value += seconds
+
+        def time_out(request, **_):
+            timeouts.append(request.extensions["timeout"]["read"])
+            wait(timeouts[-1])
+            raise httpx.ReadTimeout("frozen")
+
+        timeouts = []
+        with mock.patch.object(needletail, "time") as clock, mock.patch.object(httpx.Client, "send", side_effect=time_out):
+            clock.monotonic.return_value = 0
+            clock.sleep.side_effect = wait
+            with Client(**settings) as client, contextlib.suppress(httpx.ReadTimeout):
+                client.append("t", "k", 1)
+        return [round(seconds) for seconds in timeouts], round(clock.monotonic())
+
+    timeouts, seconds = attempts()
+    same((timeouts[:5], seconds), ([5, 5, 10, 15, 15], 60))
+    same(attempts(retry_for=0), ([5], 5))
+    # The node forgets the key after 300 s.
+    same(attempts(retry_for=3600)[1] <= 240, True)
+
+
+@case
+def a_follower_goes_on_at_its_offset_and_returns_within_a_second_of_a_crash():
+    def crash():
+        yield b'retry: 2000\n\nevent: reset\ndata: {"table":"t","key":"k","offset":"05"}\n\n'
+        raise httpx.ReadError("killed")
+
+    bodies = [crash(), b"retry: 300\nevent: bye\ndata: {}\n\n", b'data: {"event":"Closed"}\n\n']
+    replies = [httpx.Response(200, content=body) for body in bodies]
+    with mock.patch.object(needletail, "time", wraps=time) as clock, mock.patch.object(httpx.Client, "send", side_effect=replies) as send:
+        clock.sleep.return_value = None
+        same(list(Client().follow("t", "k", "05")), [])
+    after_crash, after_bye = [call.args[0] for call in clock.sleep.call_args_list]
+    same((after_crash <= 1, after_bye), (True, 0.3))
+    same([call.args[0].url.params["from"] for call in send.call_args_list], ["05"] * 3)
+
+
+@with_both
+def repeats_a_message_only_if_it_was_not_sent(kind):
+    """A stand-in for the node, below a path prefix."""
     def posts(call, path, first):
         answers = iter([first, lambda _: (204, {})])
         with Receiver() as node:
             node.answers["/live" + path] = lambda post: next(answers)(post)
             try:
                 call(kind(node.url + "/live", retry_for=60))
-            except (Refused, httpx.TransportError, TypeError):
+            except (Refused, httpx.TransportError):
                 pass
             return node.at("/live" + path)
 
-    append = partial(posts, lambda client: client.append("t", "k", 1), "/t/append/k")
-    refused, accepted = append(lambda _: (429, {"Retry-After": "1"}))
+    publish = partial(posts, lambda client: client.publish("t", "k", 1), "/t/publish/k")
+    refused, accepted = publish(lambda _: (429, {"Retry-After": "1"}))
     assert accepted.at - refused.at >= 1
-    same(len(append(lambda _: (503, {"Retry-After": "0"}))), 2)
+    same(len(publish(lambda _: (503, {"Retry-After": "0"}))), 2)
     unconfirmed = b'{"error":"The node that holds this key did not confirm the change: it may still take effect"}'
-    for unknown in [hang_up, lambda _: (502, {}), lambda _: (503, {}), lambda _: (504, {}),
+    for unknown in [Receiver.hang_up, lambda _: (502, {}), lambda _: (503, {}), lambda _: (504, {}),
                     lambda _: (503, {"Retry-After": "0"}, unconfirmed)]:
-        same(len(append(unknown)), 1)
+        same(len(publish(unknown)), 1)
         same(len(posts(lambda client: client.revoke(17), "/token/revoke", unknown)), 2)
-    same(len(append(lambda _: (429, {"Retry-After": "3600"}))), 1)
+    same(len(publish(lambda _: (429, {"Retry-After": "3600"}))), 1)
     same(len(posts(lambda client: client.request("POST", "/t/log/k", [1]), "/t/log/k", lambda _: (503, {"Retry-After": "0"}))), 1)
 
 

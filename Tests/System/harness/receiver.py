@@ -21,6 +21,8 @@ class Post:
     body: bytes
     at: float
     status: int = 0
+    #: The sender's port, which tells its connections apart.
+    port: int = 0
 
     @property
     def json(self):
@@ -45,6 +47,10 @@ class Receiver(http.server.ThreadingHTTPServer):
     def server_bind(self):
         """HTTPServer would ask DNS for the name of the address."""
         socketserver.TCPServer.server_bind(self)
+
+    @staticmethod
+    def hang_up(_):
+        raise ConnectionError
 
     def never(self, _):
         self.ended.wait()
@@ -74,6 +80,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if len(body := self.rfile.read(count)) < count:
             return
         post = Post(self.path, {name.lower(): value for name, value in self.headers.items()}, body, time.time())
+        post.port = self.client_address[1]
         self.server.posts.append(post)
         answer = self.server.answers.get(self.path, 204)
         post.status, fields, *reply = answer(post) if callable(answer) else (answer, {})

@@ -42,8 +42,17 @@ _LOCAL_NODE = "http://127.0.0.1:6660"
 _PIECE_BYTES = 1 << 16
 # A stream is back this soon after its node, however long the node was down.
 _BACKOFF_SECONDS_MAX = 5
-# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each stream takes one.
+# Idle connections go before the node's --idle-timeout ends them. Their number has no limit, because each thread or task takes one.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=30)
+# Each retry and each stream gets a new connection, so that a load balancer can choose another node.
+_NO_REUSE = httpx.Limits(max_connections=None, max_keepalive_connections=0)
+_RETRY_SECONDS = 10
+_APPEND_RETRY_SECONDS = 60
+# A node remembers an idempotency key for five minutes. A later retry could append again.
+_APPEND_RETRY_SECONDS_MAX = 240
+# An append soon leaves a frozen node. Its later attempts wait longer, in case all nodes are slow.
+_ATTEMPT_SECONDS_MIN = 5
+_ATTEMPT_SECONDS_MAX = 15
 
 
 class _Record(TypedDict):
@@ -152,6 +161,8 @@ class _Call:
     is_repeatable: bool = False
     #: Whether 404 is an ordinary answer.
     may_be_absent: bool = False
+    #: An append has shorter attempts, and more time for them.
+    is_append: bool = False
 
     def build(
         self, http: httpx.Client | httpx.AsyncClient, token: str | None,
@@ -184,8 +195,13 @@ def _delete(table: str, key: str) -> _Call:
     return _Call("DELETE", _path(table, "key", key), is_repeatable=True, may_be_absent=True)
 
 
-def _append(table: str, key: str, value: object, keep: int | None, keep_for: str | None, ttl: str | None) -> _Call:
-    return _Call("POST", _path(table, "append", key, keep=keep, keep_for=keep_for, ttl=ttl), {"value": value})
+def _append(
+    table: str, key: str, value: object, keep: int | None, keep_for: str | None, ttl: str | None, idempotency_key: str | None,
+) -> _Call:
+    path = _path(table, "append", key, keep=keep, keep_for=keep_for, ttl=ttl)
+    headers = {"Content-Type": "application/json", "Idempotency-Key": idempotency_key or secrets.token_hex(8)}
+    # Each attempt sends the same bytes, even if the caller changes the value meanwhile.
+    return _Call("POST", path, _json({"value": value}), headers, is_repeatable=True, is_append=True)
 
 
 def _create_log(table: str, key: str, idle_seconds: int | None) -> _Call:
@@ -252,9 +268,14 @@ def _content(reply: httpx.Response) -> Any:
     return reply.json() if reply.headers.get("Content-Type", "").startswith("application/json") else reply.content
 
 
-def _refusal(reply: httpx.Response) -> Refused:
+def _is_whole_503(reply: httpx.Response) -> bool:
+    """Stop reading here, and httpx closes the connection. In the pool it would lead the next request to the same node."""
+    return reply.status_code == 503 and str(reply.num_bytes_downloaded) == reply.headers.get("Content-Length")
+
+
+def _refusal(reply: httpx.Response, body: bytes) -> Refused:
     try:
-        said = dict(reply.json())
+        said = dict(json.loads(body))
     except (ValueError, TypeError):  # a proxy's page
         said = {}
     wait = reply.headers.get("Retry-After", "")
@@ -275,8 +296,17 @@ def _was_not_executed(call: _Call, error: Exception) -> bool:
 
 
 class _Retries:
-    def __init__(self, call: _Call, seconds: float) -> None:
-        self.call, self.deadline, self.tries = call, time.monotonic() + seconds, 0
+    def __init__(self, call: _Call, seconds: float | None, timeout: float) -> None:
+        if seconds is None:
+            seconds = _APPEND_RETRY_SECONDS if call.is_append else _RETRY_SECONDS
+        self.call, self.began, self.tries = call, time.monotonic(), 0
+        #: The timeout of the next try.
+        self.timeout = self.timeout_max = timeout
+        if call.is_append:
+            seconds = min(seconds, _APPEND_RETRY_SECONDS_MAX)
+            self.timeout = min(timeout, _ATTEMPT_SECONDS_MIN)
+            self.timeout_max = min(timeout, _ATTEMPT_SECONDS_MAX)
+        self.deadline = self.began + seconds
 
     def pause_after(self, error: Exception) -> float:
         """The seconds until the next try. Raises the error if there is none."""
@@ -285,8 +315,12 @@ class _Retries:
             raise error
         pause = _retry_after(error) + random.uniform(0.05, 0.1) * min(20, 1 << self.tries)
         self.tries += 1
-        if time.monotonic() + pause > self.deadline:
+        next_try = time.monotonic() + pause
+        if next_try >= self.deadline:
             raise error
+        if self.call.is_append:
+            patience = max(_ATTEMPT_SECONDS_MIN, next_try - self.began)
+            self.timeout = min(patience, self.timeout_max, self.deadline - next_try)
         return pause
 
 
@@ -365,7 +399,8 @@ class _Stream(Generic[_T]):
         elif error and _is_permanent(error):
             raise error
         retry_ms, self.retry_ms = self.retry_ms, None
-        if retry_ms is not None:
+        # The node's advice holds when it ends the stream itself. After a crash, another node can serve at once.
+        if retry_ms is not None and not error:
             return retry_ms / 1000
         self.tries += 1
         # After a restart of the node not all come back in the same moment.
@@ -468,20 +503,23 @@ class Client:
     url        the node's address, with the path under which a proxy serves it
     token      a token, an API key, or a function that is called for each request. None from it means "signed out"
     timeout    the seconds that the node may be silent in a request
-    retry_for  the seconds during which a failed request is sent again, if that is safe
+    retry_for  the seconds during which a failed request is sent again, if that is safe: 10 by default, and 60 for `append`
     silence    the seconds without a heartbeat after which a stream connects again
     verify     an `ssl.SSLContext` for your own certificate authority
     """
 
     def __init__(
         self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None] | None = None, *,
-        timeout: float = 30, retry_for: float = 10, silence: float = 45, verify: ssl.SSLContext | bool = True,
+        timeout: float = 30, retry_for: float | None = None, silence: float = 45, verify: ssl.SSLContext | bool = True,
     ) -> None:
-        self.token, self.retry_for, self.silence = token, retry_for, silence
+        self.token, self.timeout, self.retry_for, self.silence = token, timeout, retry_for, silence
+        verify = httpx.create_ssl_context(verify=verify)
         self._http = httpx.Client(base_url=url, timeout=timeout, verify=verify, limits=_LIMITS)
+        self._fresh = httpx.Client(base_url=url, timeout=timeout, verify=verify, limits=_NO_REUSE)
 
     def close(self) -> None:
         self._http.close()
+        self._fresh.close()
 
     def __enter__(self: _Client) -> _Client:
         return self
@@ -511,12 +549,14 @@ class Client:
 
     def append(
         self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+        idempotency_key: str | None = None,
     ) -> str:
         """Appends an entry and returns its offset. It makes the log if there is none.
 
-        It is sent again only if it surely was not stored. After a timeout or a lost connection, it may have been.
+        It retries for up to a minute, and the entry is stored once. If it gives up, the entry may have been stored.
+        With your own `idempotency_key`, you can safely repeat the call within five minutes.
         """
-        return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl))["offset"])
+        return cast(str, self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key))["offset"])
 
     def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
         """Makes an empty log, which expires `idle_seconds` after its last use."""
@@ -571,7 +611,7 @@ class Client:
         """Yields each entry of a log, once and in order, until the log is closed.
 
         `start` is "end", "start", an offset, or -N for the last N entries. If entries were dropped before they
-        were read, it calls `on_reset` and goes on with the oldest that is kept.
+        were read, it calls `on_reset` and goes on with the next one that the log has.
         """
         return self._listen(_Log(table, key, start, on_reset))
 
@@ -582,21 +622,30 @@ class Client:
         return _content(self._send(call))
 
     def _send(self, call: _Call, stream: bool = False) -> httpx.Response:
-        retries = _Retries(call, self.retry_for)
+        retries = _Retries(call, self.retry_for, self.timeout)
         while True:
             token = self._token()
             try:
-                return self._send_once(call, token, stream)
+                return self._send_once(self._fresh if retries.tries else self._http, call, token, stream, retries.timeout)
             except (Refused, httpx.TransportError) as error:
                 time.sleep(retries.pause_after(error))
 
-    def _send_once(self, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None) -> httpx.Response:
-        reply = self._http.send(call.build(self._http, token, _pieces, timeout), stream=stream)
-        if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+    def _send_once(
+        self, http: httpx.Client, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
+    ) -> httpx.Response:
+        reply = http.send(call.build(http, token, _pieces, timeout), stream=True)
+        if reply.is_success and stream:
             return reply
         with closing(reply):
-            reply.read()
-        raise _refusal(reply)
+            if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+                reply.read()
+                return reply
+            body = b""
+            for piece in reply.iter_bytes():
+                body += piece
+                if _is_whole_503(reply):
+                    break
+        raise _refusal(reply, body)
 
     def _listen(self, stream: _Stream[_T]) -> Generator[_T, None, None]:
         while True:
@@ -605,8 +654,8 @@ class Client:
                 token = self._token()
                 stream.begin(is_renewable=callable(self.token) and bool(token))
                 if lookup := stream.lookup():
-                    stream.found(_content(self._send_once(lookup, token)))
-                with closing(self._send_once(stream.call(), token, True, self.silence)) as reply:
+                    stream.found(_content(self._send_once(self._fresh, lookup, token)))
+                with closing(self._send_once(self._fresh, stream.call(), token, True, self.silence)) as reply:
                     for piece in reply.iter_bytes():
                         yield from stream.receive(piece)
                         if stream.must_disconnect:
@@ -623,13 +672,16 @@ class AsyncClient:
 
     def __init__(
         self, url: str = _LOCAL_NODE, token: str | Callable[[], str | None | Awaitable[str | None]] | None = None, *,
-        timeout: float = 30, retry_for: float = 10, silence: float = 45, verify: ssl.SSLContext | bool = True,
+        timeout: float = 30, retry_for: float | None = None, silence: float = 45, verify: ssl.SSLContext | bool = True,
     ) -> None:
-        self.token, self.retry_for, self.silence = token, retry_for, silence
+        self.token, self.timeout, self.retry_for, self.silence = token, timeout, retry_for, silence
+        verify = httpx.create_ssl_context(verify=verify)
         self._http = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_LIMITS)
+        self._fresh = httpx.AsyncClient(base_url=url, timeout=timeout, verify=verify, limits=_NO_REUSE)
 
     async def aclose(self) -> None:
         await self._http.aclose()
+        await self._fresh.aclose()
 
     async def __aenter__(self: _AsyncClient) -> _AsyncClient:
         return self
@@ -654,8 +706,9 @@ class AsyncClient:
 
     async def append(
         self, table: str, key: str, value: object, *, keep: int | None = None, keep_for: str | None = None, ttl: str | None = None,
+        idempotency_key: str | None = None,
     ) -> str:
-        return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl)))["offset"])
+        return cast(str, (await self._ask(_append(table, key, value, keep, keep_for, ttl, idempotency_key)))["offset"])
 
     async def create_log(self, table: str, key: str, *, idle_seconds: int | None = None) -> None:
         await self._ask(_create_log(table, key, idle_seconds))
@@ -710,21 +763,30 @@ class AsyncClient:
         return _content(await self._send(call))
 
     async def _send(self, call: _Call, stream: bool = False) -> httpx.Response:
-        retries = _Retries(call, self.retry_for)
+        retries = _Retries(call, self.retry_for, self.timeout)
         while True:
             token = await self._token()
             try:
-                return await self._send_once(call, token, stream)
+                return await self._send_once(self._fresh if retries.tries else self._http, call, token, stream, retries.timeout)
             except (Refused, httpx.TransportError) as error:
                 await asyncio.sleep(retries.pause_after(error))
 
-    async def _send_once(self, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None) -> httpx.Response:
-        reply = await self._http.send(call.build(self._http, token, _pieces_in_thread, timeout), stream=stream)
-        if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+    async def _send_once(
+        self, http: httpx.AsyncClient, call: _Call, token: str | None, stream: bool = False, timeout: float | None = None,
+    ) -> httpx.Response:
+        reply = await http.send(call.build(http, token, _pieces_in_thread, timeout), stream=True)
+        if reply.is_success and stream:
             return reply
         async with aclosing(reply):
-            await reply.aread()
-        raise _refusal(reply)
+            if reply.is_success or reply.status_code == 404 and call.may_be_absent:
+                await reply.aread()
+                return reply
+            body = b""
+            async for piece in reply.aiter_bytes():
+                body += piece
+                if _is_whole_503(reply):
+                    break
+        raise _refusal(reply, body)
 
     async def _listen(self, stream: _Stream[_T]) -> AsyncGenerator[_T, None]:
         while True:
@@ -733,8 +795,8 @@ class AsyncClient:
                 token = await self._token()
                 stream.begin(is_renewable=callable(self.token) and bool(token))
                 if lookup := stream.lookup():
-                    stream.found(_content(await self._send_once(lookup, token)))
-                async with aclosing(await self._send_once(stream.call(), token, True, self.silence)) as reply:
+                    stream.found(_content(await self._send_once(self._fresh, lookup, token)))
+                async with aclosing(await self._send_once(self._fresh, stream.call(), token, True, self.silence)) as reply:
                     async for piece in reply.aiter_bytes():
                         for event in stream.receive(piece):
                             yield event

@@ -11,6 +11,8 @@ public struct Client: Sendable {
     let isTokenRenewable: Bool
     /// After this long without a heartbeat, a stream connects again. A node sends one every 15 seconds.
     public var silence: TimeInterval = 45
+    /// For how long a failed `append` is sent again. More than 240 seconds count as 240.
+    public var retryFor: TimeInterval = 60
 
     /// `token` is a token or an API key.
     public init(_ node: URL, token: String? = nil) {
@@ -49,14 +51,37 @@ public struct Client: Sendable {
 
     /// Appends an entry, and returns its offset. It makes the log if there is none.
     /// `keep` and `keepFor` (such as "7d") limit the entries that the log keeps.
+    ///
+    /// It retries, and the entry is stored once. If it gives up, the entry may have been stored.
+    /// With your own `idempotencyKey`, you can safely repeat the call within five minutes.
     @discardableResult
     public func append(
         _ table: String, _ key: String, _ value: some Encodable, keep: Int? = nil,
-        keepFor: String? = nil
+        keepFor: String? = nil, idempotencyKey: String? = nil
     ) async throws -> String {
         let path = path(table, "append", key, ["keep": keep.map(String.init), "keep_for": keepFor])
-        let appended: Appended = try await answer(to: request("POST", path, value))
-        return appended.offset
+        let idempotencyKey = idempotencyKey ?? String(UInt64.random(in: 0 ... .max), radix: 16)
+        // A repeated call must send the same bytes, or the node takes it for another value.
+        let encoder = JSONEncoder()
+        encoder.outputFormatting = .sortedKeys
+        let body = try encoder.encode(["value": value])
+        var retries = Retries(seconds: retryFor)
+        while true {
+            // A retry gets a new connection, so that a load balancer can choose another node.
+            let fresh = retries.failures > 0 ? URLSession(configuration: .ephemeral) : nil
+            defer { fresh?.finishTasksAndInvalidate() }
+            do {
+                var request = try await request("POST", path)
+                request.setValue("application/json", forHTTPHeaderField: "Content-Type")
+                request.setValue(idempotencyKey, forHTTPHeaderField: "Idempotency-Key")
+                request.httpBody = body
+                request.timeoutInterval = retries.timeout
+                let answer = try await send(request, in: fresh ?? .shared)
+                return try JSONDecoder().decode(Appended.self, from: answer).offset
+            } catch {
+                try await retries.pause(after: error)
+            }
+        }
     }
 
     /// Sends a message that is not stored to the listeners of a key.
@@ -104,10 +129,16 @@ public struct Client: Sendable {
         return request
     }
 
-    private func send(_ request: URLRequest) async throws -> Data {
-        let (body, response) = try await URLSession.shared.data(for: request)
-        let status = (response as? HTTPURLResponse)?.statusCode ?? 0
-        guard (200..<300).contains(status) else { throw Refusal(status: status, body: body) }
+    private func send(_ request: URLRequest, in session: URLSession = .shared) async throws -> Data
+    {
+        let (body, response) = try await session.data(for: request)
+        let head = response as? HTTPURLResponse
+        let status = head?.statusCode ?? 0
+        guard (200..<300).contains(status) else {
+            var refusal = Refusal(status: status, body: body)
+            refusal.retryAfter = head?.value(forHTTPHeaderField: "Retry-After").flatMap { UInt($0) }
+            throw refusal
+        }
         return body
     }
 
@@ -149,6 +180,8 @@ public struct Refusal: LocalizedError, Sendable {
     public var status: Int
     public var message: String
     public var errorDescription: String? { message }
+    /// The seconds of `Retry-After`.
+    var retryAfter: UInt?
 
     init(status: Int, body: Data) {
         struct Said: Decodable { var error: String }

@@ -54,6 +54,25 @@ struct ClientTests {
         #expect(try await late.texts(2) == ["log reset", "+log=9"])
     }
 
+    @Test("appends once under the caller's key")
+    func ownKey() async throws {
+        let first = try await client.append("swift", "once", 1, idempotencyKey: "a")
+        #expect(try await client.append("swift", "once", 1, idempotencyKey: "a") == first)
+        let other = await #expect(throws: Refusal.self) {
+            try await client.append("swift", "once", 2, idempotencyKey: "a")
+        }
+        #expect(other?.status == 409)
+    }
+
+    @Test("repeats an append after a 503, a lost connection and silence")
+    func retries() async throws {
+        var client = Client(try #require(Node.unsteady))
+        #expect(try await client.append("t", "k", 1) == "4 attempts, 4 connections, 1 key and body")
+        client.retryFor = 0
+        let refusal = await #expect(throws: Refusal.self) { try await client.append("t", "k", 1) }
+        #expect(refusal?.status == 503)
+    }
+
     @Test("goes on with the next token, and holds a key")
     func tokens() async throws {
         try await Node.cause("close/swiftx")

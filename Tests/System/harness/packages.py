@@ -1,0 +1,26 @@
+"""Installs what our Python client needs, for the programs that use it."""
+import fcntl
+import importlib.util
+import os
+import subprocess
+import sys
+
+from . import TOP
+
+PACKAGES = TOP + "/.build/python-client"
+
+
+def pip(*words):
+    subprocess.run([sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", *words], check=True)
+
+
+def find_httpx():
+    """Makes `import httpx` work. Several programs may call it at once."""
+    if importlib.util.find_spec("httpx"):
+        return
+    os.makedirs(PACKAGES, exist_ok=True)
+    with open(PACKAGES + ".lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not os.path.isdir(PACKAGES + "/httpx"):
+            pip("install", "--no-compile", "--target", PACKAGES, "httpx")
+    sys.path.insert(0, PACKAGES)
