@@ -24,6 +24,15 @@ def group_of(key, table="default"):
     return (binascii.crc_hqx(tag[0] if tag[0] and tag[1] else key, 0) + offset) % 16384 // 128
 
 
+def settled_map(nodes):
+    """The map, if all these nodes have the same one, in which nothing moves, they have even shares, and each is a primary."""
+    maps = [node.map() for node in nodes]
+    held = [sum(node.address in group for group in maps[0]["groups"]) for node in nodes]
+    return (all(one == maps[0] for one in maps) and not maps[0]["moving"] and max(held) - min(held) <= 1
+            and sum(held) == 128 * min(maps[0]["replicas"], len(held))
+            and (not maps[0]["number"] or len({group[0] for group in maps[0]["groups"]}) == len(held)) and maps[0])
+
+
 class Spread:
     """`options` go to every node. `nodes` has all that were ever added, and `token` is the admin's."""
 
@@ -55,14 +64,7 @@ class Spread:
         return node.wait_ready()
 
     def settle(self, seconds=PATIENCE_S):
-        """Waits until all living nodes have one map, in which nothing moves, they have even shares, and each is a primary."""
-        def is_settled():
-            maps = [node.map() for node in self.living]
-            held = [sum(node.address in group for group in maps[0]["groups"]) for node in self.living]
-            return (all(one == maps[0] for one in maps) and not maps[0]["moving"] and max(held) - min(held) <= 1
-                    and sum(held) == 128 * min(maps[0]["replicas"], len(held))
-                    and (not maps[0]["number"] or len({group[0] for group in maps[0]["groups"]}) == len(held)) and maps[0])
-        self.map = until(is_settled, "the map does not settle", self.living[0], seconds, 0.2)
+        self.map = until(lambda: settled_map(self.living), "the map does not settle", self.living[0], seconds, 0.2)
 
     def holders(self, key, table="default"):
         """The nodes that hold a key of a spread table, the primary first, as of the last `settle`."""
