@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures three nodes on this machine, beside a single node and the bare engine.
 
-    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [small] [rolling] [join] [start] [failover]
+    bench-scripts/cluster.py [--smoke] [heard] [eventual] [home] [strong] [appends] [small] [rolling] [join] [start] [failover]
 
 NEEDLETAIL names the binary (default: .build/release/needletail). needletail-bench lies beside it, and
 ./dev engine has fetched the engine. --smoke only tries the script, with small numbers.
@@ -10,6 +10,9 @@ NEEDLETAIL names the binary (default: .build/release/needletail). needletail-ben
 `failover` harms the leader of the strong log, ROUNDS times (default: 10) for each fault. A pause is the longest time for
 which one of the two other nodes acknowledged no write. The victim is also the write leader of the eventual log.
 
+`appends` compares appends to a default table with strong PUTs, and on a single node appends with and without an
+Idempotency-Key. This script sends all appends that have a key, because needletail-bench can't vary a header.
+
 REALTIME=1 (as root) gives the shards and the generator of `eventual` and `join` real-time priority. Six servers share
 this machine, and without it those figures include the wait for a core.
 
@@ -17,10 +20,12 @@ Rates of nodes and times of eventual writes come from needletail-bench. This scr
 so they include Python's own time.
 """
 import base64
+import itertools
 import json
 import os
 import re
 import resource
+import secrets
 import select
 import selectors
 import shutil
@@ -42,8 +47,8 @@ from cluster.promises import log_in, settle  # noqa: E402
 from cluster.strong import Strong, await_majority, make_strong  # noqa: E402
 from harness.http1 import Connection, request  # noqa: E402
 from harness.limits import limited  # noqa: E402
-from harness.members import ADMIN, Member, Redis, eventually  # noqa: E402
-from harness.node import Server  # noqa: E402
+from harness.members import ADMIN, ENVIRONMENT, Member, Redis, eventually, together  # noqa: E402
+from harness.node import Node, Server  # noqa: E402
 from harness.ports import ENGINE_OFFSET, free_port  # noqa: E402
 from harness.run import same  # noqa: E402
 
@@ -54,6 +59,9 @@ SECONDS, SHARE, DRAIN_SECONDS = (1, 50, 4) if IS_SMOKE else (3, 1, 40)
 IS_REALTIME = os.environ.get("REALTIME") == "1"
 ROUNDS = 1 if IS_SMOKE else int(os.environ.get("ROUNDS", 10))
 VALUE = "x" * 500
+INBOXES = 10_000
+#: A node remembers an Idempotency-Key for this long.
+KEY_LIFE_S = 300
 now = time.perf_counter
 
 
@@ -328,6 +336,121 @@ def strong():
     report("  ratio", deep / etcd, ">= 3")
 
 
+def append_request(inbox, token, has_key=True, table="inbox", value=VALUE):
+    """Its key looks like those of our clients."""
+    headers = [f"Idempotency-Key: {secrets.token_hex(8)}"] if has_key else []
+    return request("POST", f"/{table}/append/{inbox}", {"value": value}, token, headers)
+
+
+def check_written(answer):
+    if answer.status not in (200, 201):
+        sys.exit(f"a write was answered with {answer}")
+
+
+def write_ms(http, text):
+    began = now()
+    http.send(text)
+    check_written(http.read())
+    return 1000 * (now() - began)
+
+
+def report_append_times(nodes, admin):
+    """The kinds of write take turns, and so do the nodes. Each inbox gets 30 entries."""
+    links = [Connection(node) for node in nodes]
+    puts, appended = [], []
+    for number, http in zip(range(3000 // SHARE), itertools.cycle(links)):
+        puts.append(write_ms(http, request("PUT", f"/db9/key/{number % 100}", {"value": VALUE}, admin)))
+        appended.append(write_ms(http, append_request(number % 100, admin)))
+    report("strong PUT: one at a time, p50 ms", median(puts))
+    report("append with a key: one at a time, p50 ms", median(appended))
+    report("  ratio", median(appended) / median(puts), "<= 1.3")
+
+
+def report_append_delays(nodes, admin):
+    delays = []
+    for inbox, (writer, reader) in enumerate(itertools.permutations(nodes, 2)):
+        with closing(Connection(writer)) as http, closing(listen(reader, f"{inbox}?from=start")) as stream:
+            entries = (line for line in stream.text if b'"Appended"' in line)
+            for _ in range(200 // SHARE):
+                text = append_request(inbox, admin, table="live")
+                began = now()
+                http.send(text)
+                next(entries)
+                delays.append(1000 * (now() - began))
+                check_written(http.read())
+    report("from an append to its listener on another node, p50 ms", median(delays), "< 5")
+
+
+def report_append_rates(nodes):
+    def append_rate(place):
+        connections = len(range(place, 64, len(nodes)))
+        # With equal seeds, all generators would choose the same inbox at the same time.
+        return load("put", nodes[place], "--publish-method", "POST", "--publish-path", "/inbox/append/{key}",
+                    "--keys", INBOXES, "--connections", connections, "--seed", next(seeds))["figures"]["rate"]
+    seeds = itertools.count(1)
+    puts, appended = [], []
+    for node in nodes:
+        puts.append(load("put", node, "--table", "db9", "--keys", INBOXES, "--connections", 64)["figures"]["rate"])
+        appended.append(sum(together(append_rate, range(len(nodes)))))
+    report("strong PUTs a second: 64 connections to one node", median(puts))
+    report("appends a second, without keys: 64 connections to all nodes", median(appended))
+    report("  ratio", median(appended) / median(puts), ">= 0.6")
+
+
+def single_node_costs(has_key):
+    """What a new node needs for three short notifications in each of 100,000 inboxes."""
+    def texts(inboxes):
+        return [append_request(inbox, admin, has_key, value="x" * 100) for inbox in inboxes]
+
+    def records_mib():
+        text = node.ask("GET", "/metrics", headers=["Accept: text/plain"]).body.decode()
+        return int(re.search(r"^needletail_keyspace_bytes\S* (\d+)", text, re.MULTILINE)[1]) / (1 << 20)
+
+    count, batch = 100_000 // SHARE, 50
+    with tempfile.TemporaryDirectory(prefix="cluster-bench-") as folder, \
+            Node(BINARY, folder + "/data", "--test-routes", env=ENVIRONMENT, shards=1) as node:
+        http = Connection(node.wait_ready())
+        admin = http.token("admin", ADMIN)
+        before_s = processor_s([node.process.pid])
+        for first in 3 * [*range(0, count, batch)]:
+            http.send(b"".join(texts(range(first, first + batch))))
+            for _ in range(batch):
+                check_written(http.read())
+        processor_us = 1e6 * (processor_s([node.process.pid]) - before_s) / (3 * count)
+        one_ms = median(write_ms(http, text) for text in texts(range(count // 20)))
+        remembering_mib = records_mib()
+        node.advance_clock(2 * KEY_LIFE_S)
+        # The node frees the keys in the background.
+        sizes = []
+        while len(sizes) < 2 or sizes[-1] < sizes[-2]:
+            time.sleep(SECONDS)
+            sizes.append(records_mib())
+        resident_pages = int(Path(f"/proc/{node.process.pid}/statm").read_text().split()[1])
+    return {("one append at a time, p50 ms", "<= 1.25"): one_ms,
+            ("processor time of a pipelined append, µs", "<= 1.25"): processor_us,
+            (f"records of {count} inboxes, MiB", ""): remembering_mib,
+            ("the records ten minutes later, MiB", "<= 1.1"): sizes[-1],
+            ("resident memory then, MiB", ""): resident_pages * resource.getpagesize() / (1 << 20)}
+
+
+def report_key_costs():
+    plain, keyed = zip(*((single_node_costs(False), single_node_costs(True)) for _ in range(1 if IS_SMOKE else 3)))
+    for what, bar in plain[0]:
+        without, with_keys = (median(costs[what, bar] for costs in rounds) for rounds in (plain, keyed))
+        report(f"single node: {what}", without)
+        report("  with keys", with_keys)
+        report("  ratio", with_keys / without, bar)
+
+
+def appends():
+    with cluster() as nodes:
+        admin = log_in(nodes[0], "admin", ADMIN)
+        report_append_times(nodes, admin)
+        report_append_delays(nodes, admin)
+        report_append_rates(nodes)
+    report_key_costs()
+
+
 def memory_kills(folder):
     texts = [file.read_text() for file in [folder / "memory.events", folder / "memory.oom_control"] if file.exists()]
     return sum(map(int, re.findall(r"oom_kill (\d+)", "".join(texts))))
@@ -589,7 +712,7 @@ def failover():
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in [heard, eventual, home, strong, small, rolling, join, start, failover]}
+    parts = {part.__name__: part for part in [heard, eventual, home, strong, appends, small, rolling, join, start, failover]}
     names = [word for word in sys.argv[1:] if word != "--smoke"] or list(parts)
     if set(names) - set(parts):
         sys.exit(__doc__)
