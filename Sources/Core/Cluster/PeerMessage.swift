@@ -126,30 +126,24 @@ public enum PeerMessage: Equatable, Sendable {
             }
         case .askRelay: packer.put(UInt8(41))
         case .askLogRules(let id, let digest):
-            packer.put(UInt8(71))
-            packer.put(id)
+            packer.put(kind: 71, id: id)
             packer.put(digest)
         case .agreed(let id, let sequence):
-            packer.put(UInt8(70))
-            packer.put(id)
+            packer.put(kind: 70, id: id)
             packer.put(sequence)
         case .serving(let report, let tallies): packer.put(serving: report, tallies)
         case .askEnd(let id, let isPrompt):
-            packer.put(UInt8(6))
-            packer.put(id)
+            packer.put(kind: 6, id: id)
             if isPrompt { packer.put(true) }
         case .end(let id, let mark):
-            packer.put(UInt8(7))
-            packer.put(id)
+            packer.put(kind: 7, id: id)
             packer.put(mark)
         case .askSubscribers(let id, let table, let key):
-            packer.put(UInt8(8))
-            packer.put(id)
+            packer.put(kind: 8, id: id)
             packer.put(table)
             packer.put(key)
         case .subscribers(let id, let count):
-            packer.put(UInt8(9))
-            packer.put(id)
+            packer.put(kind: 9, id: id)
             packer.put(count)
         case .resend(let mark):
             packer.put(UInt8(10))
@@ -165,13 +159,11 @@ public enum PeerMessage: Equatable, Sendable {
             packer.put(membership.packed)
             packer.put(stamp)
         case .askVersions(let id, let versions, let map):
-            packer.put(UInt8(14))
-            packer.put(id)
+            packer.put(kind: 14, id: id)
             packer.put(versions)
             if map > 0 { packer.put(map) }
         case .hasVersions(let id):
-            packer.put(UInt8(15))
-            packer.put(id)
+            packer.put(kind: 15, id: id)
         case .renew(let ask):
             packer.put(UInt8(16))
             packer.put(ask)
@@ -185,18 +177,15 @@ public enum PeerMessage: Equatable, Sendable {
             for time in [clocks.systemMs, clocks.usedMs, clocks.stampMs] { packer.put(time) }
             if let ballot { packer.put(ballot) }
         case .askAboutClients(let id, let question):
-            packer.put(UInt8(19))
-            packer.put(id)
+            packer.put(kind: 19, id: id)
             packer.put(question)
         case .askProblems(let id):
-            packer.put(UInt8(50))
-            packer.put(id)
+            packer.put(kind: 50, id: id)
         case .problems(let rows):
             packer.put(UInt8(60))
             packer.put(rows)
         case .connections(let id, let rows):
-            packer.put(UInt8(20))
-            packer.put(id)
+            packer.put(kind: 20, id: id)
             packer.put(UInt32(clamping: rows.count))
             packer.put(rows.text)
         case .standing(let zone, let report):
@@ -277,6 +266,12 @@ public enum PeerMessage: Equatable, Sendable {
 }
 
 extension Packer {
+    /// Begins a question or its answer.
+    fileprivate mutating func put(kind: UInt8, id: UInt64) {
+        put(kind)
+        put(id)
+    }
+
     fileprivate mutating func put(
         serving report: ServingRule.Report, _ tallies: [MessageGaps.Tally]
     ) {
