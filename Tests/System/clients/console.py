@@ -639,7 +639,7 @@ async def the_admin_finds_a_listener_that_was_too_slow(browser, _):
         for _ in range(60):
             node.put("/orders/key/51%2F7", "x" * 50_000, token)
         async with as_admin(browser, node, "live/51") as console:
-            await console.sees("Too slow.", REFUSALS)
+            await console.sees("Lagged.", REFUSALS)
 
 
 @case

@@ -11,7 +11,7 @@ const recordsShown = 5
 const rowsPerClient = 3
 const rowsPerCause = 5
 
-const kinds = { refused: 'Refused', ended: 'Ended', lagged: 'Too slow' }
+const kinds = { refused: 'Refused', ended: 'Ended', lagged: 'Lagged' }
 const protocols = {
   http: 'HTTP', http2: 'HTTP/2', sse: 'Server-Sent Events', websocket: 'WebSocket', resp: 'Redis',
   ftp: 'FTP', 'ftp-data': 'FTP transfer',
