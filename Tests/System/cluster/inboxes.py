@@ -1,4 +1,7 @@
 """The application of notifications.py: a backend numbers the entries of each inbox from 0, and a device follows each inbox."""
+import asyncio
+import functools
+import importlib.util
 import ssl
 import sys
 import threading
@@ -14,8 +17,11 @@ from harness.packages import find_httpx
 from harness.producers import START
 
 find_httpx()
+# If sniffio is missing, httpx would search for it again in each request.
+if not importlib.util.find_spec("sniffio"):
+    sys.modules["sniffio"] = None
 sys.path.insert(0, TOP + "/clients/python")
-from needletail import Client, sign_token  # noqa: E402
+from needletail import AsyncClient, sign_token  # noqa: E402
 
 TOKEN_S = 86400
 BACKEND = sign_token(SIGNING_KEY, "backend", role="backend", read=["inbox/*"], write=["inbox/*"], seconds=TOKEN_S)
@@ -28,8 +34,20 @@ Sent = namedtuple("Sent", "offset began acknowledged")
 Got = namedtuple("Got", "number offset at")
 
 
+@functools.cache
+def application_loop():
+    """One thread runs all devices and senders. Hundreds of threads would starve the one that causes the faults."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop
+
+
+def spawn(coroutine):
+    return asyncio.run_coroutine_threadsafe(coroutine, application_loop())
+
+
 def connect(url, token=BACKEND):
-    return Client(url, token, verify=NO_AUTHORITIES)
+    return AsyncClient(url, token, verify=NO_AUTHORITIES)
 
 
 class Inbox:
@@ -47,20 +65,22 @@ class Inbox:
         def on_reset():
             self.report(f"the device of inbox {self.name} got a reset after {self.got[-1].offset if self.got else 'nothing'}")
 
-        def run():
-            with connect(url, sign_token(SIGNING_KEY, self.name, read=[f"inbox/{self.name}"], seconds=TOKEN_S)) as client:
-                for entry in client.follow("inbox", self.name, "start", on_reset=on_reset):
+        async def run():
+            async with connect(url, sign_token(SIGNING_KEY, self.name, read=[f"inbox/{self.name}"], seconds=TOKEN_S)) as client:
+                async for entry in client.follow("inbox", self.name, "start", on_reset=on_reset):
                     self.got.append(Got(entry["value"]["number"], entry["offset"], now()))
         self.device = self._start(run, "the device")
 
     def send(self, append, first_at, every_s, ends):
-        """Each append waits for the one before it, so the order is defined. After a delay they catch up with their schedule."""
-        def run():
-            while not ends.wait(first_at + len(self.sent) * every_s - now()):
+        """Each append waits for the one before it, so the order is defined. After a delay they catch up at twice the rate."""
+        async def run():
+            await asyncio.sleep(first_at - now())
+            while not ends.is_set():
                 self.begun_count += 1
                 began = now()
-                offset = append("inbox", self.name, {"number": len(self.sent), "title": "Your order has shipped"})
+                offset = await append("inbox", self.name, {"number": len(self.sent), "title": "Your order has shipped"})
                 self.sent.append(Sent(offset, began, now()))
+                await asyncio.sleep(max(first_at + len(self.sent) * every_s, began + every_s / 2) - now())
         self.sender = self._start(run, "the backend")
 
     def has_got(self, count):
@@ -101,14 +121,12 @@ class Inbox:
         return f"{number} {append}, and arrived {' and '.join(arrivals) or 'never'}"
 
     def _start(self, work, who):
-        def run():
+        async def run():
             try:
-                work()
+                await work()
             except Exception as error:
                 self.report(f"{who} of inbox {self.name} gave up after {len(self.sent)} appends: {error!r}")
-        thread = threading.Thread(target=run, daemon=True)
-        thread.start()
-        return thread
+        return spawn(run())
 
 
 def read_log(node, name):

@@ -11,6 +11,7 @@ every 2 s, so the median is 1 s even without a fault. With NEEDLETAIL_MEASURE=1 
 
 Each run has a network of its own, so several can run side by side. Without --brief, the disk needs root.
 """
+import asyncio
 import json
 import random
 import signal
@@ -19,12 +20,13 @@ import sys
 import threading
 import time
 from collections import Counter, defaultdict, namedtuple
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import chain
 from statistics import median
 
 sys.path[0] += "/.."
-from cluster.inboxes import BACKEND, Inbox, connect, now, read_log
+from cluster.inboxes import BACKEND, Inbox, connect, now, read_log, spawn
 from cluster.promises import await_minority, log_in
 from harness import MEASURING, SEED, Failure
 from harness.balancer import balancer
@@ -39,7 +41,10 @@ from harness.small_disk import StallingDisk
 from harness.spread import group_of, settled_map
 
 DEVICES = 200
-APPENDS_PER_S = 100
+#: The gate shares its processors with other tests.
+BRIEF_DEVICES = 40
+#: The time between two appends to one inbox.
+APPEND_EVERY_S = 2
 MEDIAN_WAIT_S_MAX = 3
 #: It outlasts the 5 s after which a node lets its clients go, and the 10 s for which a strong write waits.
 FAULT_S = 12
@@ -67,7 +72,7 @@ class Scene(ExitStack):
         command = [binary(), "--engine", engine()]
         self.nodes = [Member(number + 1, command, home, True, shards=2 if number == 0 else 1)
                       for number in range(5 if options.spread else 3)]
-        self.inboxes = [Inbox(str(number), self.report) for number in range(DEVICES)]
+        self.inboxes = [Inbox(str(number), self.report) for number in range(BRIEF_DEVICES if options.brief else DEVICES)]
         self.failures, self.ends = [], threading.Event()
         self.plan = []
         for fault in self.dice.sample(FAULTS, len(FAULTS)):
@@ -130,8 +135,8 @@ class Scene(ExitStack):
         port = free_port()
         url = f"http://127.0.0.1:{port}"
         self.balancer = self.enter_context(balancer(port, self.nodes, lambda text: self.note("  " + text)))
-        self.client = self.enter_context(connect(url))
-        self.client.append("inbox", SPARE, {"number": 0})
+        self.client = connect(url)
+        spawn(self.client.append("inbox", SPARE, {"number": 0})).result()
         outbox = self.outbox() if options.postgres else None
         self.callback(self.stop_sending)
         self.sends_from = now()
@@ -139,21 +144,21 @@ class Scene(ExitStack):
             inbox.follow(url)
             # A client for each inbox takes less processor time than a large pool.
             append = outbox or connect(url).append
-            inbox.send(append, self.sends_from + number / APPENDS_PER_S, DEVICES / APPENDS_PER_S, self.ends)
+            inbox.send(append, self.sends_from + APPEND_EVERY_S * number / len(self.inboxes), APPEND_EVERY_S, self.ends)
         self.await_inboxes(lambda inbox: inbox.got, "no first notification")
 
     def outbox(self):
-        def append(table, key, value):
-            with lock:
-                sql(f"SELECT needletail.append('{table}/{key}', '{json.dumps(value)}')")
-        sql, lock = self.enter_context(closing(Session(self.database))), threading.Lock()
+        async def append(table, key, value):
+            await asyncio.wrap_future(thread.submit(sql, f"SELECT needletail.append('{table}/{key}', '{json.dumps(value)}')"))
+        sql = self.enter_context(closing(Session(self.database)))
+        thread = self.enter_context(ThreadPoolExecutor(1))
         return append
 
     # Between the faults
 
     def await_inboxes(self, condition, what):
         def late():
-            return (inbox for inbox in self.inboxes if inbox.device.is_alive() and not condition(inbox))
+            return (inbox for inbox in self.inboxes if not inbox.device.done() and not condition(inbox))
         try:
             eventually(lambda: not any(late()), what)
         except Failure:
@@ -171,10 +176,10 @@ class Scene(ExitStack):
         if strike.leads:
             self.raft.make_leader(strike.victim)
         # An earlier fault may have driven the victim's clients away.
-        if len(self.followed_at([strike.victim])) < DEVICES / len(self.nodes) / 2:
+        if len(self.followed_at([strike.victim])) < len(self.inboxes) / len(self.nodes) / 2:
             self.note("all clients reconnect")
             self.balancer.drop_connections()
-        eventually(lambda: len(self.followed_at(self.nodes)) >= sum(inbox.device.is_alive() for inbox in self.inboxes),
+        eventually(lambda: len(self.followed_at(self.nodes)) >= sum(not inbox.device.done() for inbox in self.inboxes),
                    "some devices do not connect")
 
     def await_cluster(self):
@@ -188,7 +193,7 @@ class Scene(ExitStack):
     def await_delivery(self):
         """It also waits for the appends in flight, so that none spends its minute on several faults."""
         def is_current(inbox):
-            return inbox.has_got(counts[inbox] if inbox.sender.is_alive() else len(inbox.sent))
+            return inbox.has_got(len(inbox.sent) if inbox.sender.done() else counts[inbox])
         counts = {inbox: inbox.begun_count for inbox in self.inboxes}
         self.await_inboxes(is_current, "less than was sent")
 
@@ -198,13 +203,13 @@ class Scene(ExitStack):
         self.ends.set()
         for inbox in self.inboxes:
             if inbox.sender:
-                inbox.sender.join()
+                inbox.sender.result()
 
     def close_logs(self):
         """A reader that has seen the end of its log can't get a late repeat."""
         def close(inboxes):
             for inbox in inboxes:
-                self.client.close_log("inbox", inbox.name)
+                spawn(self.client.close_log("inbox", inbox.name)).result()
         self.client.retry_for = 60
         together(close, [self.inboxes[first::8] for first in range(8)])
         self.await_inboxes(lambda _: False, "no end of their log")
@@ -224,7 +229,7 @@ def kill(s, victim, _):
     killed_at = now()
     victim.kill()
     # The survivors alone must serve every device.
-    s.await_inboxes(lambda inbox: inbox.wait_s(killed_at) or not inbox.sender.is_alive(), "nothing after the kill")
+    s.await_inboxes(lambda inbox: inbox.wait_s(killed_at) or inbox.sender.done(), "nothing after the kill")
     waits = {inbox.name: inbox.wait_s(killed_at) or float("inf") for inbox in s.inboxes}
     s.waits_s = {"all devices": list(waits.values()), "the killed node's devices": [waits[name] for name in own]}
     sleep_until(killed_at + s.fault_s)
@@ -350,6 +355,9 @@ def each_device_gets_each_notification_once_and_in_order(s):
         s.stop_sending()
         s.await_delivery()
         s.close_logs()
+    except Exception:
+        s.note("the run ends early, so entries that are still on their way count as lost")
+        raise
     finally:
         check_devices(s)
     check_logs(s)
@@ -358,7 +366,7 @@ def each_device_gets_each_notification_once_and_in_order(s):
         raise Failure(f"{len(s.failures)} checks failed. The first: {s.failures[0]}")
 
 
-option("--brief", action="store_true", help="short faults, and no rest between them")
+option("--brief", action="store_true", help=f"{BRIEF_DEVICES} devices, short faults, and no rest between them")
 option("--spread", action="store_true", help="five nodes, of which three hold each inbox")
 option("--postgres", action="store_true", help="the backend appends through the outbox")
 option("--seconds", type=int, default=180, help="how long the backend appends at least")
