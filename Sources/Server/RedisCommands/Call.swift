@@ -199,7 +199,7 @@ public import Wire
         return store.holdsStrongLog(key) ? .strongLog : nil
     }
 
-    func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
+    public func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
         let access = store.writing(context.table, context.asker)
         guard unsafe access.reach(at: key) != .nothing else { return false }
         guard

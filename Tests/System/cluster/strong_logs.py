@@ -10,7 +10,7 @@ from cluster.promises import await_minority, log_in, settle
 from harness import Failure
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
-from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually
+from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually, together
 from harness.resp import Refusal
 from harness.run import binary, case, engine, main, need, same
 
@@ -161,6 +161,17 @@ def pipelines_that_mix_logs_and_plain_writes_keep_their_order(c):
                 ("XADD", key, "1-1", "n", 1), ("XADD", key, "1-2", "n", 2), ("XLEN", key), ("EXPIREAT", key, 4_000_000_000),
                 ("EXPIRETIME", key), ("DEL", key), ("EXISTS", key), ("XADD", key, "1-1", "n", 1), ("SET", key, "plain"), ("GET", key))
             same(replies, ["1-1", "1-2", 2, 1, 4_000_000_000, 1, 0, "1-1", "OK", "plain"])
+
+
+@case(shared=three_nodes)
+def refused_appends_to_a_counter_lose_none_of_its_increments(c):
+    def count(node):
+        redis = c.redis(node, "counters")
+        return [redis("INCR", "n") for _ in range(100)]
+    c.redis(c.nodes[0], "counters")("SET", "n", 0)
+    settle(c.nodes)
+    with Writers(c.nodes, lambda node, _: c.try_append(node, "counters/n", 1).status == 409, rest_s=0):
+        same(sorted(sum(together(count, c.nodes), [])), list(range(1, 301)))
 
 
 @case(shared=three_nodes)

@@ -1,5 +1,7 @@
-/// The keys of eventual tables with a pending strong request, by their hashes. An eventual request
-/// for such a key would overtake the strong one, so it has to go through the strong log too.
+import Pools
+
+/// The keys of eventual tables with a pending strong request, by their hashes. A client's later
+/// request for such a key must not overtake it.
 struct LogOrder {
     private var lastRequests: [UInt64: StrongRequest] = [:]
     private var lastDivertedWrites: [UInt64: StrongRequest] = [:]
@@ -19,9 +21,10 @@ struct LogOrder {
         if lastDivertedWrites[hash] === request { lastDivertedWrites[hash] = nil }
     }
 
-    /// Readers don't wait for appends: a connection holds its own reads back until its appends are
-    /// answered. But it can't know that a write was diverted.
-    func mustFollow(_ hash: UInt64, writes: Bool) -> Bool {
-        writes ? lastRequests[hash] != nil : lastDivertedWrites[hash] != nil
+    /// A connection can't know that its request was diverted, so it holds no later one back.
+    func followsDiverted(_ hash: UInt64, writes: Bool) -> Bool {
+        lastDivertedWrites[hash] != nil || (writes && lastRequests[hash]?.role == .diverted)
     }
+
+    func hasRequest(_ hash: UInt64, of payer: Payer) -> Bool { lastRequests[hash]?.payer == payer }
 }

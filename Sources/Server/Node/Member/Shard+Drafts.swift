@@ -22,6 +22,7 @@ extension Shard {
 
     /// Hands a request to the shard of its keys, behind the connection's earlier requests.
     mutating func propose(_ request: StrongRequest, bytes: Int, for payer: Payer, on target: Int) {
+        request.payer = payer
         request.held = HeldBytes(countedIn: clientMemory, for: payer)
         _ = request.held?.grow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }

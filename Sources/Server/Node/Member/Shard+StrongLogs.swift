@@ -1,4 +1,5 @@
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -24,7 +25,8 @@ extension Shard {
 
     /// Whether an eventual request for a key of this shard has to go through the strong log.
     mutating func mustDivert(_ key: Key, writes: Bool) -> Bool {
-        peers.logOrder.mustFollow(key.hash, writes: writes) || (writes && store.holdsStrongLog(key))
+        peers.logOrder.followsDiverted(key.hash, writes: writes)
+            || (writes && store.holdsStrongLog(key))
     }
 
     @inline(never)
@@ -35,7 +37,14 @@ extension Shard {
         case .check, .publish, .addUse, .listeners: return false
         case .get: return mustDivert(key, writes: false)
         case .put, .patch, .delete, .append, .logStep:
-            return work.writesLog || mustDivert(key, writes: true)
+            if work.writesLog { return true }
+            let record = store.keyspace.get(key, at: turn.wallMs)
+            // A WebSocket does not wait for the append that makes the log.
+            let followsAppend =
+                record == nil && !work.readsFirst
+                && peers.logOrder.hasRequest(work.hash, of: Payer(work.asker))
+            guard followsAppend || mustDivert(key, writes: true) else { return false }
+            return accessRefusal(work, record) == nil
         }
     }
 
@@ -43,7 +52,13 @@ extension Shard {
     @inline(never)
     mutating func divert(_ work: TableWork, ticket: UInt64, from shard: Int) -> Bool {
         guard !followsWaitingWrite(work), mustDivert(work) else { return false }
-        if mayDivert, unsafe mayPropose(bytes: work.value.count) {
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        if work.readsFirst, !work.writesLog, !store.holdsStrongLog(key) {
+            // Only the write leader may decide that on a plain value.
+            let refusal = Outcome.error(
+                .serviceUnavailable, "The key's log is being replaced: try again")
+            postAnswer(refusal, to: shard, ticket: ticket)
+        } else if mayDivert, unsafe mayPropose(bytes: work.value.count) {
             propose(work, ticket: ticket, divertedFrom: shard)
         } else {
             let busy = Outcome.error(

@@ -1,3 +1,4 @@
+import Pools
 import Replication
 import Storage
 import Buffers
@@ -47,6 +48,7 @@ final class StrongRequest {
     let run: (inout Shard) -> Reply
     let fail: (inout Shard, Failure) -> Void
     var role = Role.plain
+    var payer = Payer.backend
     /// Counts the request as client memory.
     var held: HeldBytes?
     var endMs: UInt64 = 0

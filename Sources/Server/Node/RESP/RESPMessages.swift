@@ -163,7 +163,9 @@ extension Shard {
             return
         }
         if store.agreesOnLogs, mustDivert(head.facts, words, head.context) {
-            guard mayDivert else { return refuseToWait(head, from: shard, Self.busy) }
+            if let why = refusalToDivert(head.facts, words, head.context) {
+                return refuseToWait(head, from: shard, why)
+            }
             divert(head.facts, words, head.context, ticket: head.ticket, from: shard)
             return freeWords(head)
         }

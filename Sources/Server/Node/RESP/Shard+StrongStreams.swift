@@ -76,7 +76,9 @@ extension Shard {
         if use == .keys, !facts.blocks(words) { return propose(facts, words, line, context) }
         if let verdict = awaitLogWrites(line) { return verdict }
         guard use != .none else {
-            return mustDivert(facts, words, context) ? propose(facts, words, line, context) : nil
+            guard mustDivert(facts, words, context) else { return nil }
+            if let why = refusalToDivert(facts, words, context) { return refuseCommand(why) }
+            return propose(facts, words, line, context)
         }
         guard facts.command == .flushdb, isChecked != false else {
             return refuseCommand(RedisError.strongLog)
@@ -119,8 +121,23 @@ extension Shard {
             runsOnItsKeys(facts, words), !facts.blocks(words)
         else { return false }
         let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
-        return mustDivert(key, writes: Self.writes(facts))
-            || strongLogUse(facts, words, context) == .keys
+        let writes = Self.writes(facts)
+        guard mustDivert(key, writes: writes) || strongLogUse(facts, words, context) == .keys else {
+            return false
+        }
+        return unsafe !writes || inspect(facts, words, context).mayOverwrite(words[place])
+    }
+
+    /// Only the write leader may run a read-modify-write of a plain value.
+    mutating func refusalToDivert(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext)
+        -> StaticString?
+    {
+        guard mayDivert else { return Self.busy }
+        guard Self.readsFirst(facts, words), facts.command != .del, facts.command != .unlink,
+            strongLogUse(facts, words, context) == .none, let place = facts.keys(words).first
+        else { return nil }
+        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        return store.holdsStrongLog(key) ? nil : "TRYAGAIN The key's stream is being replaced"
     }
 
     @inline(never)
