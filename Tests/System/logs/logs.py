@@ -387,11 +387,14 @@ def after_reset_a_reader_gets_no_entry_before_its_offset(home):
         for seen in [0, 20, 58, 59]:
             unknown = offsets[seen][:-1] + "7"
             reader = Events(node, f"/t/subscribe/k?from={unknown}")
-            reader.expect("reset", key="k", offset=offsets[seen])
+            reader.expect("reset", key="k", offset=unknown)
             same(reader.backlog(), values[seen + 1:])
-            same(alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"], offsets[seen])
+            same(alice.do(200, "GET", f"/t/key/k?from={unknown}")["offset"], unknown)
+        from_future = Events(node, "/t/subscribe/k?from=" + "9" * 16 + "_" + "9" * 16)
+        from_future.expect("reset", offset=offsets[-1])
+        from_future.expect("following")
         alice.append("t/k", "new")
-        same(reader.values(1), ["new"])
+        same([reader.values(1), from_future.values(1)], [["new"], ["new"]])
 
 
 @case

@@ -25,6 +25,8 @@ final class FollowedLogs {
         var name: UInt32? = nil
         /// The client has got `following`.
         var isAnnounced = false
+        /// The offset of its last `reset`. The log may not have that one either.
+        var resetAt: LogOffset? = nil
 
         var isNamed: Bool { name != nil }
     }
@@ -101,6 +103,8 @@ extension Message.Ask {
         var isExpected = false
         /// The answer that reaches the log's end adds `following`.
         var announces = false
+        /// The client has got `reset` at this very offset.
+        var isAfterReset = false
         /// Whether this node has the writes of the others; nil: it has not waited for them.
         var hasAllWrites: Bool? = nil
         /// What the stream adds to each event.

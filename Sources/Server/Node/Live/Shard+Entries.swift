@@ -52,22 +52,27 @@ extension Shard {
 
         let log = Log(record)
         var cursor = store.seek(log, from: wish.from)
+        var floor = LogOffset.zero
         if cursor.state == .gone || cursor.state == .ahead {
             if mayBeBehind, cursor.offset > log.start { return lacksWrites(wish, &page) }
-            cursor = store.seek(log, .beyond(cursor.offset))
+            floor = store.offset(afterLosing: cursor.offset, in: log)
+            cursor = store.seek(log, .beyond(floor))
             guard cursor.state == .ready else { return lacksWrites(wish, &page) }
-            add(.reset, at: cursor.offset, topic, &page)
+            if !wish.isAfterReset || floor != wish.from.offset {
+                add(.reset, at: floor, topic, &page)
+            }
         }
         cursor.holesLeft = LogCursor.holesPerStep
         var idBytes = 0
         while cursor.state == .ready {
-            page.head.logEnd = cursor.offset
+            page.head.logEnd = max(floor, cursor.offset)
             guard page.hasRoom(besides: idBytes) else { break }
             guard let entry = store.next(&cursor) else {
                 guard cursor.state == .ready else { break }
-                page.head.logEnd = log.end
-                if log.isClosed { add(.closed, at: log.end, topic, &page) }
-                if wish.announces { add(.following, at: log.end, topic, &page) }
+                let end = max(floor, log.end)
+                page.head.logEnd = end
+                if log.isClosed { add(.closed, at: end, topic, &page) }
+                if wish.announces { add(.following, at: end, topic, &page) }
                 return .done
             }
             guard add(entry, of: log, topic, &page) else {

@@ -190,6 +190,7 @@ extension Shard {
         return Message.Ask.OfLog(
             from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
             isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
+            isAfterReset: place?.resetAt != nil && place?.resetAt == place?.from.offset,
             idBytes: idRoom(number), cursor: logs?.cursor ?? 0)
     }
 
@@ -237,6 +238,8 @@ extension Shard {
                 let index = follow(topic, from: .after(logHead?.after ?? .zero), number)
                 if logHead?.kind == .following {
                     unsafe stream.pointee.logs?.places[index].isAnnounced = true
+                } else if logHead?.kind == .reset {
+                    unsafe stream.pointee.logs?.places[index].resetAt = logHead?.after
                 }
             }
             guard let logHead else {

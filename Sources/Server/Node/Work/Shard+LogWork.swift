@@ -91,9 +91,10 @@ extension Shard {
             return found
         }
         guard let from = unsafe LogFrom(text) else { return found }
-        var cursor = store.seek(Log(record), from: from)
+        let cursor = store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
-            cursor = store.seek(Log(record), .beyond(cursor.offset))
+            found.body = .placed(record, store.offset(afterLosing: cursor.offset, in: Log(record)))
+            return found
         }
         guard cursor.state == .ready else { return Self.incompleteLog }
         found.body = .placed(record, cursor.offset)
@@ -131,6 +132,14 @@ extension Shard {
 }
 
 extension Store {
+    /// Where a reader stands whose offset the log does not have. It never goes back, because lost
+    /// entries can return with their node. But no node has issued an offset from the future.
+    mutating func offset(afterLosing offset: LogOffset, in log: Log) -> LogOffset {
+        let isFromFuture =
+            offset > log.end && offset.stamp.milliseconds > wallMs + HybridClock.driftMaxMs
+        return isFromFuture ? log.end : max(offset, log.start)
+    }
+
     mutating func seek(_ log: Log, from: LogFrom) -> LogCursor {
         switch from {
         case .start: seek(log, .start)
