@@ -228,8 +228,12 @@ extension Shard {
                 // Skip an unknown record. A member with a newer release may send one.
                 guard let record = unsafe JournalRecord(travelled: bytes) else { return true }
                 guard !hasLocks || lock(record) else { return false }
+                let position = store.keyspace.position
                 merge(record)
-                if entry.isSplice || !peers.lackingHeads.isEmpty { checkHead(after: record, entry) }
+                let isIgnoredSplice = entry.isSplice && store.keyspace.position == position
+                if isIgnoredSplice || !peers.lackingHeads.isEmpty {
+                    checkHead(after: record, entry)
+                }
                 if let lock = peers.mergeLock.take() { releaseLocks(lock) }
                 return true
             }

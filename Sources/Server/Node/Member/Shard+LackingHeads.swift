@@ -11,11 +11,14 @@ struct LackingHeads {
     final class Lack {
         /// The last edit that did not fit.
         var edit: Entry
+        /// Another write came between the base and the edit, perhaps on all members.
+        let isReplaced: Bool
         var asksLeft: Int
 
-        init(_ edit: Entry, asks: Int) {
+        init(_ edit: Entry, isReplaced: Bool) {
             self.edit = edit
-            asksLeft = asks
+            self.isReplaced = isReplaced
+            asksLeft = isReplaced ? 1 : LackingHeads.asksMax
         }
     }
 
@@ -29,6 +32,9 @@ struct LackingHeads {
     var byName: [RecordName: Lack] = [:]
 
     var isEmpty: Bool { byName.isEmpty }
+
+    /// A restart forgets the lacks, so it has to read their edits again.
+    var holdsSyncs: Bool { byName.values.contains { !$0.isReplaced } }
 }
 
 /// The strong log carries the edits of a log's head. Rarely, a member's record is not the one that an
@@ -53,8 +59,7 @@ extension Shard {
             leaseGroup(of: name).map({ hasAll(of: $0) }) ?? true
         else { return }
         if let lack = peers.lackingHeads.byName[name] { return lack.edit = entry }
-        // A write that came between the base and the edit may have done so on all members.
-        let lack = LackingHeads.Lack(entry, asks: own > record.base ? 1 : LackingHeads.asksMax)
+        let lack = LackingHeads.Lack(entry, isReplaced: own > record.base)
         if peers.lackingHeads.isEmpty {
             log.info("log fetched from other nodes", ("table", shownName(of: table)))
         }

@@ -66,7 +66,7 @@ extension Shard {
     private mutating func answerSyncs() {
         while let first = peers.syncs.first, let journal = unsafe store.journal,
             unsafe journal.pointee.covers(first.position, from: 0),
-            peers.isDone(first.flush)
+            peers.isDone(first.flush), !peers.lackingHeads.holdsSyncs
         {
             peers.exchange.send(.synced(number: first.number, first.stamp))
             peers.syncs.removeFirst()
