@@ -42,10 +42,11 @@ extension ClusterThread {
             let isHealthy = watch.isHealthy && isConnected
             return reply([isHealthy ? 1 : 0], for: "health \(journal.next.clusterID)", nonce)
         }
-        if let text = keys.open(sealed, for: "roll call"),
+        let rollCall = keys.open(sealed, for: "roll call")
+        if let text = rollCall ?? keys.open(sealed, for: "member search"),
             let question = RollCall(packed: Array(text.dropFirst(JoinMessages.nonceBytes)))
         {
-            guard let answer = answer(question, at: call.host) else {
+            guard let answer = answer(question, at: call.host, isExpected: rollCall != nil) else {
                 return refuse(409, "This node belongs to no cluster")
             }
             return reply(answer.packed, for: "roll call", Array(text[..<JoinMessages.nonceBytes]))

@@ -81,7 +81,9 @@ extension ClusterThread {
             let silent = journal.next.membership.members
                 .filter { !members.isAlive($0.origin, at: nowMs) }.map(\.address)
             let listed = settings.join.filter { $0 != settings.address }
-            if !silent.isEmpty { (silent + listed).forEach(call) }
+            for address in silent { call(address, for: "roll call") }
+            // A silent member may have moved there. Any other node at such an address is not missed.
+            for address in listed where !silent.isEmpty { call(address, for: "member search") }
             var membership = journal.next.membership
             if isConnected, let me = ownCall?.sender, membership.move(me) {
                 membership.number += 1
@@ -136,14 +138,14 @@ extension ClusterThread {
             progress: .init(epoch: file.epoch, claim: file.claim), wallMs: wallMs)
     }
 
-    private func call(_ address: String) {
+    private func call(_ address: String, for purpose: String) {
         guard let question = ownCall?.packed, let member = Address(address),
             !calls.pending.contains(address)
         else { return }
         let port = MemberPort(member: member, keys: keys, timeoutMs: Self.callTimeoutMs)
         do throws(SystemError) {
             _ = try Thread.start(name: "roll-call") { [replies = calls.replies, exchange] in
-                let said = port.ask("roll call", saying: question, answeredFor: "roll call")
+                let said = port.ask(purpose, saying: question, answeredFor: "roll call")
                 var reply = RollCalls.Reply(address: address)
                 reply.answer = said.flatMap { RollCall(packed: $0.answer) }
                 reply.host = said?.local.map(ClusterBootstrap.host)
@@ -179,9 +181,9 @@ extension ClusterThread {
     // MARK: Answering
 
     /// The answer to another node's call, which reached this node at `host`.
-    func answer(_ call: RollCall, at host: String) -> RollCall? {
+    func answer(_ call: RollCall, at host: String, isExpected: Bool) -> RollCall? {
         guard standing != .removed else { return nil }
-        if ownCall == nil { noteExpected(by: call.sender) }
+        if ownCall == nil, isExpected { noteExpected(by: call.sender) }
         learnAddresses(from: call, ownHost: host)
         var answer = ownCall
         answer?.seen = seen(of: call.sender)

@@ -185,6 +185,17 @@ def the_others_join_a_restored_node_wherever_the_list_names_it(s):
 
 
 @case(mode="long")
+def a_single_node_that_is_still_in_the_list_goes_on_serving(s):
+    one, two = s.listed(2)
+    await_cluster([one.start(), two.start()])
+    single = s.member(HAS_NETWORK).start().wait_ready()
+    together(Member.drain, [one, two])
+    one.environment["NEEDLETAIL_JOIN"] += "," + single.address
+    await_line(one.start(), "cluster id=")
+    single.refuse_lines("expects a member", "the single node was taken for a member")
+
+
+@case(mode="long")
 def a_single_node_grows_by_the_list_and_all_nodes_move(s):
     first, *others = nodes = s.listed()
     del first.environment["NEEDLETAIL_JOIN"]
