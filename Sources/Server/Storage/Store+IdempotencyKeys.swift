@@ -58,16 +58,18 @@ extension Store {
     }
 
     /// The earlier append with this idempotency key to the log, if there was one.
-    public mutating func rememberedAppend(_ digest: Digest, to head: Record) -> RememberedAppend? {
-        guard head.kind == .log else { return nil }
-        let name = unsafe name(of: digest, Key(head.table, head.key, hash: 0))
+    public mutating func rememberedAppend(_ digest: Digest, to log: Key) -> RememberedAppend? {
+        let name = name(of: digest, log)
         guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0) }),
             record.expiresAt > wallMs
         else { return nil }
         let first = RememberedAppend(packed: unsafe Array(record.value))
-        guard first.logCreated == head.created else { return nil }
-        if first.offset <= Log(head).start { return first }
+        guard isInCluster, !isStrong(log.table), !hasStrongLogs(log.table) else { return first }
         // An eventual log may have lost the entry in a failover.
+        guard let head = keyspace.get(log, at: wallMs), head.kind == .log,
+            head.created == first.logCreated
+        else { return nil }
+        if first.offset <= Log(head).start { return first }
         let state = seek(Log(head), .after(first.offset)).state
         return state == .gone || state == .ahead ? nil : first
     }

@@ -295,6 +295,8 @@ def a_third_node_joins_under_appends_and_eviction_skips_its_logs(home):
             redis("SET", number, "x" * 100_000)
         same(redis("EXISTS", "cached"), 0)
         c.await_entries("inbox/joined", entries)
+        stored = next(n for n in itertools.count(1) if c.try_append(nodes[0], "inbox/full", "x" * 200_000, n).status == 507) - 1
+        same(c.try_append(nodes[0], "inbox/full", "x" * 200_000, stored).headers.get("idempotent-replayed"), "true")
 
 
 @case(added_by="long")

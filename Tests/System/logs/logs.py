@@ -441,8 +441,8 @@ def a_repeated_idempotency_key_appends_nothing(home):
         same(alice.append_once("t/a", 4, "refused")[1], False)
         same(Events(node, "/t/subscribe/a?from=start").backlog(), [1, 2, 3, 4])
         alice.do(200, "DELETE", "/t/key/a")
-        alice.append("t/a?keep=1", 5, 6)
-        same(alice.append_once("t/a", 1, "k")[1], False)
+        same(alice.append_once("t/a", 1, "k")[1], True)
+        alice.do(404, "GET", "/t/key/a")
 
 
 @case

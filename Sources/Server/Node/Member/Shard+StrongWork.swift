@@ -85,7 +85,12 @@ extension Shard {
             growthBytes: work.grows
                 ? kept.byteCount + store.keyspace.bytesKept(from: work.asker) : 0,
             run: { $0.draft(kept, for: asker, ticket: ticket) },
-            fail: { $0.answer(kept, Self.outcome(of: $1), to: asker, ticket: ticket) })
+            fail: { shard, failure in
+                // The repeat of a stored append needs no memory.
+                var repeated = failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
+                repeated?.extras.isAgreed = true
+                shard.answer(kept, repeated ?? Self.outcome(of: failure), to: asker, ticket: ticket)
+            })
         if divertedFrom != nil {
             request.role = .diverted
         } else if writesStrongLog(work) {

@@ -59,9 +59,10 @@ extension Shard {
 
     /// The answer to an append whose `Idempotency-Key` the log knows; nil for any other.
     @inline(never)
-    mutating func repeatedAppend(_ work: TableWork, _ record: Record?) -> Outcome? {
-        guard let digest = work.appendOptions.idempotencyKey, let record,
-            let first = store.rememberedAppend(digest, to: record)
+    mutating func repeatedAppend(_ work: TableWork) -> Outcome? {
+        let key = unsafe Key(work.table, work.key, hash: work.hash)
+        guard let digest = work.appendOptions.idempotencyKey,
+            let first = store.rememberedAppend(digest, to: key)
         else { return nil }
         guard unsafe first.has(NewLogEntry(work.value)) else {
             return .error(.conflict, "This Idempotency-Key was used with another value")

@@ -60,7 +60,7 @@ extension Shard {
         let record = store.keyspace.get(key, at: turn.wallMs)
         let access = store.writing(work.table, work.asker)
         if let refusal = accessRefusal(work, record, access) { return refusal }
-        if work.kind == .append, let repeated = repeatedAppend(work, record) { return repeated }
+        if work.kind == .append, let repeated = repeatedAppend(work) { return repeated }
         if unsafe work.ifMatch != nil || work.ifNoneMatch != nil,
             let refusal = conditionRefusal(work, record)
         {
