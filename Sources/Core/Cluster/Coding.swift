@@ -8,6 +8,7 @@ public struct Packer: Sendable {
 
     public init(capacity: Int) { bytes.reserveCapacity(capacity) }
 
+    @inlinable
     public mutating func put<T: FixedWidthInteger>(_ value: T) {
         unsafe withUnsafeBytes(of: value.littleEndian) { unsafe bytes.append(contentsOf: $0) }
     }

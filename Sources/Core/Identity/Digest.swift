@@ -35,7 +35,7 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
     }
 
     public func append(to output: inout [UInt8]) {
-        for index in 0..<Self.byteCount { output.append(bytes[index]) }
+        unsafe withUnsafeBytes(of: bytes) { unsafe output += $0 }
     }
 
     mutating func fill(_ write: (UnsafeMutablePointer<UInt8>) -> Void) {
