@@ -81,6 +81,8 @@ export async function append(url, value, options = {}) {
     'Content-Type': 'application/json',
     'Idempotency-Key': idempotencyKey || randomKey(),
   }
+  // `fetch` would report a bad key like a failure of the network.
+  if (/[^ -~]/.test(headers['Idempotency-Key'])) throw new Error('idempotencyKey must be ASCII')
   return retry(Math.min(retryFor * 1000, APPEND_RETRY_MS_MAX), async (signal, isRetry) => {
     // `fetch` can't ask for a new connection, but it can use up the old ones. A load balancer can
     // then choose another node. Browsers ignore this header.

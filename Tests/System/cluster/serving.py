@@ -154,6 +154,7 @@ def a_node_that_is_cut_off_lets_its_clients_go_and_confirms_no_revocation(s):
     others[0].expect(200, "GET", "/hooks", None, alice)
     listeners.check_dismissed()
     check_turns_clients_away(alone, "fewer than half")
+    same(alone.expect(503, "POST", "/chat/append/log", {"value": 1}, ADMIN).headers.get("connection"), "close")
     alone.expect(201, "PUT", "/chat/key/plain", {"value": 1}, ADMIN)
     alone.expect(200, "GET", "/chat/key/plain", None, ADMIN)
     alone.cut(others, "del")

@@ -1,3 +1,4 @@
+import Cluster
 import HTTPAPI
 import Storage
 import Keyspace
@@ -9,6 +10,7 @@ extension Shard {
     mutating func routeAppend(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
+        if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, line, shape) }
         var shape = shape
         var work = unsafe TableWork(kind: .append, table: 0, hash: 0, key: path.key)
         guard identify(request, &work) else {
