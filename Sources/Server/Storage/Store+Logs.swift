@@ -161,6 +161,12 @@ extension Store {
         }
         defer { logs.plan.end() }
         guard reply.status == .done, let head = logs.plan.head else { return reply }
+        // Only the copy adds to an unfinished fork. It would fail, and delete the other's entry.
+        if write.status == nil, entries.count > 0, let live = reply.record,
+            Log(live).durableStatus == .unfinished
+        {
+            return LogReply(.missingPage, live)
+        }
         let formerExpiry = isDrafting ? reply.record?.expiresAt ?? 0 : 0
         if let status = refusal(isCreation: reply.isCreated) ?? writeParts(of: key) {
             return LogReply(.refused(status), keyspace.get(key, at: wallMs))

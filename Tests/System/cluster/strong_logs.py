@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager
 sys.path[0] += "/.."
 from cluster.pauses import Writers
 from cluster.promises import await_minority, log_in, settle
-from harness import Failure
+from harness import Failure, until
 from harness.http1 import Connection, request
 from harness.listeners import Socket, Stream
 from harness.members import ADMIN, PATIENCE_S, Member, Redis, enter_own_network, eventually, together
@@ -206,6 +206,21 @@ def logs_are_deleted_by_prefix_and_trimmed_by_age(c):
     for key in KEYS:
         c.await_entries(f"old/gone-{key}", None)
     c.await_entries("old/aging", [])
+
+
+@case(shared=three_nodes)
+def an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
+    node = c.nodes[0]
+    source = ["x" * 100_000] * 30
+    for value in source:
+        c.append(node, "forks/source", value)
+    redis = c.redis(node, "forks")
+    with closing(Connection(node, PATIENCE_S)) as http:
+        http.send(request("PUT", "/forks/log/fork", None, c.admin, ["Stream-Forked-From: /forks/log/source"]))
+        until(lambda: redis("EXISTS", "fork"), "the fork does not begin", pause=0)
+        c.append(node, "forks/fork", "mine")
+        same(http.read().status, 201)
+    c.await_entries("forks/fork", [*source, "mine"])
 
 
 @case(shared=three_nodes)

@@ -40,16 +40,7 @@ final class DurableCall {
     }
 }
 
-/// What `Log.status` says.
-enum DurableStatus: UInt64 {
-    /// The log has no entries any more, and keeps its name for its forks' sake.
-    case deleted = 1
-    /// A fork that does not have all entries of its source yet.
-    case unfinished = 2
-}
-
 extension Log {
-    var durableStatus: DurableStatus? { DurableStatus(rawValue: status) }
     var type: MediaType { MediaType(unsafe Array(contentType)) }
 }
 
