@@ -17,6 +17,8 @@ struct LogWork: ~Copyable {
     var drafted: [RecordName] = []
     /// The last edit of each head that it has changed.
     var draftedEdits: [RecordName: DraftedEdit] = [:]
+    /// The logs that a draft has trimmed past some of their pages.
+    var trimmedInDraft: Set<RecordName> = []
     /// Where the changes since `beginLogWrites` begin in the outbox.
     var sharedFrom: Int?
 }
@@ -26,6 +28,7 @@ struct LogWork: ~Copyable {
 extension Store {
     /// The most pages that a write deletes itself. The sweep deletes the rest.
     private static var freedPagesMax: Int { 16 }
+    private static var freedPagesPerDraftMax: Int { 512 }
     /// Longer than NATS keeps the strong log.
     private static var replayMsMax: Int64 { 3 * 24 * 3_600_000 }
 
@@ -131,10 +134,21 @@ extension Store {
         return logs.draftedEdits
     }
 
+    /// Call when a draft is merged. Under a busy writer, the sweep would come too late for its quota.
+    public mutating func dropTrimmedPages() {
+        var budget = Self.freedPagesPerDraftMax
+        while let name = logs.trimmedInDraft.popFirst() {
+            guard let head = lastVersion(of: name), head.kind == .log, let parts = Log(head).parts
+            else { continue }
+            _ = dropParts(parts, before: Log(head).firstPage, budget: &budget)
+        }
+    }
+
     /// Call right after the head has changed.
     @inline(never)
     private mutating func noteDraftedEdit(formerExpiry: Int64) {
         let change = keyspace.change(keyspace.changeCount - 1)
+        if logs.plan.freesPages { logs.trimmedInDraft.insert(RecordName(of: change)) }
         guard change.position == keyspace.spliced.position else { return }
         // A member that reads the renewal late would have dropped the head that it applies to.
         let isRenewal = formerExpiry != 0 && formerExpiry != change.record.expiresAt

@@ -105,7 +105,7 @@ class Cluster(ExitStack):
 
 @contextmanager
 def three_nodes(home):
-    with Cluster(home, "--test-routes") as cluster:
+    with Cluster(home, "--test-routes", "--quota-bytes", "2MiB") as cluster:
         for shards in [2, 1, 3]:
             cluster.add(shards)
         cluster.settle()
@@ -221,6 +221,15 @@ def an_append_to_a_fork_that_is_being_copied_is_not_lost(c):
         c.append(node, "forks/fork", "mine")
         same(http.read().status, 201)
     c.await_entries("forks/fork", [*source, "mine"])
+
+
+@case(shared=three_nodes)
+def entries_that_keep_has_dropped_do_not_fill_the_quota(c):
+    alice = log_in(c.nodes[0], "alice")
+    sizes = range(100_000, 100_060)
+    with closing(Connection(c.nodes[0], PATIENCE_S)) as http:
+        http.send(b"".join(request("POST", "/kept/append/k?keep=1", {"value": "x" * size}, alice) for size in sizes))
+        same({http.read().status for _ in sizes}, {201})
 
 
 @case(shared=three_nodes)

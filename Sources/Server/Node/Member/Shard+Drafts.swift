@@ -97,6 +97,7 @@ extension Shard {
 
     /// Answers the requests of the last draft. If it was agreed, its records are merged by now.
     mutating func answerDraft(isAgreed: Bool) {
+        store.dropTrimmedPages()
         for request in takeRequests(while: { $0.reply != nil }) {
             if isAgreed { request.reply?(&self) } else { giveUp(request) }
         }
