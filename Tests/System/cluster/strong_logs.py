@@ -233,6 +233,24 @@ def entries_that_keep_has_dropped_do_not_fill_the_quota(c):
 
 
 @case(shared=three_nodes)
+def an_append_passes_the_backlog_of_another_user(c):
+    def is_passed():
+        for number in range(count):
+            socket.post("append", table="flood", key="k", value="x" * 50_000, keep=1, id=number)
+        socket.post("ping", id="ping")
+        # The reply to the ping proves that the node has taken all appends.
+        replies = []
+        while (reply := socket.receive())["id"] != "ping":
+            replies.append(reply)
+        mine = c.append(node, "inbox/bystander", 1)
+        replies += [socket.receive() for _ in range(count - len(replies))]
+        return any(reply.get("offset", "") > mine for reply in replies)
+    node, count = c.nodes[1], 200
+    with closing(Socket(node, log_in(node, "mallory"), timeout=PATIENCE_S)) as socket:
+        eventually(is_passed, "the append waits for the whole backlog")
+
+
+@case(shared=three_nodes)
 def an_append_sends_its_entry_and_not_the_head(c):
     def append_to_each(value):
         with closing(Connection(c.nodes[0], PATIENCE_S)) as http:

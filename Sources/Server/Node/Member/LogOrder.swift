@@ -6,7 +6,6 @@ struct LogOrder {
     private var lastRequests: [UInt64: StrongRequest] = [:]
     private var lastDivertedWrites: [UInt64: StrongRequest] = [:]
 
-    var isEmpty: Bool { lastRequests.isEmpty }
     var hasDivertedWrites: Bool { !lastDivertedWrites.isEmpty }
 
     mutating func add(_ request: StrongRequest, _ hashes: [UInt64]) {

@@ -60,9 +60,11 @@ import Keyspace
     /// The time of day for which each member was last out of reach.
     var absences: [Origin: ClosedRange<Int64>] = [:]
 
-    /// Strong requests, oldest first. The last draft covers a prefix of this list.
+    /// Strong requests, each payer's oldest first. The last draft covers a prefix of this list.
     var requests: [StrongRequest] = []
     var wantsRound = false
+    /// The last draft had no room for all of them.
+    var hasBacklog = false
     var chores = LogChores()
     var logOrder = LogOrder()
     var logRules = LogRules()

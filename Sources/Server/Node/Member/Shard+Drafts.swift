@@ -13,6 +13,8 @@ extension Shard {
     /// The size and time limits after which a draft accepts no more requests.
     private static var draftBytesMax: Int { 768 << 10 }
     private static var draftNsMax: UInt64 { 3_000_000 }
+    /// So much of each payer's requests is drafted before more of another's.
+    private static var promptBytesMax: Int { 32 << 10 }
     /// Strong requests outlive disconnected clients, so the connection limit does not bound them.
     private static var strongRequestsMax: Int { 65_536 }
 
@@ -137,6 +139,7 @@ extension Shard {
     /// Returns how many requests the draft covers.
     private mutating func runRequests(after stamp: Stamp) -> Int {
         forgetReplies()
+        if peers.hasBacklog { putLargeBacklogsLast() }
         if peers.draft == nil { peers.draft = try? Draft(store.keyspace.makeDraft()) }
         let draft = peers.draft
         draft?.keyspace.share(as: store.outbox.origin, after: max(stamp, store.keyspace.clock.last))
@@ -148,7 +151,25 @@ extension Shard {
             if let draft, max(draft.bytes, draft.keyspace.liveBytes) > Self.draftBytesMax { break }
             if draft?.failure != nil || Clock.monotonicNs() > endNs { break }
         }
+        peers.hasBacklog = count < peers.requests.count
         return count
+    }
+
+    /// Lets each payer's first requests pass the others' later ones. A payer's own keep their order.
+    private mutating func putLargeBacklogsLast() {
+        var bytes: [Payer: Int] = [:]
+        var first: [StrongRequest] = []
+        var later: [StrongRequest] = []
+        for request in peers.requests {
+            let before = bytes[request.payer] ?? 0
+            if before >= Self.promptBytesMax {
+                later.append(request)
+            } else {
+                first.append(request)
+                bytes[request.payer] = before + max(Key.bytesMax, request.held?.count ?? 0)
+            }
+        }
+        peers.requests = first + later
     }
 
     private mutating func run(_ request: StrongRequest, in draft: Draft?) -> StrongRequest.Reply {

@@ -45,7 +45,7 @@ extension Shard {
     private mutating func changeLogRules(to digest: [UInt8]) {
         if peers.logRules.waiting == nil { peers.logRules.waiting = [] }
         let change = peers.logRules.changeCount
-        let askMembers = { (shard: inout Shard, _: Bool) in
+        afterLogWrites { shard in
             guard change == shard.peers.logRules.changeCount else { return }
             shard.peers.exchange.report(logRules: digest, of: shard.number)
             shard.askPeers(.logRules(digest)) { shard, result in
@@ -58,8 +58,12 @@ extension Shard {
                 shard.endChangeOfLogRules()
             }
         }
-        // The strong writes under the former rules end first.
-        if peers.logOrder.isEmpty || !afterAgreement(askMembers) { askMembers(&self, true) }
+    }
+
+    /// Waits for the strong writes under the former rules.
+    private mutating func afterLogWrites(_ step: @escaping (inout Shard) -> Void) {
+        guard peers.requests.contains(where: { $0.role != .plain }) else { return step(&self) }
+        after(ms: 1) { $0.afterLogWrites(step) }
     }
 
     private mutating func endChangeOfLogRules() {

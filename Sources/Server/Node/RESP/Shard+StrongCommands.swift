@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Pools
 import RedisCommands
 import Storage
 import Wire
@@ -186,7 +187,9 @@ extension Shard {
         }
         let target = unsafe Slot.shard(
             ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
-        propose(request, bytes: queue.bytes, for: payer(of: line), on: target)
+        // A diverted command has this payer too, so the two keep their order.
+        let payer = isOfLogs ? Payer(context.asker) : payer(of: line)
+        propose(request, bytes: queue.bytes, for: payer, on: target)
         return .isAnswered
     }
 
