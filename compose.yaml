@@ -15,6 +15,8 @@ x-node: &node
     NEEDLETAIL_JOIN: one:6660,two:6660,three:6660
     CLUSTER_SECRET: ${CLUSTER_SECRET:?set it to 16 characters or more}
     ADMIN_PASSWORD: ${ADMIN_PASSWORD:?set the password of the user admin}
+    # Your backend signs its tokens with it. If you need it, set it before the first start.
+    JWT_SECRET:
 
 services:
   one:
