@@ -64,7 +64,7 @@ public struct AppendOptions: Equatable, Sendable, BitwiseCopyable {
     /// `If-None-Match: *`
     public var isOnlyIfAbsent = false
     /// From `Store.digest(ofIdempotencyKey:)`.
-    public var idempotencyKey: Digest? = nil
+    public var idempotencyKey: Identifier? = nil
 
     public init() {}
 

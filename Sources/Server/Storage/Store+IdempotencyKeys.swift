@@ -6,7 +6,7 @@ public import Keyspace
 /// What the hidden record of an `Idempotency-Key` says about its append.
 public struct RememberedAppend {
     static let lifeMs: Int64 = 5 * 60_000
-    /// The record's key has the kind, the tag and half of the digest before the log's table.
+    /// The record's key has the kind, the tag and the digest before the log's table.
     static let tableAt = 5 + 16
     static let valueBytes = 20
 
@@ -41,11 +41,11 @@ extension RememberedAppend {
 /// Each idempotency key is a record of its own in the slot of its log. So it is journaled, agreed and
 /// moved like the log, outlives a trim of its entry, and leaves nothing behind when it expires.
 extension Store {
-    /// The same on every node.
+    /// Half of a SHA-256, which is the same on every node.
     public mutating func digest(
         ofIdempotencyKey key: some Collection<UInt8>, for log: some Collection<UInt8>,
         by writer: RecordOwner
-    ) -> Digest {
+    ) -> Identifier {
         let id = owners.identifier(of: writer.rawValue)
         var packer = Packer(capacity: 17 + key.count + log.count)
         packer.put(id.high)
@@ -54,11 +54,15 @@ extension Store {
         packer.bytes += key
         packer.bytes += log
         let text = packer.bytes
-        return unsafe Digest.sha256(text.span.bytes)
+        var digest: [UInt8] = []
+        unsafe Digest.sha256(text.span.bytes).append(to: &digest)
+        let word = { (bytes: ArraySlice<UInt8>) in bytes.reduce(UInt64(0)) { $0 << 8 | UInt64($1) }
+        }
+        return Identifier(high: word(digest[..<8]), low: word(digest[8..<16]))
     }
 
     /// The earlier append with this idempotency key to the log, if there was one.
-    public mutating func rememberedAppend(_ digest: Digest, to log: Key) -> RememberedAppend? {
+    public mutating func rememberedAppend(_ digest: Identifier, to log: Key) -> RememberedAppend? {
         let name = name(of: digest, log)
         guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0) }),
             record.expiresAt > wallMs
@@ -77,7 +81,7 @@ extension Store {
     /// Appends, and stores the idempotency key, as one transaction. The writer pays for the key.
     @inline(never)
     public mutating func writeLog(
-        _ write: LogWrite, _ entry: NewLogEntry, remembering digest: Digest
+        _ write: LogWrite, _ entry: NewLogEntry, remembering digest: Identifier
     ) -> LogReply {
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
         let (name, writer) = (name(of: digest, write.key), keyspace.writer)
@@ -125,7 +129,7 @@ extension Store {
         }
     }
 
-    private mutating func name(of digest: Digest, _ log: Key) -> [UInt8] {
+    private mutating func name(of digest: Identifier, _ log: Key) -> [UInt8] {
         learn(log.table)
         let offset = tables[log.table].slotOffset &- tables[LogParts.table].slotOffset
         let tag = LogParts.tag(forCRC: unsafe Slot.of(log.bytes, offset: offset))
@@ -134,8 +138,8 @@ extension Store {
         packer.put(UInt8(ascii: "{"))
         packer.put(tag.bigEndian)
         packer.put(UInt8(ascii: "}"))
-        digest.append(to: &packer.bytes)
-        packer.bytes.removeSubrange(RememberedAppend.tableAt...)
+        packer.put(digest.high.bigEndian)
+        packer.put(digest.low.bigEndian)
         packer.put(tables[log.table].space.rawValue)
         unsafe packer.bytes += tableName(log.table)
         return packer.bytes

@@ -139,9 +139,8 @@ extension Shard {
         packer.put(options.ageMs ?? -1)
         packer.put(options.isOnlyIfAbsent)
         if let digest = options.idempotencyKey {
-            var bytes: [UInt8] = []
-            digest.append(to: &bytes)
-            packer.put(bytes)
+            packer.put(digest.high)
+            packer.put(digest.low)
         }
         return packer.bytes
     }
@@ -167,8 +166,8 @@ extension Shard {
             (options.count, options.bytes) = (limits[0].map { Int($0) }, limits[1].map { Int($0) })
             (options.ageMs, options.isOnlyIfAbsent) = (limits[2], from.takeFlag())
             if from.left > 0 {
-                let bytes = from.takeBytes()
-                options.idempotencyKey = unsafe Digest(bytes.span.bytes)
+                options.idempotencyKey = Identifier(
+                    high: from.take(UInt64.self), low: from.take(UInt64.self))
             }
             work.appendOptions = options
         } else if form == .place {
