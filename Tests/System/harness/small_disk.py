@@ -54,11 +54,10 @@ class Mount:
 
     def fill(self):
         """Takes all space but a little."""
-        with open(os.path.join(self.path, "ballast"), "wb") as file:
+        with open(os.path.join(self.path, "ballast"), "wb", buffering=0) as file:
             try:
                 while True:
                     file.write(b"x" * 65536)
-                    file.flush()
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise

@@ -204,6 +204,8 @@ def each_node_has_its_share_and_nothing_else(scene):
 def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(scene):
     node = scene.cluster.nodes[0]
     keys = [key for key in (f"b{number}" for number in range(2000)) if node not in scene.holders("shop", key)]
+    # Every node reads all strong writes.
+    same(scene.ask("PUT", "/shop", {"logs": "eventual"}).status, 200)
     before = node.received()
     scene.write("shop", dict.fromkeys(keys, "x" * 3000))
     for number in range(20):
@@ -213,6 +215,7 @@ def a_node_receives_under_a_tenth_of_the_bytes_of_groups_that_it_does_not_hold(s
     grown = node.received() - before
     print(f"it received {grown} of {written} bytes")
     same(0 < grown < written / 10, True)
+    same(scene.ask("PUT", "/shop", {"logs": "strong"}).status, 200)
     scene.write("shop", dict.fromkeys(keys))
 
 
