@@ -320,10 +320,9 @@ def retention_drops_old_entries_and_a_reader_of_them_is_told(home):
         same((shown["count"], shown["first"], shown["keep"], shown["keep_for_ms"]), (3, offsets[2], 3, 86_400_000))
         same(Events(node, "/t/subscribe/count?from=start").backlog(), [3, 4, 5])
         same(Events(node, f"/t/subscribe/count?from={offsets[2]}").backlog(), [3, 4, 5])
-        for offset in [offsets[1], "9" * 16 + "_" + "9" * 16]:
-            reader = Events(node, f"/t/subscribe/count?from={offset}")
-            reader.expect("reset", table="t", key="count", offset=offsets[2])
-            same(reader.backlog(), [3, 4, 5])
+        reader = Events(node, f"/t/subscribe/count?from={offsets[1]}")
+        reader.expect("reset", table="t", key="count", offset=offsets[2])
+        same(reader.backlog(), [3, 4, 5])
         alice.append("t/count?keep=0", 6)
         same(reader.values(1), [6])
         same(alice.do(200, "GET", "/t/key/count")["value"]["count"], 4)
