@@ -30,6 +30,8 @@ struct RollCalls {
     var farClocks: [Origin: Bool] = [:]
     /// Addresses that members have named in calls, and that the membership document lacks.
     var moved: [Origin: Membership.Member] = [:]
+    /// The host that each of them has just left. Calls from before it knew that may still arrive.
+    var left: [Origin: (host: String?, untilMs: Int64)] = [:]
 }
 
 /// Finds out whether this node is still the member that its directory says, and where the other
@@ -223,8 +225,14 @@ extension ClusterThread {
             settings.address = ClusterBootstrap.moved(settings.address, to: ownHost)
             settings.engineAddress = ClusterBootstrap.moved(settings.engineAddress, to: ownHost)
         }
-        if journal.next.membership.move(call.sender) {
-            calls.moved[call.sender.origin] = call.sender
+        let origin = call.sender.origin
+        let former = journal.next.membership[origin].flatMap { Address($0.address)?.host }
+        let isLate = calls.left[origin].map {
+            $0.host == Address(call.sender.address)?.host && nowMs < $0.untilMs
+        }
+        if isLate != true, journal.next.membership.move(call.sender) {
+            calls.moved[origin] = call.sender
+            calls.left[origin] = (former, nowMs + Int64(Self.callTimeoutMs))
             log.info("member", ("addr", call.sender.address), ("status", "moved"))
         }
         supervisor?.change(routes: routes, advertise: settings.engineAddress)
