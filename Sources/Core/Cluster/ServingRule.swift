@@ -141,7 +141,7 @@ public struct ServingRule: Sendable {
     }
 
     private func rank(_ origin: Origin, _ said: Report) -> (UInt8, Int) {
-        // The member may not have heard of this node's last choice yet.
+        // The member's report may be older than this node's last choice.
         let least: Handicap = report.chosen.contains(origin) ? .chosen : .none
         return (max(said.handicap.rawValue, least.rawValue), -said.heard.count)
     }

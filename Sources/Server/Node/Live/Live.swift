@@ -21,7 +21,7 @@ struct Live: ~Copyable {
     var forms = StreamForms()
     var feeds: Feeds? = nil
     var shedding: Shedding? = nil
-    /// Set while listeners are told of lost messages: those that were lost meanwhile.
+    /// Counts further lost messages while the shard reports a gap. nil: it reports none.
     var laterMissed: MessageCounts? = nil
 
     init(_ start: ShardStart, _ events: borrowing ChangeEvents) {

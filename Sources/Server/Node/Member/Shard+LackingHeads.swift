@@ -39,8 +39,8 @@ struct LackingHeads {
 
 /// The strong log carries the edits of a log's head. Rarely, a member's record is not the one that an
 /// edit was made on: for example, it took a PUT of the key before it knew of the log. It then asks
-/// through the strong log, and whoever has the head proposes it whole. Meanwhile the member drafts
-/// nothing on that key, because its result would replace agreed entries.
+/// through the strong log, and the other members propose the whole head. Until it arrives, the
+/// member drafts nothing on that key, because its result would replace agreed entries.
 extension Shard {
     mutating func lacksHead(_ name: RecordName) -> Bool { peers.lackingHeads.byName[name] != nil }
 
