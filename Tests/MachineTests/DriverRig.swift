@@ -19,7 +19,9 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
         case .uringOneByOne:
             try Driver.uring(
                 limits: limits,
-                features: IOFeatures.all.subtracting([.multishotAccept, .multishotReceive]),
+                features: IOFeatures.all.subtracting([
+                    .multishotAccept, .multishotReceive, .noIOWait,
+                ]),
                 waker: waker)
         case .epoll: try Driver.epoll(limits: limits, waker: waker)
         }

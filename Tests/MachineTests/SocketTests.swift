@@ -103,7 +103,7 @@ import Testing
         arguments: [
             IOFeatures.all, .all.subtracting(.multishotReceive), .all.subtracting(.multishotAccept),
             .all.subtracting(.deferTaskrun), .all.subtracting([.deferTaskrun, .singleIssuer]),
-            [.multishotReceive], [],
+            .all.subtracting(.noIOWait), [.multishotReceive], [],
         ])
     func `each set of features carries a byte there and back`(_ features: IOFeatures) async {
         // In a process of its own, where no other test opens descriptors.
@@ -115,7 +115,7 @@ import Testing
     }
 
     @Test(.needsURing) func `what is masked is not chosen`() {
-        let allowed = IOFeatures.all.subtracting([.multishotReceive, .registeredRing])
+        let allowed = IOFeatures.all.subtracting([.multishotReceive, .registeredRing, .noIOWait])
         guard case .uring(let features) = IOProbe.choose(allowed: allowed) else {
             Issue.record("this kernel has io_uring, and it was not chosen")
             return

@@ -141,8 +141,8 @@ import Testing
         .needsURing,
         arguments: [
             "defer-taskrun", "single-issuer", "coop-taskrun", "multishot-accept", "multishot-recv",
-            "registered-ring",
-            "defer-taskrun,single-issuer,coop-taskrun,multishot-accept,multishot-recv,registered-ring",
+            "registered-ring", "no-iowait",
+            "defer-taskrun,single-issuer,coop-taskrun,multishot-accept,multishot-recv,registered-ring,no-iowait",
         ])
     func `it serves without the newer features of io_uring`(_ mask: String) throws {
         let server = try Server.start(

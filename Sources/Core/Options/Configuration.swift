@@ -292,6 +292,7 @@ public enum IOFeatureName: String, Sendable, CaseIterable {
     case multishotAccept = "multishot-accept"
     case multishotReceive = "multishot-recv"
     case registeredRing = "registered-ring"
+    case noIOWait = "no-iowait"
 }
 
 /// Text that must not reach a log, a message or a dump by accident.

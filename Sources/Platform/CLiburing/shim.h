@@ -5,6 +5,9 @@
 #include <sys/types.h>
 #include <sys/select.h>
 #include <liburing.h>
+#include <poll.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 // What the importer leaves out: macros with casts, and loops that need load-acquire.
 
@@ -13,6 +16,9 @@ enum {
     nt_cqe_buffer = IORING_CQE_F_BUFFER,
     nt_cqe_buffer_shift = IORING_CQE_BUFFER_SHIFT,
     nt_sqe_buffer_select = 1u << IOSQE_BUFFER_SELECT_BIT,
+    // Linux 6.15, which is newer than Debian 12's headers.
+    nt_feature_no_iowait = 1u << 17,
+    nt_enter_no_iowait = 1u << 7,
 };
 
 // liburing states its version only from 2.4 on.
@@ -47,4 +53,35 @@ static inline unsigned nt_ring_take(struct io_uring *ring, struct io_uring_cqe *
 static inline unsigned nt_ring_ready(const struct io_uring *ring)
 {
     return io_uring_smp_load_acquire(ring->cq.ktail) - *ring->cq.khead;
+}
+
+// Submits, and waits for a completion without counting as iowait. Before 2.10, liburing can't pass that flag.
+// A negative timeout waits for ever.
+static inline void nt_ring_wait_no_iowait(struct io_uring *ring, bool is_registered, int64_t timeout_ns)
+{
+    unsigned queued = io_uring_sq_ready(ring);
+    if (queued == 0 && nt_ring_ready(ring) > 0) return;
+    ring->sq.sqe_head = ring->sq.sqe_tail;
+    io_uring_smp_store_release(ring->sq.ktail, ring->sq.sqe_tail);
+    struct __kernel_timespec span = {timeout_ns / 1000000000, timeout_ns % 1000000000};
+    struct io_uring_getevents_arg wait = {.ts = timeout_ns < 0 ? 0 : (uintptr_t)&span};
+    unsigned flags = IORING_ENTER_GETEVENTS | IORING_ENTER_EXT_ARG | nt_enter_no_iowait;
+    if (is_registered) flags |= IORING_ENTER_REGISTERED_RING;
+    syscall(SYS_io_uring_enter, ring->enter_ring_fd, queued, 1, flags, &wait, sizeof wait);
+}
+
+// Sleeps in ppoll(2) until the ring has work. With deferred task work, that takes three descriptors:
+// - `ring_events`, the ring's registered eventfd, reports work that arrives during the sleep;
+// - the ring itself shows work that arrived before, but since Linux 6.3 it wakes nobody;
+// - `waker` is an eventfd that the ring reads. One eventfd signals another only after some milliseconds.
+static inline void nt_ring_poll(struct io_uring *ring, int ring_events, int waker, int64_t timeout_ns)
+{
+    uint64_t count;
+    (void)!read(ring_events, &count, sizeof count);
+    io_uring_cq_eventfd_toggle(ring, true);
+    __atomic_thread_fence(__ATOMIC_SEQ_CST);
+    struct pollfd wanted[] = {{ring_events, POLLIN, 0}, {ring->ring_fd, POLLIN, 0}, {waker, POLLIN, 0}};
+    struct __kernel_timespec span = {timeout_ns / 1000000000, timeout_ns % 1000000000};
+    syscall(SYS_ppoll, wanted, 3, timeout_ns < 0 ? NULL : &span, NULL, 0);
+    io_uring_cq_eventfd_toggle(ring, false);
 }

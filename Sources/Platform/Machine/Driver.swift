@@ -172,6 +172,13 @@ import Glibc
         }
     }
 
+    var features: IOFeatures {
+        switch self {
+        case .uring(let driver): unsafe driver.pointee.features
+        case .epoll: []
+        }
+    }
+
     /// Whether a burst has left receive buffers that are not needed now.
     public var mayGiveBack: Bool {
         switch self {

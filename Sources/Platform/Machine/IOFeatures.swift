@@ -16,10 +16,12 @@ public struct IOFeatures: OptionSet, Sendable {
     public static let multishotReceive = IOFeatures(rawValue: 1 << 4)
     /// The ring's own descriptor is looked up once (5.18).
     public static let registeredRing = IOFeatures(rawValue: 1 << 5)
+    /// A wait in the ring does not count as iowait (6.15).
+    public static let noIOWait = IOFeatures(rawValue: 1 << 6)
 
     public static let all: IOFeatures = [
         .deferTaskrun, .singleIssuer, .coopTaskrun, .multishotAccept, .multishotReceive,
-        .registeredRing,
+        .registeredRing, .noIOWait,
     ]
 
     /// The names by which `--io-mask` hides them.
@@ -27,5 +29,6 @@ public struct IOFeatures: OptionSet, Sendable {
         ("defer-taskrun", .deferTaskrun), ("single-issuer", .singleIssuer),
         ("coop-taskrun", .coopTaskrun), ("multishot-accept", .multishotAccept),
         ("multishot-recv", .multishotReceive), ("registered-ring", .registeredRing),
+        ("no-iowait", .noIOWait),
     ]
 }

@@ -20,8 +20,7 @@ public enum IOProbe {
         var lastError: SystemError? = nil
         for features in [allowed, allowed.subtracting(newest)] {
             do throws(SystemError) {
-                try attempt(features)
-                return .uring(features)
+                return .uring(try attempt(features))
             } catch {
                 lastError = error
                 // Retry with fewer features only if the kernel rejected an unknown flag.
@@ -31,8 +30,10 @@ public enum IOProbe {
         return .epoll(why: lastError.map { "\($0)" } ?? "io_uring is masked")
     }
 
-    /// Runs a driver through one exchange on a socket pair of its own.
-    public static func attempt(_ features: IOFeatures) throws(SystemError) {
+    /// Runs a driver through one exchange on a socket pair of its own. Returns the features
+    /// that it has used.
+    @discardableResult
+    public static func attempt(_ features: IOFeatures) throws(SystemError) -> IOFeatures {
         let limits = DriverLimits(
             socketsMax: 1, receiveBufferCount: 4, receiveBufferBytes: 4096, batchMax: 8)
         let waker = try Waker.make()
@@ -56,6 +57,7 @@ public enum IOProbe {
         guard received else {
             throw SystemError("io_uring send", EIO, hint: "start with --io epoll")
         }
+        return driver.features
     }
 
     private static func expect(

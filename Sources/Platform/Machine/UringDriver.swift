@@ -19,11 +19,14 @@ import Glibc
     private static let buffersAtFirst = 32
 
     let ring: UnsafeMutablePointer<io_uring>
+    /// The wanted features, without those that the kernel has declined.
     let features: IOFeatures
     let limits: DriverLimits
     let waker: Waker
     let endpoints: UnsafeMutablePointer<Endpoint>
 
+    /// The eventfd on which the driver sleeps if it lacks `noIOWait`.
+    private let ringEvents: Int32?
     private let endpointPages: Pages
     private let bufferPages: Pages
     private let ringPages: Pages
@@ -54,12 +57,13 @@ import Glibc
     private let wakeCount: UnsafeMutablePointer<UInt64>
 
     static func make(
-        limits: DriverLimits, features: IOFeatures, waker: Waker
+        limits: DriverLimits, features wanted: IOFeatures, waker: Waker
     ) throws(SystemError) -> UringDriver {
         let ring = UnsafeMutablePointer<io_uring>.allocate(capacity: 1)
         unsafe ring.initialize(to: io_uring())
+        let features: IOFeatures
         do throws(SystemError) {
-            unsafe try setUp(ring, features: features)
+            features = unsafe try setUp(ring, features: wanted)
         } catch {
             unsafe ring.deallocate()
             throw error
@@ -76,8 +80,10 @@ import Glibc
             let count = limits.receiveBufferCount
             let spareBuffers = try FreeList(count, capacity: count, kept: 0)
             unsafe try registerBuffers(ring, at: ringPages.base, count: limits.receiveBufferCount)
+            let ringEvents = features.contains(.noIOWait) ? nil : unsafe try registerEvents(ring)
             return unsafe UringDriver(
                 ring: ring, limits: limits, features: features, waker: waker,
+                ringEvents: ringEvents,
                 endpointPages: endpointPages, bufferPages: bufferPages, ringPages: ringPages,
                 parked: parked, longSends: longSends, spareBuffers: spareBuffers)
         } catch {
@@ -102,9 +108,23 @@ import Glibc
         }
     }
 
+    private static func registerEvents(
+        _ ring: UnsafeMutablePointer<io_uring>
+    ) throws(SystemError) -> Int32 {
+        let fd = eventfd(0, Int32(EFD_CLOEXEC | EFD_NONBLOCK))
+        guard fd >= 0 else { throw SystemError("eventfd", errno, hint: "raise ulimit -n") }
+        let result = unsafe io_uring_register_eventfd(ring, fd)
+        guard result == 0 else {
+            Glibc.close(fd)
+            throw SystemError("io_uring_register_eventfd", -result, hint: "start with --io epoll")
+        }
+        return fd
+    }
+
+    /// Returns the features that are in use.
     private static func setUp(
         _ ring: UnsafeMutablePointer<io_uring>, features: IOFeatures
-    ) throws(SystemError) {
+    ) throws(SystemError) -> IOFeatures {
         var parameters = io_uring_params()
         parameters.cq_entries = completionsMax
         parameters.flags = UInt32(IORING_SETUP_CQSIZE) | UInt32(IORING_SETUP_SUBMIT_ALL)
@@ -120,7 +140,12 @@ import Glibc
         guard result == 0 else {
             throw SystemError("io_uring_setup", -result, hint: hint(forSetupError: -result))
         }
-        if features.contains(.registeredRing) { _ = unsafe io_uring_register_ring_fd(ring) }
+        var used = features
+        if features.contains(.registeredRing), unsafe io_uring_register_ring_fd(ring) != 1 {
+            used.remove(.registeredRing)
+        }
+        if parameters.features & UInt32(nt_feature_no_iowait) == 0 { used.remove(.noIOWait) }
+        return used
     }
 
     private static func hint(forSetupError code: Int32) -> String {
@@ -137,7 +162,8 @@ import Glibc
 
     private init(
         ring: UnsafeMutablePointer<io_uring>, limits: DriverLimits, features: IOFeatures,
-        waker: Waker, endpointPages: consuming Pages, bufferPages: consuming Pages,
+        waker: Waker, ringEvents: Int32?, endpointPages: consuming Pages,
+        bufferPages: consuming Pages,
         ringPages: consuming Pages, parked: consuming IndexQueue, longSends: consuming LongSends,
         spareBuffers: consuming FreeList
     ) {
@@ -145,6 +171,7 @@ import Glibc
         unsafe self.ring = unsafe ring
         self.limits = limits
         self.features = features
+        self.ringEvents = ringEvents
         unsafe endpoints = unsafe endpointPages.bound(to: Endpoint.self)
         bufferMask = Int32(limits.receiveBufferCount - 1)
         self.endpointPages = endpointPages
@@ -174,6 +201,7 @@ import Glibc
         for index in 0..<limits.socketsMax where unsafe endpoints[index].flags.contains(.open) {
             unsafe Glibc.close(endpoints[index].fd)
         }
+        if let ringEvents { Glibc.close(ringEvents) }
         unsafe taken.deallocate()
         unsafe listenerFDs.deallocate()
         unsafe wakeCount.deallocate()
@@ -353,18 +381,21 @@ import Glibc
 
     mutating func submit() { _ = unsafe io_uring_submit(ring) }
 
+    /// The kernel counts a plain wait in the ring as iowait, so an idle node would look like a dying
+    /// disk. Where no flag turns that off, the driver sleeps outside the ring.
+    ///
+    /// Errors (a signal, a timeout, a full completion queue) need no handling: the driver reads the
+    /// available completions and is called again.
     private mutating func submitAndWait(timeoutNs: UInt64?) {
-        var first: UnsafeMutablePointer<io_uring_cqe>? = nil
-        if let timeoutNs {
-            var span = __kernel_timespec(
-                tv_sec: Int64(timeoutNs / 1_000_000_000),
-                tv_nsec: Int64(timeoutNs % 1_000_000_000))
-            _ = unsafe io_uring_submit_and_wait_timeout(ring, &first, 1, &span, nil)
-        } else {
-            _ = unsafe io_uring_submit_and_wait(ring, 1)
+        let timeoutNs = timeoutNs.map { Int64(clamping: $0) } ?? -1
+        guard let ringEvents else {
+            return unsafe nt_ring_wait_no_iowait(
+                ring, features.contains(.registeredRing), timeoutNs)
         }
-        // Errors here (a signal, a timeout, a full completion queue) need no handling: the driver
-        // reads the available completions and is called again.
+        if unsafe io_uring_sq_ready(ring) > 0 { _ = unsafe io_uring_submit_and_get_events(ring) }
+        guard unsafe nt_ring_ready(ring) == 0 else { return }
+        unsafe nt_ring_poll(ring, ringEvents, waker.fd, timeoutNs)
+        _ = unsafe io_uring_get_events(ring)
     }
 
     private mutating func understand(_ operation: Operation, result: Int32, flags: UInt32) {

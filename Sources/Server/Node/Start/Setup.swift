@@ -159,8 +159,7 @@ struct Setup {
             if case .uring(let features) = IOProbe.choose(allowed: allowed) {
                 return .uring(features)
             }
-            try IOProbe.attempt(allowed)
-            return .uring(allowed)
+            return .uring(try IOProbe.attempt(allowed))
         }
     }
 
