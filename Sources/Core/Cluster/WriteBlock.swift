@@ -8,12 +8,12 @@ public enum WriteBlock: Sendable {
     /// refusal by its sentence, which therefore must not change.
     case moved
     /// All writes are refused.
-    case starting, unconfirmed, removed, clock
+    case starting, unconfirmed, removed, clock, noJournal
 
     public var refusesAll: Bool {
         switch self {
         case .slow, .noMajority, .noMajorityOfGroup, .diskFull, .moved: false
-        case .starting, .unconfirmed, .removed, .clock: true
+        case .starting, .unconfirmed, .removed, .clock, .noJournal: true
         }
     }
 
@@ -24,7 +24,8 @@ public enum WriteBlock: Sendable {
         case .noMajorityOfGroup:
             "Too few replicas of this key answer, so nothing was changed: start the unreachable nodes, or send CLUSTER RESHARD"
         case .moved: "The key has moved to another node, so nothing was changed: try again"
-        case .diskFull: "The node cannot write to its disk, so it refuses writes; see /ready"
+        case .diskFull, .noJournal:
+            "The node cannot write to its disk, so it refuses writes; see /ready"
         case .starting: "The node is checking that it still belongs to its cluster: try again"
         case .unconfirmed:
             "The node's --dir is a copy, and no other node has confirmed it: start one, or send CLUSTER FORGET with FORCE"

@@ -23,6 +23,9 @@ public struct DiskFailure: Error, Hashable, Sendable, CustomStringConvertible {
         self.errno = errno
     }
 
+    /// The disk is full, or a quota is used up.
+    public var isOutOfSpace: Bool { Shortage.isMeant(by: errno) }
+
     public var description: String {
         "cannot \(call.rawValue) \(path.isEmpty ? "a file of the journal" : path) (errno \(errno))"
     }

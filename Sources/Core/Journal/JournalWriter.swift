@@ -34,6 +34,8 @@ public struct JournalWriter: ~Copyable {
         /// A write ran out of space although the space was preallocated. It is retried about once a
         /// second, with the same bytes, in a range that no sync has covered.
         case writesShort
+        /// The disk was full at the start, so the journal has no file. See `firstSegmentReady`.
+        case unopened
         /// A write or a sync failed. The state of the disk is unknown, so nothing is retried.
         case failed
     }
@@ -69,6 +71,13 @@ public struct JournalWriter: ~Copyable {
         public var bytes: Int
         /// The smallest size that is still useful.
         var bytesMin: Int
+
+        /// The same wish, which no smaller segment fulfils.
+        public var atFullSize: SegmentWish {
+            var segment = segment
+            segment.bytes = UInt32(clamping: bytes)
+            return SegmentWish(segment: segment, bytes: bytes, bytesMin: bytes)
+        }
 
         /// Creates the segment, at a smaller size if the disk is short of space. The segment is
         /// then durable, whatever an earlier attempt left behind. This call blocks.
@@ -252,6 +261,25 @@ public struct JournalWriter: ~Copyable {
                 first, position))
     }
 
+    /// Creates a journal whose first segment could not be made. It has no room for any write.
+    public init(awaiting first: SegmentWish, after failure: DiskFailure, sizes: Sizes = Sizes()) {
+        self.init(ReadySegment(segment: first.segment, bytes: 0, file: DiskFile(-1)), sizes: sizes)
+        state = .unopened
+        self.failure = failure
+    }
+
+    /// Reports that the awaited segment exists, and that the manifest names it.
+    public mutating func firstSegmentReady(_ first: ReadySegment) {
+        let open = unsafe current
+        // Evictions do not ask for room. Their frames may already be sealed with this key.
+        invariant(
+            unsafe state == .unopened && first.segment.key == open.pointee.key,
+            "a first segment came that was not awaited")
+        unsafe open.pointee.file = first.file
+        unsafe open.pointee.allocated = first.bytes
+        recover(from: .unopened)
+    }
+
     deinit {
         unsafe buffer.deallocate()
         unsafe ring.deallocate()
@@ -304,7 +332,7 @@ public struct JournalWriter: ~Copyable {
     /// exists: growing is then the only way to test for free space.
     public var wantsGrowth: Growth? {
         mutating get {
-            if state == .failed { return nil }
+            if state == .failed || state == .unopened { return nil }
             // An earlier segment that overflowed grows before the open one.
             for number in writing..<ringCount {
                 let open = unsafe place(number)
@@ -334,7 +362,7 @@ public struct JournalWriter: ~Copyable {
     /// Requests a spare segment once the open one is half full. Returns nil if a spare exists or is
     /// being created. After `failed`, the request is repeated.
     public mutating func wantsSegment() -> SegmentWish? {
-        if state == .failed { return nil }
+        if state == .failed || state == .unopened { return nil }
         let open = unsafe current.pointee
         guard spare == nil, spareAsked <= open.sequence,
             open.used > open.allocated / 2 || state == .short || isRotationWanted
@@ -349,6 +377,7 @@ public struct JournalWriter: ~Copyable {
     /// Requests a new segment before the open one is full, so that a snapshot starting there makes
     /// the open one obsolete. Returns true once the journal is on a fresh segment.
     public mutating func rotate() -> Bool {
+        if state == .unopened { return false }
         if unsafe current.pointee.used == Segment.headerBytes { return true }
         isRotationWanted = true
         guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }

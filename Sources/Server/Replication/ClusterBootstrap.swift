@@ -204,7 +204,7 @@ public struct ClusterBootstrap {
     /// node has accepted all its options.
     public func open(
         _ exchange: ClusterExchange, _ cluster: ClusterFile?, signingKey: [UInt8],
-        turnNsMax: UInt64,
+        turnNsMax: UInt64, hasJournal: @escaping @Sendable () -> Bool,
         options: @escaping @Sendable () -> Configuration,
         spreadExceptions: @escaping @Sendable () -> Set<[UInt8]>
     ) throws(SystemError) {
@@ -225,6 +225,7 @@ public struct ClusterBootstrap {
         settings.join = configuration.join.map { "\($0)" }
         settings.seeksHost = isOpen && saved != nil && !Self.isLocal(host)
         settings.alone = alone
+        settings.hasJournal = hasJournal
         settings.lineage = lineage
         exchange.allow { [log, keys, settings] in
             let keys = keys ?? ClusterKeys(secret: secret.exposed)

@@ -66,13 +66,20 @@ extension ClusterThread {
 
     /// Called once a second.
     func tendEngine() {
-        guard let link else { return }
+        guard let link else { return retryEngine() }
         let status = supervisor?.status
         if let status { connect(to: status.address) }
         guard nowMs >= watch.dueMs else { return }
         // If the engine is not connected yet, check it again soon.
         if isConnected { watch.dueMs = nowMs + Self.watchEveryMs }
         if let status { watchOwn(status) } else { watchShared(link) }
+    }
+
+    /// The engine could not be started, as on a disk without space for its configuration.
+    private func retryEngine() {
+        guard replica != nil, nowMs >= watch.dueMs else { return }
+        watch.dueMs = nowMs + Self.watchEveryMs
+        startEngine()
     }
 
     private func watchOwn(_ status: EngineThread.Status) {

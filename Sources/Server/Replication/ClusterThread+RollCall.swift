@@ -96,6 +96,11 @@ extension ClusterThread {
     }
 
     private func decideStart() {
+        // To take part, the node must store a new epoch.
+        guard settings.hasJournal() else {
+            standing = .noJournal
+            return
+        }
         // One wrong clock among the others must not stop this node.
         let farCount = calls.farClocks.values.count { $0 }
         if 2 * farCount > calls.farClocks.count { return waitForClock(isOwnWrong: farCount > 1) }

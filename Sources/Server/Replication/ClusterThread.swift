@@ -34,6 +34,8 @@ struct ClusterSettings: Sendable {
     var seeksHost = false
     /// The file of a cluster's last survivor, while it runs as a single node.
     var alone: ClusterFile?
+    /// False while a node that has started on a full disk waits for space.
+    var hasJournal: @Sendable () -> Bool = { true }
     /// See `ClusterBootstrap.lineage`.
     var lineage: String?
 }

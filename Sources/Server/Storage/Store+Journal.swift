@@ -18,7 +18,7 @@ extension Store {
         let kept = UnsafeMutablePointer<ShardJournal>.allocate(capacity: 1)
         unsafe kept.initialize(
             to: ShardJournal(
-                writer, disk: durability.disk, policy: durability.policy,
+                writer, durability.runFiles, disk: durability.disk, policy: durability.policy,
                 workers: durability.workers, waker: waker))
         unsafe journal = unsafe kept
         registry.update(&tables)

@@ -103,7 +103,12 @@ extension Shard {
     ) -> HookVerdict {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
         Self.reportRefusal(block)
-        let code = block == .diskFull ? "MISCONF" : block == .starting ? "LOADING" : "CLUSTERDOWN"
+        let code =
+            switch block {
+            case .diskFull, .noJournal: "MISCONF"
+            case .starting: "LOADING"
+            default: "CLUSTERDOWN"
+            }
         let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
         unsafe resp.pointee.out.add(error: reply)
         return .isAnswered

@@ -160,6 +160,7 @@ import Synchronization
         try setup.bootstrap.open(
             parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
             turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
+            hasJournal: { [files = parts.durability.runFiles] in files?.exist == true },
             options: { options.current }, spreadExceptions: { registry.spreadExceptions })
         setup.logWhoGetsIn(parts.settings, options)
         setup.logWhatStrangersRead(registry)

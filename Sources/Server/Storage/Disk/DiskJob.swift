@@ -7,6 +7,7 @@ import Machine
     enum Work {
         case sync(Sync)
         case segment(JournalWriter.SegmentWish, zeroed: Bool)
+        case firstSegment(RunFiles, shard: Int)
         /// Cuts a full and synced segment to its length and closes it.
         case trim(JournalWriter.Trim)
     }
@@ -42,6 +43,8 @@ import Machine
             case .sync(let work): for file in work.files { try disk.sync(file) }
             case .segment(let missing, let zeroed):
                 unsafe place.pointee.segment = try missing.make(disk, zeroed: zeroed)
+            case .firstSegment(let files, let shard):
+                unsafe place.pointee.segment = try files.firstSegment(of: shard)
             case .trim(let trim):
                 defer { disk.close(trim.file) }
                 try disk.truncate(trim.file, bytes: trim.bytes)

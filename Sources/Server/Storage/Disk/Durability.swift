@@ -31,6 +31,7 @@ import Synchronization
         /// Written before `isComplete` is set, and read after it.
         var snapshotter: Snapshotter? = nil
         var dumper: Dumper? = nil
+        var runFiles: RunFiles? = nil
     }
 
     /// Jobs of a snapshot and a dump in the queue: two row buffers for each shard, and the steps at
@@ -108,12 +109,14 @@ import Synchronization
             throw LoadFailure("\(error)")
         }
         unsafe handover.pointee.snapshotter = Snapshotter(
-            disk, loaded.manifest, epoch: loaded.epoch, signals: signals, worker: worker,
+            disk, loaded.files.manifest, epoch: loaded.files.epoch, signals: signals,
+            worker: worker,
             wakers: wakers, log: log)
         unsafe handover.pointee.dumper = Dumper(
             to: dumpPath, dumpDialect, startedS: startedS, signals: signals, worker: worker,
             wakers: wakers,
             log: log)
+        unsafe handover.pointee.runFiles = loaded.files
         unsafe handover.pointee.isComplete.store(true, ordering: .releasing)
     }
 
@@ -138,6 +141,9 @@ import Synchronization
 
     /// nil until everything is loaded.
     public var dumper: Dumper? { isLoaded ? unsafe handover.pointee.dumper : nil }
+
+    /// nil until everything is loaded.
+    public var runFiles: RunFiles? { isLoaded ? unsafe handover.pointee.runFiles : nil }
 
     /// How much the journal must grow before a snapshot is due. This is the largest of three sizes: the
     /// configured one, twice the size of the last snapshot, and the memory of the records, because

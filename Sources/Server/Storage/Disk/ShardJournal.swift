@@ -12,6 +12,7 @@ public import Options
 @safe public struct ShardJournal: ~Copyable {
     public private(set) var writer: JournalWriter
     private let disk: FileDisk
+    private let runFiles: RunFiles?
     @usableFromInline let policy: FsyncPolicy
     private let workers: WorkerPool
     private let inbox: CompletionInbox
@@ -39,11 +40,13 @@ public import Options
     private static let retryEveryMs: UInt64 = 1_000
 
     init(
-        _ writer: consuming JournalWriter, disk: FileDisk, policy: FsyncPolicy, workers: WorkerPool,
+        _ writer: consuming JournalWriter, _ runFiles: RunFiles?, disk: FileDisk,
+        policy: FsyncPolicy, workers: WorkerPool,
         waker: Waker
     ) {
         self.writer = writer
         self.disk = disk
+        self.runFiles = runFiles
         self.policy = policy
         self.workers = workers
         inbox = CompletionInbox(argument: UInt(waker.descriptor)) {
@@ -111,7 +114,8 @@ public import Options
         mutating get {
             switch writer.state {
             case .healthy: nil
-            case .short, .writesShort: isOutOfSpace ? .full : .stuck
+            case .short, .writesShort, .unopened:
+                writer.failure?.isOutOfSpace == true ? .full : .stuck
             case .failed: .failed
             }
         }
@@ -128,13 +132,6 @@ public import Options
     /// The failure of a journal that takes no more writes.
     public var journalFailure: DiskFailure? {
         mutating get { writer.state == .failed ? writer.failure : nil }
-    }
-
-    private var isOutOfSpace: Bool {
-        mutating get {
-            let code = writer.failure?.errno
-            return code == ENOSPC || code == EDQUOT
-        }
     }
 
     // MARK: A turn
@@ -180,9 +177,16 @@ public import Options
         {
             isMakingSegment = submit(.segment(missing, zeroed: policy.zeroesSegments))
         }
+        if isRetrying { requestFirstSegment() }
         while let trim = writer.nextTrim() {
             if !submit(.trim(trim)) { disk.close(trim.file) }
         }
+    }
+
+    @inline(never)
+    private mutating func requestFirstSegment() {
+        guard writer.state == .unopened, !isMakingSegment, let runFiles else { return }
+        isMakingSegment = submit(.firstSegment(runFiles, shard: writer.shard))
     }
 
     /// Starts the next sync in the middle of a turn: with `always`, clients wait for it. `stamp` is
@@ -264,10 +268,14 @@ public import Options
                     writer.synced(work.sync)
                     safe = (writer.synced, work.stamp)
                 }
-            case .segment:
+            case .segment, .firstSegment:
                 isMakingSegment = false
                 if let segment = unsafe place.pointee.segment {
-                    writer.segmentReady(segment)
+                    if writer.state == .unopened {
+                        writer.firstSegmentReady(segment)
+                    } else {
+                        writer.segmentReady(segment)
+                    }
                 } else if let failure = unsafe place.pointee.failure {
                     writer.failed(failure, during: .segment)
                 }

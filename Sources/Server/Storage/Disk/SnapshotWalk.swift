@@ -300,7 +300,9 @@ extension Store {
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func relieveDisk() {
         guard let journal = unsafe journal, unsafe journal.pointee.isRetrying,
-            unsafe journal.pointee.trouble == .full, hasSnapshotWork
+            unsafe journal.pointee.trouble == .full,
+            unsafe journal.pointee.writer.state != .unopened,
+            hasSnapshotWork
         else { return }
         requestSnapshot()
     }

@@ -112,18 +112,19 @@ public struct Loading: Sendable {
                         + "send CONFIG SET eviction lru"
                 ))
         }
-        let (writers, manifest, epoch) = unsafe try beginRun(recovery, verdicts, policy)
+        let files = RunFiles(
+            disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
         var loaded: [LoadedShard.Place] = unsafe []
         for number in unsafe loaders.indices {
             let loader = unsafe loaders[number]
+            let writer = try makeWriter(for: number, files)
             let place = LoadedShard.Place.allocate(capacity: 1)
             let parts = unsafe loader.move()
             unsafe loader.deallocate()
             unsafe place.initialize(
                 to: LoadedShard(
-                    keyspace: parts.keyspace, writer: writers[number].move(),
+                    keyspace: parts.keyspace, writer: writer,
                     accounts: number == 0 ? accounts : []))
-            unsafe writers[number].deallocate()
             unsafe loaded.append(place)
         }
         let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
@@ -133,15 +134,14 @@ public struct Loading: Sendable {
                 ("ms", Clock.monotonicMs() - startMs))
         }
         return unsafe Loaded(
-            shards: loaded, manifest: manifest, epoch: epoch, journalBytes: UInt64(journalBytes),
+            shards: loaded, files: files, journalBytes: UInt64(journalBytes),
             snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found)
     }
 
     /// The loaded state with which the node starts.
     @safe public struct Loaded {
         public let shards: [LoadedShard.Place]
-        let manifest: Manifest
-        let epoch: Epoch
+        let files: RunFiles
         /// Bytes in journals that no snapshot covers.
         let journalBytes: UInt64
         let snapshotBytes: UInt64
@@ -276,31 +276,10 @@ public struct Loading: Sendable {
         }
     }
 
-    // MARK: The new run
-
-    /// Creates the first segment of each shard's journal, and writes the manifest that names them.
-    private func beginRun(
-        _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]], _ policy: FsyncPolicy
-    ) throws(LoadFailure) -> ([UnsafeMutablePointer<JournalWriter>], Manifest, Epoch) {
-        let node =
-            recovery.node ?? NodeID(high: Randomness.word(), low: Randomness.word())
-        let epoch = Epoch(
-            node: node, number: recovery.nextEpoch, salt: Randomness.word(), shards: shardCount)
+    private func makeWriter(for shard: Int, _ files: RunFiles) throws(LoadFailure) -> JournalWriter
+    {
         do throws(DiskFailure) {
-            try disk.makeDirectory(FileNames.journals)
-            try disk.syncDirectory("")
-            var writers: [UnsafeMutablePointer<JournalWriter>] = unsafe []
-            for number in 0..<shardCount {
-                let missing = JournalWriter.firstSegment(epoch, shard: number)
-                let first = try missing.make(disk, zeroed: policy.zeroesSegments)
-                let place = UnsafeMutablePointer<JournalWriter>.allocate(capacity: 1)
-                unsafe place.initialize(to: JournalWriter(first))
-                unsafe writers.append(place)
-            }
-            let manifest = recovery.manifest(verdicts, beginning: epoch)
-            try manifest.write(disk)
-            recovery.trim(disk, verdicts, manifest)
-            return unsafe (writers, manifest, epoch)
+            return try files.makeWriter(for: shard)
         } catch {
             throw LoadFailure(error, in: directory)
         }

@@ -1,0 +1,71 @@
+import Journal
+import Machine
+import Synchronization
+
+/// The files that a run needs before it can acknowledge a write: the first segment of each shard's
+/// journal, and the manifest that names them.
+///
+/// On a full disk the node starts without them and serves reads. Each shard then tries again on a
+/// worker. Until that succeeds, the directory stays as the last run has left it.
+public final class RunFiles: Sendable {
+    let epoch: Epoch
+    let manifest: Manifest
+    private let disk: FileDisk
+    private let isZeroed: Bool
+    /// Released after the trim, because it can be large.
+    private let earlier: Guarded<(Recovery, [[JournalSource.Verdict]])?>
+    /// A failed attempt keeps its segments, because its manifest may have reached the disk.
+    private let segments = Guarded<[JournalWriter.ReadySegment]>([])
+    private let isComplete = Atomic(false)
+
+    init(
+        _ disk: FileDisk, after recovery: Recovery, _ verdicts: [[JournalSource.Verdict]],
+        shards: Int, zeroed isZeroed: Bool
+    ) {
+        let node = recovery.node ?? NodeID(high: Randomness.word(), low: Randomness.word())
+        epoch = Epoch(
+            node: node, number: recovery.nextEpoch, salt: Randomness.word(), shards: shards)
+        manifest = recovery.manifest(verdicts, beginning: epoch)
+        self.disk = disk
+        earlier = Guarded((recovery, verdicts))
+        self.isZeroed = isZeroed
+    }
+
+    public var exist: Bool { isComplete.load(ordering: .acquiring) }
+
+    /// The journal with which a shard starts.
+    func makeWriter(for shard: Int) throws(DiskFailure) -> JournalWriter {
+        do throws(DiskFailure) {
+            return JournalWriter(try firstSegment(of: shard))
+        } catch {
+            guard error.isOutOfSpace else { throw error }
+            return JournalWriter(awaiting: wish(of: shard), after: error)
+        }
+    }
+
+    /// First makes all files that are missing. This call blocks.
+    func firstSegment(of shard: Int) throws(DiskFailure) -> JournalWriter.ReadySegment {
+        try segments.withLock { segments throws(DiskFailure) in
+            if !exist { try make(&segments) }
+            return segments[shard]
+        }
+    }
+
+    private func make(_ segments: inout [JournalWriter.ReadySegment]) throws(DiskFailure) {
+        try disk.makeDirectory(FileNames.journals)
+        try disk.syncDirectory("")
+        for shard in segments.count..<epoch.shards {
+            segments.append(try wish(of: shard).make(disk, zeroed: isZeroed))
+        }
+        try manifest.write(disk)
+        if let (recovery, verdicts) = earlier.withLock({ $0.take() }) {
+            recovery.trim(disk, verdicts, manifest)
+        }
+        isComplete.store(true, ordering: .releasing)
+    }
+
+    /// A journal that awaits its segment must know the size, which is part of each frame's checksum.
+    private func wish(of shard: Int) -> JournalWriter.SegmentWish {
+        JournalWriter.firstSegment(epoch, shard: shard).atFullSize
+    }
+}
