@@ -32,6 +32,15 @@ extension Shard {
                 longWriters: transactions.longWriters, activeWriters: transactions.activeWriters)
     }
 
+    /// Whether a drain waits for a snapshot. On a full disk that would wait for space, and the journal
+    /// has all records anyway.
+    var awaitsSnapshot: Bool {
+        @inline(never) mutating get {
+            unsafe store.durability.signals.pointee.isRunning
+                && state.pointee.metrics.allSatisfy { $0.counters.diskTrouble == 0 }
+        }
+    }
+
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
     /// unless the snapshot would take too long.
     mutating func snapshotBeforeEnd() {

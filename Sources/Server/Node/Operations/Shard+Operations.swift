@@ -60,7 +60,7 @@ extension Shard {
     }
 
     @inline(__always)
-    private mutating func publishCounters() {
+    mutating func publishCounters() {
         metrics.counters.keyspaceHits = store.counts.hits
         metrics.counters.keyspaceMisses = store.counts.misses
         metrics.counters.expired = store.counts.expired

@@ -371,7 +371,7 @@ import Wire
             // has any.
             return unsafe !state.pointee.listens.load(ordering: .sequentiallyConsistent)
                 && state.pointee.isDeserted && hasRested()
-                && !store.durability.signals.pointee.isRunning
+                && !awaitsSnapshot
                 && !store.durability.signals.pointee.isDumping && accounts.usage.isClosed
         }
     }

@@ -299,7 +299,8 @@ public import Options
                 _ = takeFinished()
             }
         }
-        guard writer.state == .healthy, write(at: nowMs) else { return nil }
+        _ = write(at: nowMs)
+        // Also on a full disk: what was written was acknowledged.
         syncHere()
         guard writer.state == .healthy, writer.synced == writer.appended else { return nil }
         while let trim = writer.nextTrim() { trim.cut(disk) }
