@@ -17,7 +17,9 @@ extension Setup {
             ("client_memory", "\(clientBytes >> 20)MiB"), ("dir", path))
         logIO()
         warnOfNoTLS(listeners.main.address)
-        if configuration.listen.isUnspecified, configuration.advertise == nil {
+        if configuration.clusterSecret != nil, configuration.listen.isUnspecified,
+            configuration.advertise == nil
+        {
             log.warn(
                 "no address for other nodes", ("addr", bound),
                 ("hint", "give --advertise HOST:PORT"))
