@@ -210,7 +210,8 @@ extension Option {
             .text(
                 "PATH|URL", "the path of nats-server, or nats://HOST:PORT", where: { !$0.isEmpty }
             ) { $0.engine = $1 },
-            default: .automatic("nats-server beside the executable, in --dir or in PATH"),
+            default: .automatic(
+                "nats-server of the package, beside the executable, in --dir or in PATH"),
             doc: "The NATS server that a cluster runs on; a single node needs none. To use your "
                 + "own NATS servers, give their URLs, separated by commas: "
                 + "docs/guides/cluster.md."),

@@ -10,7 +10,7 @@ import CMachine
 public struct SystemError: Error, Equatable, Sendable, CustomStringConvertible {
     /// The call with the operand that mattered, like `bind 127.0.0.1:6660`.
     public let call: String
-    /// The value of `errno`.
+    /// The value of `errno`; 0 if the hint is the whole cause.
     public let code: Int32
     /// The likely cause and its remedy; empty if none is known.
     public let hint: String
@@ -22,6 +22,7 @@ public struct SystemError: Error, Equatable, Sendable, CustomStringConvertible {
     }
 
     public var description: String {
+        guard code != 0 else { return "\(call): \(hint)" }
         let reason = "\(call): \(SystemError.text(of: code))"
         return hint.isEmpty ? reason : "\(reason); \(hint)"
     }

@@ -13,9 +13,9 @@ public struct EngineBinary: Equatable, Sendable {
     static let oldest = [2, 15, 1]
     static let name = "nats-server"
 
-    /// Looks for the engine at the path given (`--engine`), or else beside this executable, in the
-    /// node's `--dir`, and in PATH. Refuses one that is too old, and says how to get one if there
-    /// is none.
+    /// Looks for the engine at the path given (`--engine`), or else where the package puts it,
+    /// beside this executable, in the node's `--dir`, and in PATH. Refuses one that is too old, and
+    /// says how to get one if there is none.
     public static func find(
         _ given: String?, directory: String
     ) throws(EngineFailure) -> EngineBinary {
@@ -26,7 +26,9 @@ public struct EngineBinary: Equatable, Sendable {
             }
             return try EngineBinary(at: given, remedy)
         }
-        let places = [ownFolder, directory, directory + "/nats/bin"] + searched
+        let places =
+            [ownFolder + "/../lib/needletail", ownFolder, directory, directory + "/nats/bin"]
+            + searched
         // Take the first usable binary, so that an old one in PATH does not hide a good one after
         // it.
         var failure = EngineFailure(

@@ -131,7 +131,7 @@ public struct ClusterBootstrap {
         do throws(EngineFailure) {
             try engine.check(directory: directory)
         } catch {
-            throw SystemError(joinCall, ENOENT, hint: "\(error)")
+            throw SystemError(joinCall, 0, hint: "\(error)")
         }
         let keys = deriveKeys(from: secret)
         let name = JoinMessages.uniqueName()
