@@ -134,9 +134,9 @@ public struct SocketAddress: Sendable {
 
 /// A listening TCP socket. It is closed when this value is destroyed.
 @safe public struct Listener: ~Copyable {
-    /// The most connections queued between two turns of the accepting shard. The kernel caps this
+    /// The most connections queued while nobody accepts, as in a restart. The kernel caps this
     /// at net.core.somaxconn.
-    private static let backlog: Int32 = 4096
+    private static let backlog: Int32 = 65_535
 
     public let fd: Int32
     /// The bound address. For port 0, it has the port that the kernel chose.
@@ -175,6 +175,16 @@ public struct SocketAddress: Sendable {
             }
         }
         address.length = length
+        return Listener(fd: fd, address: address)
+    }
+
+    /// Takes over the listening socket of an earlier process.
+    public static func adopt(_ fd: Int32, at address: SocketAddress) throws(SystemError) -> Listener
+    {
+        // The epoll driver leaves it non-blocking, and net.core.somaxconn may have changed.
+        guard fcntl(fd, F_SETFD, FD_CLOEXEC) == 0, fcntl(fd, F_SETFL, 0) == 0,
+            Glibc.listen(fd, backlog) == 0
+        else { throw SystemError("listen on \(address.text)", errno) }
         return Listener(fd: fd, address: address)
     }
 

@@ -28,6 +28,8 @@ struct JoinSurvey {
             if step != logged {
                 log.info(
                     "waiting for nodes", ("addr", awaited.joined(separator: ",")), ("why", why))
+                // The operator may start the next node only when this one has started.
+                Systemd.notifyReady(status: "Waiting for the other nodes: \(why)", log)
             }
             logged = step
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {

@@ -23,6 +23,10 @@ static const uint32_t nt_epoll_edge = 1u << 31;
 // accept4(2) with close-on-exec, which glibc declares only for _GNU_SOURCE.
 int nt_accept(int listener);
 
+// Sends a datagram to a Unix socket, with the descriptor `attached` unless that is negative. A leading @ in the path
+// means the abstract namespace. Returns 0 or an errno.
+int nt_send_datagram(const char *path, const char *text, int attached);
+
 // A file's inode, and when it was made; or last changed, where the file system does not know that.
 int nt_file_birth(const char *path, unsigned long long *inode, long long *birth_ns);
 

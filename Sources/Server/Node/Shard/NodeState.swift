@@ -18,6 +18,8 @@ import Synchronization
         case serving
         /// The first part of a long drain: requests are served, and streams end one after another.
         case shedding
+        /// Under systemd: no new connections are accepted, and all requests are still served.
+        case closing
         /// No new connections are accepted; requests in progress are finished.
         case draining
     }
@@ -27,6 +29,10 @@ import Synchronization
     let shedUntilMs = Atomic<UInt64>(0)
     /// Shards that have no stream left in a long drain.
     let shardsShed = Atomic<Int>(0)
+    /// Shards that wait for no client's first request any more.
+    let shardsClosed = Atomic<Int>(0)
+    /// After a restart under systemd, accepted sockets wait until the node can serve them.
+    let holdsClients = Atomic<Bool>(false)
     /// Whether a shard still accepts connections, which it may assign to the others.
     let listens = Atomic<Bool>(true)
     /// Sockets within `--max-connections`, and HTTP/2 streams within `--client-memory`. Refused

@@ -255,7 +255,7 @@ import Wire
         }
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil
-            for listener in 0..<Transport.listenersMax where !transport.isDraining {
+            for listener in 0..<Transport.listenersMax where transport.isAccepting {
                 let fd = unsafe transport.listenerFDs[listener]
                 if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
             }
@@ -293,11 +293,12 @@ import Wire
             } else {
                 sent(line, result: completion.result)
             }
-        case .accepted: assignToShard(completion.result, listener: completion.index)
+        case .accepted: accepted(completion.result, listener: completion.index)
         case .acceptStopped: acceptStopped(completion.index, completion.result)
         case .ended: socketEnded(transport.line(completion.index), result: completion.result)
         case .closed: closed(transport.line(completion.index))
         case .woken:
+            if !transport.restart.held.isEmpty { releaseHeldSockets() }
             readLogins()
             readDatabaseAnswers()
             store.readDiskWork()
@@ -363,6 +364,9 @@ import Wire
         case .shedding:
             shedStreams()
             return false
+        case .closing:
+            awaitFirstRequests()
+            return false
         case .draining:
             if !transport.isDraining { beginDraining() }
             if !transport.undrained.isEmpty { drainLines() }
@@ -382,6 +386,13 @@ import Wire
         sayFarewell()
         closeUsage()
         snapshotBeforeEnd()
+        stopAccepting()
+        transport.undrained = transport.lineNumbers
+    }
+
+    mutating func stopAccepting() {
+        guard transport.isAccepting else { return }
+        transport.isAccepting = false
         if transport.acceptRetryMs != nil {
             // Accepting is paused, so the driver has nothing to stop and would not report an end.
             transport.acceptRetryMs = nil
@@ -392,7 +403,6 @@ import Wire
                 transport.driver.stopAccepting(listener: UInt32(listener))
             }
         }
-        transport.undrained = transport.lineNumbers
     }
 
     private mutating func drainLines() {

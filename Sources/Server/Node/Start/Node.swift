@@ -33,6 +33,18 @@ import Synchronization
         problems.start(log)
         Memory.returnLongBlocks()
         let signals = Signals.block()
+        do {
+            return try serve(configuration, signals, log)
+        } catch {
+            // systemd may retry for hours. Meanwhile clients must be refused, and not hang.
+            for fd in Systemd.storedListeners { Systemd.discard(listener: fd) }
+            throw error
+        }
+    }
+
+    private static func serve(_ configuration: Configuration, _ signals: Signals, _ log: Logger)
+        throws -> Int32
+    {
         let shardCount = try ShardMemory.shardCount(configuration)
         let descriptors = Descriptors.raise(shards: shardCount)
         let postgres = try configuration.databaseURL.map { try DatabaseThread.connect($0) }
@@ -43,7 +55,8 @@ import Synchronization
         try node.load(signals)
         try node.open()
         try node.startOutboxReader()
-        let signal = node.wait(signals)
+        node.notifySystemd()
+        let signal = node.releaseClients(signals) ?? node.wait(signals)
         return node.stop(after: signal, signals)
     }
 
@@ -104,8 +117,9 @@ import Synchronization
             eventOrigin: UInt64.random(in: .min ... .max))
     }
 
-    /// From here on the node answers, at first only that it is loading.
+    /// From here on the node answers, at first only that it is loading. See also `releaseClients`.
     private func startShards() throws(SystemError) {
+        unsafe state.pointee.holdsClients.store(setup.listeners.areInherited, ordering: .relaxed)
         for number in 0..<setup.shardCount {
             var start = parts
             start.number = number
@@ -180,6 +194,31 @@ import Synchronization
         try reader.start(nodeID: setup.facts.nodeID, host)
     }
 
+    private func notifySystemd() {
+        for case let fd? in setup.listeners.fds { Systemd.store(listener: fd, log) }
+        Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log)
+    }
+
+    /// After a restart under systemd, clients have waited instead of getting 503. A member lets them
+    /// wait a little longer, while it catches up. Returns a signal that has ended the wait.
+    private func releaseClients(_ signals: Signals) -> Int32? {
+        guard setup.listeners.areInherited else { return nil }
+        let check: ProblemCheck = unsafe state.pointee.problemCheck
+        let signal = wait(signals, atMostMs: Self.catchingUpMsMax) { check.whyNotReady == nil }
+        unsafe state.pointee.holdsClients.store(false, ordering: .sequentiallyConsistent)
+        unsafe state.pointee.wakeAll()
+        return signal
+    }
+
+    /// Returns a signal that has ended the wait.
+    private func wait(_ signals: Signals, atMostMs: UInt64, until isOver: () -> Bool) -> Int32? {
+        let endMs = Clock.monotonicMs() + atMostMs
+        while !isOver(), Clock.monotonicMs() < endMs {
+            if let signal = signals.wait(timeoutMs: Self.pollMs) { return signal }
+        }
+        return nil
+    }
+
     /// Drains the shards and ends the other threads. The result is the process's exit status.
     private func stop(after signal: Int32, _ signals: Signals) -> Int32 {
         let (bound, exchange) = (setup.listeners.main.address.text, parts.exchange)
@@ -230,8 +269,11 @@ import Synchronization
     /// Lets the shards finish. After `timeoutMs`, or at a second signal, waits no longer.
     private func drain(_ signals: Signals, timeoutMs: UInt64) {
         if timeoutMs > Self.finishingMsMax { shed(signals, forMs: timeoutMs - Self.finishingMsMax) }
-        unsafe state.pointee.enter(.draining)
         let end = Clock.monotonicMs() + min(timeoutMs, Self.finishingMsMax)
+        if Systemd.isSupervising {
+            stopAccepting(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
+        }
+        unsafe state.pointee.enter(.draining)
         while !report.allEnded {
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
@@ -241,6 +283,20 @@ import Synchronization
             break
         }
     }
+
+    /// Leaves new clients to the next process, and waits for the first requests of those that this
+    /// one has accepted. Another signal ends the wait.
+    private func stopAccepting(_ signals: Signals, withinMs: UInt64) {
+        unsafe state.pointee.enter(.closing)
+        _ = wait(signals, atMostMs: withinMs) {
+            unsafe state.pointee.wakeAll()
+            return unsafe state.pointee.shardsClosed.load(ordering: .relaxed) == setup.shardCount
+        }
+    }
+
+    private static let closingMsMax: UInt64 = 2000
+    /// More than a member's first calls to the others can take.
+    private static let catchingUpMsMax: UInt64 = 4000
 
     /// The longest final phase of a drain, in which requests are finished. Streams are ended before
     /// it.

@@ -46,6 +46,9 @@ struct Setup {
         var configuration = given
         try RestoredOptions.apply(disk, in: path, to: &configuration)
         listeners = try Listeners(configuration)
+        // Before the wait for other nodes, so that a mistake fails the start at once.
+        choice = try Self.chooseIO(configuration)
+        certificates = try Certificates.open(configuration, log: log)
         var bootstrap = try ClusterBootstrap(
             configuration, nodeID: directory.nodeID, listener: listeners.main.fd,
             bound: listeners.main.address, directory: path, log: log,
@@ -65,8 +68,6 @@ struct Setup {
             keyspace.tombstoneBytesMax = keyspace.memoryBytesMax / (cluster == nil ? 16 : 4)
         }
         self.keyspace = keyspace
-        choice = try Self.chooseIO(configuration)
-        certificates = try Certificates.open(configuration, log: log)
         connectionsMax = min(configuration.connectionsMax ?? .max, descriptors.connectionsMax)
         let recordBytes = keyspace.memoryBytesMax * shardCount
         clientBytes =
@@ -204,33 +205,5 @@ struct Setup {
         let bytes = UnsafeMutableRawBufferPointer.allocate(byteCount: utf8.count, alignment: 8)
         unsafe bytes.copyBytes(from: utf8)
         return UnsafeRawBufferPointer(bytes)
-    }
-}
-
-/// The sockets on which a node listens. They stay open until the accepting shard closes them.
-struct Listeners {
-    typealias Socket = (fd: Int32, address: SocketAddress)
-
-    let main: Socket
-    let resp: Socket?
-    let operations: Socket?
-    let ftp: Socket?
-
-    init(_ configuration: Configuration) throws {
-        main = try Self.listen(on: configuration.listen)
-        resp = try configuration.respListen.map(Self.listen)
-        operations = try configuration.operationsListen.map(Self.listen)
-        ftp = try configuration.ftpListen.map(Self.listen)
-    }
-
-    private var all: [Socket?] { [main, resp, operations, ftp] }
-    var fds: [Int32?] { all.map { $0?.fd } }
-    var areLoopback: Bool { all.allSatisfy { $0?.address.isLoopback != false } }
-
-    private static func listen(on wanted: Address) throws -> Socket {
-        let listener = try Listener.listen(
-            on: try SocketAddress.resolve(host: wanted.host, port: wanted.port))
-        let address = listener.address
-        return (listener.release(), address)
     }
 }

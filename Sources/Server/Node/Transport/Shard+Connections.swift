@@ -112,14 +112,14 @@ extension Shard {
     }
 
     mutating func acceptStopped(_ listener: UInt32, _ result: Int32) {
-        if acceptsNoMoreRequests || result == -ECANCELED { return closeListener(listener) }
+        if !transport.isAccepting || result == -ECANCELED { return closeListener(listener) }
         log.warn(
             "accept paused", ("error", SystemError.text(of: -result)),
             ("hint", "the node retries; if it is out of files, raise LimitNOFILE or ulimit -n"))
         transport.acceptRetryMs = turn.nowMs + Self.acceptRetryAfterMs
     }
 
-    /// Closing the listener immediately refuses all clients in the kernel's queue.
+    /// This refuses all clients in the kernel's queue, unless systemd has a copy of the listener.
     mutating func closeListener(_ listener: UInt32) {
         guard unsafe transport.listenerFDs[Int(listener)] >= 0 else { return }
         unsafe Glibc.close(transport.listenerFDs[Int(listener)])

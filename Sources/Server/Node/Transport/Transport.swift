@@ -77,6 +77,8 @@ import Synchronization
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
     let listenerFDs: UnsafeMutablePointer<Int32>
     var acceptRetryMs: UInt64? = nil
+    var isAccepting = true
+    var restart = Restart()
     /// The shard accepts no more connections and requests.
     var isDraining = false
     /// The lines that the drain has not reached yet.

@@ -1,0 +1,87 @@
+import Glibc
+import Machine
+import Monitoring
+import Synchronization
+
+/// A shard's part in a restart under systemd, which loses no new connection.
+struct Restart {
+    /// Sockets that the new process has accepted while it loads. In the kernel's queue they would
+    /// leave no room for the backend's.
+    var held: ArraySlice<(fd: Int32, listener: UInt32)> = []
+
+    /// When the old process next looks for new clients.
+    var scanDueMs: UInt64 = 0
+    /// Since when it has found none.
+    var quietSinceMs: UInt64?
+}
+
+extension Shard {
+    private static var heldPerTurnMax: Int { 256 }
+    private static var scanEveryMs: UInt64 { 10 }
+    /// The first bytes may only open the conversation, as AUTH or HTTP/2's preface does.
+    private static var quietMs: UInt64 { 100 }
+    /// Browsers open spare connections, on which no request may ever come.
+    private static var firstBytesMsMax: UInt64 { 1000 }
+
+    // MARK: The new process
+
+    @inline(never)
+    mutating func accepted(_ fd: Int32, listener: UInt32) {
+        guard unsafe state.pointee.holdsClients.load(ordering: .relaxed),
+            listener != Self.operationsListener
+        else { return assignToShard(fd, listener: listener) }
+        transport.restart.held.append((fd, listener))
+        // The other descriptors are for the node's files.
+        let socketCount = unsafe state.pointee.socketCount + transport.restart.held.count
+        if socketCount > settings.connectionsMax {
+            Glibc.close(transport.restart.held.removeFirst().fd)
+            metrics.counters.connectionsRefused &+= 1
+        }
+    }
+
+    @inline(never)
+    mutating func releaseHeldSockets() {
+        guard unsafe !state.pointee.holdsClients.load(ordering: .relaxed) else { return }
+        for _ in 0..<Self.heldPerTurnMax {
+            guard let (fd, listener) = transport.restart.held.popFirst() else { break }
+            assignToShard(fd, listener: listener)
+        }
+        if transport.restart.held.isEmpty {
+            transport.restart.held = []
+        } else {
+            unsafe state.pointee.wakers[number].wake()
+        }
+    }
+
+    // MARK: The old process
+
+    /// A drain closes idle connections. A client does not retry on a connection that it has just
+    /// opened, so the drain waits for such clients. The main thread wakes the shard meanwhile.
+    @inline(never)
+    mutating func awaitFirstRequests() {
+        stopAccepting()
+        guard turn.nowMs >= transport.restart.scanDueMs else { return }
+        transport.restart.scanDueMs = turn.nowMs + Self.scanEveryMs
+        guard unsafe !state.pointee.listens.load(ordering: .relaxed), !hasNewClient() else {
+            transport.restart.quietSinceMs = nil
+            return
+        }
+        let sinceMs = transport.restart.quietSinceMs ?? turn.nowMs
+        transport.restart.quietSinceMs = sinceMs
+        guard turn.nowMs >= sinceMs + Self.quietMs else { return }
+        transport.restart.scanDueMs = .max
+        unsafe state.pointee.shardsClosed.add(1, ordering: .relaxed)
+    }
+
+    private mutating func hasNewClient() -> Bool {
+        for number in transport.lineNumbers {
+            let line = transport.line(number)
+            guard line.state == .open, case .unknown = line.session else { continue }
+            let isSpare =
+                line.deadlineMeaning == .idle
+                && line.deadlineMs + Self.firstBytesMsMax < turn.nowMs + settings.idleTimeoutMs
+            if !isSpare { return true }
+        }
+        return !transport.restart.held.isEmpty
+    }
+}
