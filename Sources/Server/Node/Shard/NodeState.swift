@@ -83,6 +83,7 @@ import Synchronization
     /// The figures of each shard. Any shard may read them.
     let metrics: [ShardMetrics]
     let facts: NodeFacts
+    let backendAddresses: BackendAddresses
     let files: FileService
     let stores = unsafe SharedStoreState.make()
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
@@ -131,6 +132,7 @@ import Synchronization
         unsafe self.wakers = unsafe wakers
         metrics = (0..<shardCount).map { _ in .make() }
         self.facts = facts
+        backendAddresses = BackendAddresses(directory: facts.directory)
         self.files = files
         checks = NodeChecks(limitBytes: limitBytes)
         unsafe loaded = .allocate(capacity: shardCount)

@@ -142,7 +142,7 @@ import Wire
             unsafe state.pointee.wakeFlags[number].wakeUp()
             beginTurn()
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
-            if transport.handshakes.count > 0 { resumeHandshakes() }
+            if !transport.handshakes.isEmpty { resumeHandshakes() }
             unsafe fetchAhead(batch)
             if store.isSyncing {
                 for place in 0..<batch.count {
@@ -198,7 +198,7 @@ import Wire
         if transport.dirty.count > 0 || hasUnpublished() || hasUndelivered() || hasToFanOut() {
             return 0
         }
-        if transport.carriers.count > 0 || transport.handshakes.count > 0 { return 0 }
+        if transport.carriers.count > 0 || !transport.handshakes.isEmpty { return 0 }
         // Do not spin while a mailbox is full: the shard that must empty it may need this processor.
         let hasInput = transport.runnable.count > 0
         if hasInput, !transport.pool.isExhausted, !mail.awaitsMailRoom { return 0 }

@@ -235,6 +235,7 @@ import Synchronization
         unsafe state.pointee.hooks.stop()
         database?.stop()
         parts.durability.snapshotter?.close()
+        unsafe state.pointee.backendAddresses.saveIfChanged(log)
         log.info("stopped", ("addr", bound))
         return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
     }

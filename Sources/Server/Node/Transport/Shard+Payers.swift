@@ -64,6 +64,10 @@ extension Shard {
     mutating func setPayer(_ payer: Payer, of line: Line) {
         let bill = transport.bills[Int(line.number)]
         guard payer != bill.payer, bill.isCounted else { return }
+        if payer == .backend, transport.hasSocket(line), transport.isSecure(line) {
+            let network = PeerAddress.of(transport.fd(of: line)).network
+            unsafe state.pointee.backendAddresses.insert(.address(network))
+        }
         forEachLimit(of: line) { limit, amount in limit.move(amount, of: bill, to: payer) }
         transport.bills[Int(line.number)].payer = payer
         // A browser's socket is its user's, so that users behind one address don't share.

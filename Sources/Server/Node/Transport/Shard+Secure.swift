@@ -8,8 +8,6 @@ import TLS
 /// A handshake needs a signature, which takes as long as thousands of requests. So each turn has a
 /// time budget for handshakes.
 extension Shard {
-    /// Time for handshakes in one turn. The first one is always carried out.
-    private static let handshakeNsMax: UInt64 = 1_000_000
     /// The most input buffered for a postponed handshake. No client sends this much before it gets
     /// an answer.
     private static let heldBytesMax = 64 * 1024
@@ -49,12 +47,12 @@ extension Shard {
         guard session.phase == .handshake else {
             return unsafe decrypt(line, layer, session, bytes)
         }
-        if turn.number != transport.handshakeTurn {
-            transport.handshakeTurn = turn.number
-            transport.handshakeNs = 0
-        }
-        if unsafe transport.handshakeNs >= Self.handshakeNsMax || !layer.pointee.held.isEmpty {
-            if unsafe layer.pointee.held.isEmpty { transport.handshakes.append(line.number) }
+        let isBackend = unsafe state.pointee.backendAddresses.contains(payer(of: line))
+        let hasTime = transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number)
+        if unsafe !hasTime || !layer.pointee.held.isEmpty {
+            if unsafe layer.pointee.held.isEmpty {
+                transport.handshakes[isBackend: isBackend].waiting.append(line.number)
+            }
             unsafe layer.pointee.held += bytes
             let held = unsafe layer.pointee.held
             guard held.count > Self.heldBytesMax else { return }
@@ -66,16 +64,23 @@ extension Shard {
         }
         let startNs = Clock.monotonicNs()
         unsafe decrypt(line, layer, session, bytes)
-        transport.handshakeNs += Clock.monotonicNs() - startNs
+        transport.handshakes[isBackend: isBackend].use(
+            ns: Clock.monotonicNs() - startNs, inTurn: turn.number)
         // After the handshake the line waits for a request, which may take longer.
         if line.state == .open, session.phase == .open { settle(line) }
     }
 
     /// Resumes the handshakes that did not fit the last turn's time budget.
+    @inline(never)
     mutating func resumeHandshakes() {
-        var left = transport.handshakes.count
-        while left > 0, let number = transport.handshakes.popFirst() {
-            left -= 1
+        resumeHandshakes(isBackend: true)
+        resumeHandshakes(isBackend: false)
+    }
+
+    private mutating func resumeHandshakes(isBackend: Bool) {
+        while transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number),
+            let number = transport.handshakes[isBackend: isBackend].waiting.popFirst()
+        {
             let line = transport.line(number)
             guard let layer = unsafe line.layer, unsafe !layer.pointee.held.isEmpty else {
                 continue

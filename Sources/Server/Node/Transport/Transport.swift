@@ -69,10 +69,7 @@ import Synchronization
     /// one call only.
     let plainRoom: UnsafeMutableRawBufferPointer
     let frameRoom: UnsafeMutableRawBufferPointer
-    /// Secure connections whose handshake continues in the next turn, and the time used in this one.
-    var handshakes: IndexQueue
-    var handshakeTurn: UInt32 = 0
-    var handshakeNs: UInt64 = 0
+    var handshakes = HandshakeQueues()
 
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
     let listenerFDs: UnsafeMutablePointer<Int32>
@@ -104,20 +101,17 @@ import Synchronization
         let dirty = try IndexQueue(capacity: slotCount)
         let corked = try IndexQueue(capacity: slotCount)
         let carriers = try IndexQueue(capacity: slotCount)
-        let handshakes = try IndexQueue(capacity: slotCount)
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
             connectionPages: connectionPages, freePages: freePages, runnable: runnable,
-            dirty: dirty, corked: corked, carriers: carriers, handshakes: handshakes,
-            certificates: certificates)
+            dirty: dirty, corked: corked, carriers: carriers, certificates: certificates)
     }
 
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
         connectionPages: consuming Pages, freePages: consuming Pages,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
-        carriers: consuming IndexQueue, handshakes: consuming IndexQueue,
-        certificates: Certificates?
+        carriers: consuming IndexQueue, certificates: Certificates?
     ) {
         self.driver = driver
         self.slotCount = slotCount
@@ -131,7 +125,6 @@ import Synchronization
         self.dirty = dirty
         self.corked = corked
         self.carriers = carriers
-        self.handshakes = handshakes
         self.certificates = certificates
         unsafe plainRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
         unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
