@@ -170,7 +170,21 @@ def fills_up(s, kind, level):
     mount.fill()
     alice.put_until_refused()
     node.kill()
+    mount.fill()
+
+    def start_without_space():
+        node = s.enter_context(Node(binary(), directory, "--fsync", level, shards=2, log=s.work + "/node.log")).wait_listening()
+        expect_ready(node, 503, "full")
+        alice.verify(node)
+        alice.expect_refused(FULL)
+        return node
+    node = start_without_space()
+    node.drain()
+    node.refuse_lines("cut short", "the stop waited for space")
+    node = start_without_space()
     mount.free()
+    alice.until_accepted()
+    node.kill()
     s.restarted(directory, alice).drain()
 
 
@@ -237,8 +251,9 @@ def a_disk_that_fills_during_a_copy_keeps_no_part_of_it(s):
 
 
 @case
-def a_start_on_a_full_disk_says_so(s):
-    mount = s.mount("ext4", 8)
+def a_first_start_on_a_full_disk_says_so(s):
+    """A full ext4 still has room for the node's id and keys."""
+    mount = s.mount("tmpfs", 8)
     mount.fill()
     node = s.enter_context(Node(binary(), mount.path + "/data", log=s.work + "/node.log"))
     code = node.process.wait(30)

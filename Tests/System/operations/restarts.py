@@ -1,0 +1,253 @@
+#!/usr/bin/env python3
+"""What clients see while systemd restarts a node, and a start on a full disk."""
+import errno
+import select
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+sys.path[0] += "/.."
+from harness import Failure, until
+from harness.faults import HANG, Faults
+from harness.http1 import Connection, Link, Origin, request
+from harness.members import ADMIN, ENVIRONMENT, eventually
+from harness.ports import free_port
+from harness.resp import encoded
+from harness.run import binary, case, engine, main, same
+from harness.systemd import Service
+
+
+class Scene(ExitStack):
+    def __init__(self, work):
+        super().__init__()
+        self.work = work
+        self.faults = Faults(work)
+
+    def service(self, *options, name="node", shards=2, port=None, **variables):
+        """Only the disk of the one called "node" has faults."""
+        env = {"ADMIN_PASSWORD": ADMIN, **(self.faults.environment if name == "node" else {}), **variables}
+        return self.enter_context(Service(binary(), f"{self.work}/{name}", *options, env=env, shards=shards, port=port or free_port()))
+
+    def tls_options(self):
+        subprocess.run([binary(), "cert", "--out", self.work], check=True, stdout=subprocess.DEVNULL)
+        return "--tls-cert", self.work + "/cert.pem", "--tls-key", self.work + "/key.pem"
+
+    @contextmanager
+    def loading(self, node):
+        """Restarts the node, and keeps it in the last step of loading."""
+        node.drain()
+        self.faults.arm("sync", HANG)
+        node.start()
+        until(lambda: self.faults.hits("sync"), "the node does not load", node)
+        yield
+        same(node.has_started(), False)
+        self.faults.disarm("sync")
+        node.wait_started()
+
+
+def trusting():
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    # Some machines prefer P-384, which is much slower.
+    context.set_ecdh_curve("prime256v1")
+    return context
+
+
+def admin_token(node):
+    with closing(Connection(node)) as connection:
+        return connection.token("admin", ADMIN)
+
+
+def put(node, token, key, value=1):
+    return node.ask("PUT", f"/t/key/{key}", {"value": value}, token)
+
+
+def is_refused(port):
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
+
+
+def queued_clients(node):
+    """How many connections wait in the kernel. TCP_INFO of a listener has that in place of `tcpi_unacked`."""
+    (_, fd), = node.store.values()
+    with socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as listener:
+        return int.from_bytes(listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28)[24:], sys.byteorder)
+
+
+# Starts.
+
+@case
+def a_single_node_on_all_addresses_starts_without_a_warning(s):
+    node = s.service(*s.tls_options(), NEEDLETAIL_SIGNUP="closed").wait_started()
+    node.words[1] = f"0.0.0.0:{node.port}"
+    node.restart()
+    node.refuse_lines(" warn ", "the start has a warning")
+    same(node.ask("GET", "/ready").status, 200)
+
+
+@case
+def a_node_has_started_while_it_waits_for_its_cluster(s):
+    port = free_port()
+    node = s.service("--engine", engine(), port=port, NEEDLETAIL_JOIN=f"127.0.0.1:{port},127.0.0.1:{free_port()}", **ENVIRONMENT)
+    assert "Waiting" in node.wait_started().notices[-1]["STATUS"], node.notices
+
+
+@case
+def a_join_without_nats_names_the_true_cause(s):
+    node = s.service("--engine", s.work + "/none", NEEDLETAIL_JOIN="127.0.0.1:1", **ENVIRONMENT)
+    same(node.process.wait(node.timeout_s), 1)
+    assert "join 127.0.0.1:1: there is no program at" in node.log(), node.log()
+
+
+@case
+def clients_are_refused_after_a_start_that_failed(s):
+    node = s.service().wait_started()
+    node.drain()
+    assert not is_refused(node.port)
+    node.words += ["--tls-cert", "/none", "--tls-key", "/none"]
+    node.start()
+    same(node.process.wait(node.timeout_s), 1)
+    assert is_refused(node.port) and not node.has_started()
+    del node.words[-4:]
+    node.start()
+    same(node.wait_started().ask("GET", "/ready").status, 200)
+
+
+@case
+def a_new_port_closes_the_old_one(s):
+    node = s.service().wait_started()
+    old, node.port = node.port, free_port()
+    node.words[1] = f"127.0.0.1:{node.port}"
+    node.restart()
+    assert is_refused(old)
+    same(node.ask("GET", "/ready").status, 200)
+
+
+# Restarts.
+
+@case
+def every_new_connection_is_served_through_restarts(s):
+    node = s.service(*s.tls_options()).wait_started()
+    token, ends, written = admin_token(node), threading.Event(), []
+
+    def write(origin):
+        while not ends.wait(0.002):
+            written.append(put(origin, token, "k").status)
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write, Origin(node, "127.0.0.1", tls)) for tls in (None, trusting(), trusting())]
+        try:
+            for io in ("epoll", "auto", "auto"):
+                node.env["NEEDLETAIL_IO"] = io
+                node.restart()
+                count = len(written)
+                until(lambda: len(written) > count + 30 or writers[0].done(), "no write is answered", node)
+        finally:
+            ends.set()
+    for writer in writers:
+        writer.result()
+    same(set(written), {201})
+
+
+@case
+def a_client_that_connects_just_before_the_stop_is_answered(s):
+    node = s.service().wait_started()
+    with closing(Connection(node)) as client:
+        until(lambda: queued_clients(node) == 0, "the client is not accepted", node)
+        node.process.terminate()
+        until(lambda: " draining " in node.log(), "the node does not stop", node)
+        client.expect(200, "GET", "/health")
+
+
+@case
+def clients_wait_while_the_node_loads_and_get_no_error(s):
+    node = s.service().wait_started()
+    token = admin_token(node)
+    put(node, token, "k", "kept")
+    with s.loading(node):
+        http, redis = Connection(node), Link(node)
+        http.send(request("GET", "/t/key/k", token=token))
+        redis.send(encoded("AUTH", ADMIN) + encoded("SET", "k", "v"))
+        until(lambda: queued_clients(node) == 0, "the kernel's queue fills up", node)
+    same(http.read().json["value"], "kept")
+    same([redis.line(), redis.line()], [b"+OK", b"+OK"])
+
+
+@case
+def a_backends_handshake_passes_those_of_returning_listeners(s):
+    node = s.service(*s.tls_options(), shards=1).wait_started()
+    backend = "127.0.0.9"
+    same(put(Origin(node, backend, trusting()), admin_token(node), "k").status, 201)
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        trusting().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    hello = hello.read()
+    # It reports sockets in the order in which they became readable.
+    replies = s.enter_context(select.epoll())
+    with s.loading(node):
+        addresses = [f"127.0.{1 + number // 200}.{1 + number % 200}" for number in range(600)] + [backend]
+        clients = [s.enter_context(Origin(node, address).connect(node.timeout_s)) for address in addresses]
+        for client in clients:
+            client.sendall(hello)
+            replies.register(client, select.EPOLLIN | select.EPOLLONESHOT)
+    order = []
+
+    def are_all_answered():
+        order.extend(fd for fd, _ in replies.poll(0))
+        return len(order) == len(clients)
+    until(are_all_answered, "a handshake is not answered", node)
+    if (place := order.index(clients[-1].fileno())) > len(clients) // 3:
+        raise Failure(f"the backend waited for {place} other handshakes")
+
+
+# A full disk. `storage/disk-faults.py` has real ones.
+
+@case
+def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
+    node = s.service().wait_started()
+    token = admin_token(node)
+    put(node, token, "old")
+    s.faults.arm("allocate", errno.ENOSPC)
+    for _ in range(2):
+        node.drain()
+        node.refuse_lines("cut short", "the stop waited for space")
+        node.start()
+        same(node.wait_started().ask("GET", "/t/key/old", token=admin_token(node)).status, 200)
+        assert b"The disk is full" in put(node, token, "refused").body
+        same(node.ask("GET", "/ready").status, 503)
+    s.faults.disarm("allocate")
+    node.wait_ready()
+    keys = ["old", *"abcdefgh"]
+    same({put(node, token, key).status for key in keys[1:]}, {201})
+    node.kill()
+    node.start()
+    same(set(node.wait_started().ask("GET", "/t/store", token=token).json), set(keys))
+
+
+@case
+def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
+    def is_ready(node):
+        return node.ask("GET", "/ready").status == 200
+    first = s.service("--engine", engine(), name="first", shards=1, **ENVIRONMENT).wait_started()
+    node = s.service("--engine", engine(), NEEDLETAIL_JOIN=f"127.0.0.1:{first.port}", **ENVIRONMENT)
+    eventually(lambda: is_ready(node) and is_ready(first), "no cluster forms")
+    token = admin_token(node.wait_started())
+    same(put(node, token, "old").status, 201)
+    node.drain()
+    s.faults.arm("allocate", errno.ENOSPC)
+    s.faults.arm("cluster_sync", errno.ENOSPC)
+    node.start()
+    same(node.wait_started().ask("GET", "/t/key/old", token=token).status, 200)
+    same(put(node, token, "refused").status, 503)
+    same(put(first, token, "meanwhile").status, 201)
+    s.faults.disarm("cluster_sync")
+    s.faults.disarm("allocate")
+    eventually(lambda: is_ready(node) and node.ask("GET", "/t/key/meanwhile", token=token).status == 200, "it does not catch up")
+    same(put(node, token, "new").status, 201)
+    eventually(lambda: first.ask("GET", "/t/key/new", token=token).status == 200, "its write does not spread")
+
+
+main(Scene)
