@@ -132,6 +132,8 @@ let package = Package(
             ["Cluster", "Identity", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
             small),
         module("Sources/Core/Options", [], small),
+        module(
+            "Sources/Server/NodeAccess", ["Machine", "Options", "COpenSSL"], small, links: openSSL),
         module("Sources/Server/Buffers", ["Pools", "Machine", "Wire", "Keyspace", "Compression"]),
         module(
             "Sources/Server/Storage",
@@ -148,7 +150,8 @@ let package = Package(
             "Sources/Server/Files", ["Pools", "Machine", "Wire", "COpenSSL"], small,
             links: ["crypto"]),
         module("Sources/Server/Accounts", ["Storage", "CPostgres"]),
-        module("Sources/Server/Replication", ["Engine", "Journal", "Options"], small),
+        module(
+            "Sources/Server/Replication", ["Engine", "Journal", "Options", "NodeAccess"], small),
         module(
             "Sources/Server/HookDelivery", ["Hooks", "Accounts", "Replication", "Pusher", "CCurl"],
             small),
@@ -168,9 +171,11 @@ let package = Package(
             path: "Sources/Server/needletail"),
 
         // The other two programs.
-        module("Sources/Tools/CLI", ["Wire", "COpenSSL"], links: openSSL),
+        module("Sources/Tools/CLI", ["Wire", "NodeAccess", "COpenSSL"], links: openSSL),
         shipped("needletail-cli", ["CLI", "CGlibc"], path: "Sources/Tools/needletail-cli"),
-        module("Sources/Tools/Bench", ["Machine", "CMachine", "COpenSSL"], links: openSSL),
+        module(
+            "Sources/Tools/Bench", ["Machine", "CMachine", "NodeAccess", "COpenSSL"], links: openSSL
+        ),
         shipped("needletail-bench", ["Bench", "CGlibc"], path: "Sources/Tools/needletail-bench"),
 
         // For tests, benchmarks and generated pages only.

@@ -16,6 +16,7 @@ private let arrows: [String: Set<String>] = [
     "Cluster": ["Invariant", "Keyspace", "Glibc"],
     "Engine": ["Cluster", "Identity", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
     "Options": [],
+    "NodeAccess": ["Machine", "Options", "COpenSSL", "Glibc"],
     "Reference": [],
     "Buffers": ["Pools", "Machine", "Wire", "Keyspace", "Compression", "Synchronization"],
     "Storage": [
@@ -38,7 +39,7 @@ private let arrows: [String: Set<String>] = [
     ],
     "Files": ["Pools", "Machine", "Wire", "COpenSSL", "Glibc", "Synchronization"],
     "Replication": [
-        "Cluster", "Engine", "Journal", "Keyspace", "Machine", "Options", "Glibc",
+        "Cluster", "Engine", "Journal", "Keyspace", "Machine", "NodeAccess", "Options", "Glibc",
         "Synchronization",
     ],
     "HookDelivery": [
@@ -72,11 +73,11 @@ private let arrows: [String: Set<String>] = [
     "needletail": [
         "Node", "Subcommands", "Machine", "Options", "Glibc", "CLiburing", "CNghttp2", "COpenSSL",
         "CScripts", "CZlib",
-        "CZstd",
+        "CZstd", "NodeAccess",
     ],
-    "CLI": ["Wire", "COpenSSL", "Glibc"],
+    "CLI": ["Wire", "NodeAccess", "COpenSSL", "Glibc"],
     "needletail-cli": ["CLI", "Glibc"],
-    "Bench": ["Machine", "COpenSSL", "CMachine", "Glibc", "Synchronization"],
+    "Bench": ["Machine", "NodeAccess", "COpenSSL", "CMachine", "Glibc", "Synchronization"],
     "needletail-bench": ["Bench", "Glibc"],
     "Simulation": ["Keyspace", "Journal", "Cluster", "Glibc"],
 ]

@@ -10,7 +10,7 @@ public struct NodeURL: Sendable, Equatable {
     }
 
     /// The node that was started on this machine with these variables.
-    init(environment: (String) -> String?) throws(OptionsError) {
+    public init(environment: (String) -> String?) throws(OptionsError) {
         let listener = ["NEEDLETAIL_OPERATIONS", "NEEDLETAIL_LISTEN"].first {
             environment($0)?.isEmpty == false
         }

@@ -1,6 +1,7 @@
 import Engine
 import Glibc
 import Machine
+import NodeAccess
 public import Options
 
 /// Asks a running node over HTTP or HTTPS. The calls block.
@@ -127,11 +128,8 @@ public struct NodeClient {
         unsafe setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &time, size)
         guard socket.connectStream(fd) else { throw unanswered }
         guard isSecure else { return body }
-        // A connection that stays on this machine needs no proof, as with plain HTTP on loopback.
-        // So these commands also work when the certificate has expired.
-        let staysHere = socket.isLoopback || SocketAddress.hasEqualEnds(fd)
-        body.tls = EngineTLS(
-            fd, host: address.host, peer: "node", verifies: !(isFromSettings && staysHere))
+        let check: TLSOptions.Check = isFromSettings ? .unlessLocal : .always
+        body.tls = EngineTLS(fd, host: address.host, peer: "node", verifies: check.applies(to: fd))
         guard body.tls != nil else { throw Failure(description: "OpenSSL cannot be initialized") }
         return body
     }

@@ -1,6 +1,7 @@
 import Glibc
 import Machine
 import Node
+import NodeAccess
 import Options
 import Subcommands
 
@@ -9,7 +10,8 @@ enum Command {
     /// The process's exit status.
     static func run(_ arguments: [String]) -> Int32 {
         do {
-            let service = ServiceSettings.variables(for: arguments, environment: variable)
+            let service = ServiceSettings.find(for: arguments, environment: variable)
+            if let notice = service.notice { complain(notice) }
             return try run(try Invocation.read(arguments) { variable($0) ?? service[$0] })
         } catch let error as OptionsError {
             let line = "\(error)\n"

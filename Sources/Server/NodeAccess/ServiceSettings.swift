@@ -1,49 +1,72 @@
 import Glibc
-import Journal
 import Machine
 import Options
 
-/// The variables that systemd gives the service. With them, `status`, `backup`, `token` and
-/// `migrate` need no arguments on its machine.
-public enum ServiceSettings {
+/// The variables that systemd gives the service. With them, `status`, `backup`, `token`, `migrate`
+/// and the other two programs need no arguments on its machine.
+public enum ServiceSettings: Equatable, Sendable {
+    case found([String: String])
+    case unreadable(path: String)
+    /// There is a service, but the working directory has a node of its own.
+    case passedOver(directory: String)
+    /// There is no service, or the command is about another node.
+    case unused
+
     /// These two are in deploy/needletail.service.
     private static let usualPath = "/etc/needletail.env"
     private static let usualDirectory = "/var/lib/needletail"
 
-    /// Empty if there is no service, or if the command is about another node. So the service's
-    /// secrets never go to a URL that somebody typed, unless `--dir` asks for that.
-    public static func variables(
-        for arguments: [String], environment: (String) -> String?
-    ) -> [String: String] {
-        func given(_ name: String) -> String? {
-            environment(name).flatMap { $0.isEmpty ? nil : $0 }
+    public subscript(name: String) -> String? {
+        if case .found(let variables) = self { variables[name] } else { nil }
+    }
+
+    /// Why the service is not used, for somebody who may have expected it.
+    public var notice: String? {
+        switch self {
+        case .found, .unused: nil
+        case .unreadable(let path): "cannot read the service's settings in \(path): try sudo"
+        case .passedOver(let directory): "this is for the node in \(directory), not for the service"
         }
+    }
+
+    /// For a command of `needletail`. The service's secrets never go to a URL that somebody typed,
+    /// unless `--dir` asks for that.
+    public static func find(for arguments: [String], environment: (String) -> String?) -> Self {
         guard let command = arguments.first,
             ["status", "backup", "token", "migrate"].contains(command),
             !arguments.contains("--help"), command != "status" || arguments.count == 1
-        else { return [:] }
-        if command == "migrate", given("DATABASE_URL") ?? given("OUTBOX_URL") != nil { return [:] }
-        if command == "backup", arguments.count > 2, directory(in: arguments) == nil { return [:] }
+        else { return .unused }
+        let namesDatabase = ["DATABASE_URL", "OUTBOX_URL"].contains {
+            environment($0)?.isEmpty == false
+        }
+        if command == "migrate", namesDatabase { return .unused }
+        let directory = directory(in: arguments)
+        if command == "backup", arguments.count > 2, directory == nil { return .unused }
+        return find(directory: directory, environment: environment)
+    }
+
+    static func find(directory: String?, environment: (String) -> String?) -> Self {
+        func given(_ name: String) -> String? {
+            environment(name).flatMap { $0.isEmpty ? nil : $0 }
+        }
         let path = given("NEEDLETAIL_SETTINGS") ?? usualPath
-        if path == usualPath, unsafe access(path, F_OK) != 0 { return [:] }
+        if path == usualPath, unsafe access(path, F_OK) != 0 { return .unused }
         let text = FileBytes.text(path)
         var variables = parse(text ?? "")
         variables["NEEDLETAIL_DIR"] = variables["NEEDLETAIL_DIR"] ?? usualDirectory
 
-        if let directory = directory(in: arguments) ?? given("NEEDLETAIL_DIR") {
+        if let directory = directory ?? given("NEEDLETAIL_DIR") {
             let isOfService =
                 directory.split(separator: "/")
                 == variables["NEEDLETAIL_DIR"]?.split(separator: "/")
-            return isOfService ? variables : [:]
+            return isOfService ? .found(variables) : .unused
         }
-        if given("NEEDLETAIL_LISTEN") != nil || given("NEEDLETAIL_OPERATIONS") != nil { return [:] }
+        if given("NEEDLETAIL_LISTEN") ?? given("NEEDLETAIL_OPERATIONS") != nil { return .unused }
         let own = Configuration().dir
-        if unsafe access("\(own)/\(FileNames.manifest)", F_OK) == 0 {
-            if text != nil { complain("this is for the node in \(own), not for the service") }
-            return [:]
+        if unsafe access("\(own)/manifest", F_OK) == 0 {
+            return text == nil ? .unused : .passedOver(directory: own)
         }
-        if text == nil { complain("cannot read the service's settings in \(path): try sudo") }
-        return text == nil ? [:] : variables
+        return text == nil ? .unreadable(path: path) : .found(variables)
     }
 
     private static func directory(in arguments: [String]) -> String? {

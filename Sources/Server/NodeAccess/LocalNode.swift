@@ -1,0 +1,96 @@
+import Glibc
+import Machine
+import Options
+
+/// Why a node can't be reached, as one line for a person.
+public struct AccessFailure: Error, CustomStringConvertible {
+    public let description: String
+
+    init(_ description: String) { self.description = description }
+}
+
+/// The node that `needletail status` would ask: the service, unless the environment or the working
+/// directory names another node.
+public struct LocalNode: Equatable, Sendable {
+    public struct Listener: Equatable, Sendable {
+        public let host: String
+        public let port: UInt16
+        /// nil: the node has no certificate.
+        public let tls: TLSOptions?
+    }
+
+    public let settings = ServiceSettings.find(directory: nil, environment: LocalNode.environment)
+
+    public init() {}
+
+    public var isService: Bool {
+        if case .found = settings { true } else { false }
+    }
+
+    public var adminPassword: String? { variable("ADMIN_PASSWORD") }
+
+    /// Where clients connect, or where `/metrics` is served.
+    public func listener(forOperators: Bool = false) throws(AccessFailure) -> Listener {
+        do throws(OptionsError) {
+            let url = try NodeURL {
+                $0 == "NEEDLETAIL_OPERATIONS" && !forOperators ? nil : variable($0)
+            }
+            return Listener(
+                host: url.address.host, port: url.address.port,
+                tls: url.isSecure ? TLSOptions(check: .unlessLocal) : nil)
+        } catch {
+            throw AccessFailure("\(error)")
+        }
+    }
+
+    /// The process that holds the lock of the node's directory.
+    public var pid: Int? {
+        let directory = variable("NEEDLETAIL_DIR") ?? Configuration().dir
+        var lock = stat()
+        guard unsafe stat(directory + "/lock", &lock) == 0 else { return nil }
+        for line in (FileBytes.text("/proc/locks") ?? "").split(separator: "\n") {
+            // "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF". On btrfs, stat(2) names
+            // another device, so the program's name confirms the match instead.
+            let words = line.split(separator: " ")
+            guard words.count > 5, words[5].hasSuffix(":\(lock.st_ino)"),
+                FileBytes.text("/proc/\(words[4])/comm")?.hasPrefix("needletail") == true
+            else { continue }
+            return Int(words[4])
+        }
+        return nil
+    }
+
+    /// Runs `needletail token`, which finds the same node. The key may be in files whose formats
+    /// only the server knows. The command prints its own errors.
+    public func token(_ options: [String], program: String? = nil) throws(AccessFailure) -> String {
+        let program = program ?? Self.serverProgram
+        let command = ([program, "token"] + options).map(Self.quoted).joined(separator: " ")
+        let failure = AccessFailure("\(program) signed no token")
+        guard let output = unsafe popen(command, "r") else { throw failure }
+        var bytes = [UInt8](repeating: 0, count: 8192)
+        let count = unsafe fread(&bytes, 1, bytes.count, output)
+        guard unsafe pclose(output) == 0, count > 1 else { throw failure }
+        return String(decoding: bytes.prefix(Int(count) - 1), as: UTF8.self)
+    }
+
+    /// The path of `needletail`, which is installed beside the running program.
+    public static var serverProgram: String {
+        var link = [UInt8](repeating: 0, count: 4096)
+        let count = unsafe readlink("/proc/self/exe", &link, link.count)
+        let own = String(decoding: link.prefix(max(count, 0)), as: UTF8.self)
+        return WholeFile.folder(of: own) + "/needletail"
+    }
+
+    public static func environment(_ name: String) -> String? {
+        unsafe getenv(name).map { unsafe String(cString: $0) }
+    }
+
+    private func variable(_ name: String) -> String? {
+        let value = Self.environment(name) ?? settings[name]
+        return value == "" ? nil : value
+    }
+
+    private static func quoted(_ word: String) -> String {
+        "'" + word.map { $0 == "'" ? "'\\''" : String($0) }.joined() + "'"
+    }
+}
