@@ -113,6 +113,7 @@ import Wire
                 == settings {
                     ($0.host, $0.port, $0.database) = ("::1", 7000, 3)
                     ($0.protocolVersion, $0.form) = (3, .raw)
+                    $0.namesServer = true
                     $0.words = [Array("get".utf8), Array("-h".utf8)]
                 })
         #expect(read("-r", "-1", "-i", "0.25") == settings { ($0.times, $0.pauseMs) = (-1, 250) })
@@ -131,11 +132,15 @@ import Wire
                 == settings {
                     ($0.user, $0.password, $0.host) = ("al@ice", "p:w", "::1")
                     ($0.port, $0.database, $0.showsPassword) = (7000, 2, true)
+                    $0.namesServer = true
                 })
-        #expect(read("-u", "redis://example") == settings { $0.host = "example" })
+        #expect(
+            read("-u", "redis://example")
+                == settings { ($0.host, $0.namesServer) = ("example", true) })
         #expect(
             read("-u", "redis://secret@example:1/")
                 == settings {
+                    $0.namesServer = true
                     ($0.password, $0.host, $0.port, $0.showsPassword) = (
                         "secret", "example", 1, true
                     )
@@ -145,7 +150,7 @@ import Wire
     @Test(arguments: [
         (["-p", "0"], "not a port"), (["-p"], "needs a value"),
         (["-n", "x"], "not a database number"),
-        (["-u", "http://a"], "is not redis://"), (["-u", "rediss://a"], "is not redis://"),
+        (["-u", "http://a"], "is not redis://"),
         (["--wrong"], "no such option"), (["-i", "-1"], "not a number of seconds"),
     ])
     func `what can't be meant is refused by name`(_ words: [String], _ why: String) {

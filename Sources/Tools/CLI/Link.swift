@@ -1,4 +1,5 @@
 import Glibc
+import NodeAccess
 
 /// One connection to a server, as a stream of bytes.
 final class Link {
@@ -18,8 +19,21 @@ final class Link {
 
     deinit { close(fd) }
 
-    /// Connects, or returns the system's error.
-    static func open(host: String, port: UInt16) -> Result<Link, LinkFailure> {
+    /// Connects, with TLS if there are options for it. `offer` is the protocol for ALPN.
+    static func open(host: String, port: UInt16, tls: TLSOptions?, offer: String? = nil) -> Result<
+        Link, LinkFailure
+    > {
+        let opened = openSocket(host: host, port: port)
+        guard let tls, case .success(let link) = opened else { return opened }
+        do throws(AccessFailure) {
+            link.secured = try SecureLink(link.fd, client: TLSClient(tls, host: host, offer: offer))
+            return opened
+        } catch {
+            return .failure(LinkFailure("\(error)"))
+        }
+    }
+
+    private static func openSocket(host: String, port: UInt16) -> Result<Link, LinkFailure> {
         var hints = unsafe addrinfo()
         unsafe hints.ai_family = AF_UNSPEC
         unsafe hints.ai_socktype = Int32(SOCK_STREAM.rawValue)
@@ -61,28 +75,13 @@ final class Link {
 
     static func text(of code: Int32) -> String { unsafe String(cString: strerror(code)) }
 
-    /// Starts TLS on the connection. Returns the error, or nil on success.
-    func secure(host: String, checksNames: Bool) -> String? {
-        switch SecureLink.open(fd, host: host, checksNames: checksNames) {
-        case .success(let link):
-            secured = link
-            return nil
-        case .failure(let failure): return failure.reason
-        }
-    }
-
     func send(_ bytes: [UInt8]) -> Bool {
-        if let secured { return secured.send(bytes) }
-        var sent = 0
-        while sent < bytes.count {
-            let count = unsafe bytes.withUnsafeBytes { all in
-                unsafe Glibc.send(
-                    fd, all.baseAddress.unsafelyUnwrapped + sent, bytes.count - sent,
-                    Int32(MSG_NOSIGNAL))
-            }
-            if count < 0, errno == EINTR { continue }
-            guard count > 0 else { return false }
-            sent += count
+        var rest = bytes[...]
+        while !rest.isEmpty {
+            guard let count = sendSome(rest) else { return false }
+            rest = rest.dropFirst(count)
+            var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
+            if count == 0 { _ = unsafe poll(&wanted, 1, -1) }
         }
         return true
     }
@@ -90,6 +89,7 @@ final class Link {
     /// Sends without blocking. Returns the number of bytes sent; nil if the connection is lost.
     func sendSome(_ bytes: ArraySlice<UInt8>) -> Int? {
         if bytes.isEmpty { return 0 }
+        if let secured { return secured.sendSome(bytes) }
         let count = unsafe bytes.withUnsafeBytes { all in
             unsafe Glibc.send(
                 fd, all.baseAddress.unsafelyUnwrapped, all.count,
@@ -112,7 +112,7 @@ final class Link {
             pollfd(fd: Interrupt.descriptor, events: Int16(POLLIN), revents: 0),
         ]
         while true {
-            if let secured, secured.hasPending { return .bytes(secured.receive()) }
+            if let secured, secured.hasPending { return secured.receive() }
             let ready = unsafe poll(&wanted, 2, limit)
             if ready < 0, errno == EINTR { continue }
             if wanted[1].revents != 0 {
@@ -121,8 +121,9 @@ final class Link {
             }
             guard ready > 0 else { return .nothing }
             if let secured {
-                let bytes = secured.receive()
-                return bytes.isEmpty ? .closed("Server closed the connection") : .bytes(bytes)
+                let heard = secured.receive()
+                if heard == .nothing { continue }
+                return heard
             }
             var piece = [UInt8](repeating: 0, count: 1 << 16)
             let count = unsafe recv(fd, &piece, piece.count, 0)
@@ -135,6 +136,7 @@ final class Link {
 
     /// Whether the server has closed the connection while it was idle.
     var isOver: Bool {
+        if let secured { return secured.isOver }
         var byte: UInt8 = 0
         let count = unsafe recv(fd, &byte, 1, Int32(MSG_PEEK) | Int32(MSG_DONTWAIT))
         return count == 0 || (count < 0 && errno != EAGAIN && errno != EINTR)

@@ -1,4 +1,5 @@
 import Glibc
+import NodeAccess
 
 /// The program: one command, the commands of standard input, or a prompt.
 public enum Program {
@@ -31,6 +32,12 @@ public enum Program {
         if settings.words.first.map({ $0 == Array("doctor".utf8) }) == true {
             return Doctor.run(
                 settings.words.dropFirst().map { String(decoding: $0, as: UTF8.self) })
+        }
+        do throws(AccessFailure) {
+            if !settings.namesServer { try settings.use(LocalNode()) }
+        } catch {
+            printError("\(error)")
+            return usageError
         }
         let terminal = Terminal()
         if settings.asksPassword, let terminal { settings.password = askPassword(terminal) }

@@ -1,3 +1,4 @@
+import NodeAccess
 import Wire
 
 /// A conversation with a server: connects when needed and again when it was lost, sends commands,
@@ -71,14 +72,15 @@ struct Session {
         link = nil
         parser = RESPReplyParser()
         isInTransaction = false
-        switch Link.open(host: settings.host, port: settings.port) {
+        switch Link.open(host: settings.host, port: settings.port, tls: settings.tls) {
         case .failure(let failure):
             printError("Could not connect to \(settings.host):\(settings.port): \(failure.reason)")
+            if let notice = settings.serviceNotice { printError("needletail-cli: \(notice)") }
             return false
         case .success(let link): self.link = link
         }
         guard introduce() else { return false }
-        topology?.follow(host: settings.host, port: settings.port, login: login)
+        topology?.follow(host: settings.host, port: settings.port, tls: settings.tls, login: login)
         return true
     }
 
@@ -97,6 +99,7 @@ struct Session {
     }
 
     private var login: [String] {
+        if let password = settings.servicePassword { return ["AUTH", "admin", password] }
         guard let password = settings.password, !password.isEmpty else { return [] }
         return ["AUTH"] + (settings.user.map { [$0] } ?? []) + [password]
     }
@@ -279,9 +282,9 @@ struct Session {
             }):
             let filters = words.dropFirst().compactMap(ChangeText.Filter.init)
             let watch = Watch(
-                host: settings.host, port: settings.port,
+                host: settings.host, port: settings.port, tls: settings.tls,
                 topics: words.dropFirst().filter { ChangeText.Filter($0) == nil },
-                apiKey: settings.password,
+                apiKey: settings.credentialForHTTP,
                 text: ChangeText(filters: filters, isForPeople: form == .standard),
                 out: { Files.write(1, $0) },
                 printError: { Files.write(2, Array(($0 + "\n").utf8)) })
@@ -380,7 +383,8 @@ struct Session {
         case "auth":
             settings.user = text.count > 2 ? text[1] : nil
             settings.password = text.last
-            topology?.follow(host: settings.host, port: settings.port, login: login)
+            topology?.follow(
+                host: settings.host, port: settings.port, tls: settings.tls, login: login)
         case "reset":
             database = "0"
             isInTransaction = false

@@ -1,7 +1,16 @@
+import NodeAccess
+
 /// What the command line asks for.
 struct Settings: Equatable, Sendable {
     var host = "127.0.0.1"
     var port: UInt16 = 6660
+    /// The command line has a host or a port.
+    var namesServer = false
+    var service: Service?
+    /// Why this machine's service is not the server.
+    var serviceNotice: String?
+    var usesTLS = false
+    var tlsOptions = TLSOptions()
     var database = 0
     var user: String?
     var password: String?
@@ -34,10 +43,18 @@ struct Settings: Equatable, Sendable {
         needletail-cli [options] [command [argument …]]
 
         Without a command, it opens a prompt, or reads one command per line from standard input.
+        With sudo, and without -h, -p or -u, it connects to the systemd service as its admin.
 
           -h HOST            server host (127.0.0.1)
           -p PORT            server port (6660)
-          -u URL             redis://[user:password@]host[:port][/database]
+          -u URL             redis://[user:password@]host[:port][/database], or rediss:// for TLS
+          --tls              use TLS; each of the next six options implies it
+          --cacert FILE      trust this authority instead of the machine's
+          --cacertdir DIR    trust the authorities in this folder, as prepared by openssl rehash
+          --sni NAME         the name to ask for, and to expect in the certificate
+          --insecure         do not check the server's certificate
+          --cert FILE        a client certificate
+          --key FILE         its private key
           -a PASSWORD        a password or an API key; prefer NEEDLETAILCLI_AUTH or REDISCLI_AUTH
           --user NAME        user name
           --pass PASSWORD    the same as -a
@@ -79,6 +96,7 @@ struct Settings: Equatable, Sendable {
             guard flag.hasPrefix("-"), flag.count > 1 else { break }
             rest.removeFirst()
             if flag == "--" { break }
+            if ["-h", "-p", "-u"].contains(flag) { settings.namesServer = true }
             switch flag {
             case "--help": return .print(help)
             case "--version", "-v": return .print(version + "\n")
@@ -96,6 +114,8 @@ struct Settings: Equatable, Sendable {
             case "--bigkeys": settings.survey = .bigKeys
             case "--stat": settings.survey = .stat
             case "--latency": settings.survey = .latency
+            case "--tls": settings.usesTLS = true
+            case "--insecure": settings.tlsOptions.check = .never
             case "--pipe": settings.pipes = true
             // Accepted for compatibility with redis-cli. Redirections are always followed.
             case "-c": break
@@ -111,6 +131,7 @@ struct Settings: Equatable, Sendable {
                 }
             }
         }
+        if settings.tlsOptions != TLSOptions() { settings.usesTLS = true }
         settings.words = Array(rest)
         return .run(settings)
     }
@@ -119,6 +140,7 @@ struct Settings: Equatable, Sendable {
 
     private static let takesValue: Set<String> = [
         "-h", "-p", "-u", "-a", "--user", "--pass", "-n", "-r", "-i", "--pattern",
+        "--cacert", "--cacertdir", "--sni", "--cert", "--key",
     ]
 
     /// Sets an option. Returns the error message if the value is invalid.
@@ -137,6 +159,13 @@ struct Settings: Equatable, Sendable {
         case "-a", "--pass":
             password = value
             showsPassword = true
+        case "--cacert": tlsOptions.authorityFile = value
+        case "--cacertdir": tlsOptions.authorityFolder = value
+        case "--sni":
+            guard !value.isEmpty else { return "--sni: needs a name" }
+            tlsOptions.serverName = value
+        case "--cert": tlsOptions.certificateFile = value
+        case "--key": tlsOptions.keyFile = value
         case "--user": user = value
         case "--pattern": pattern = Array(value.utf8)
         case "-n":
@@ -157,8 +186,9 @@ struct Settings: Equatable, Sendable {
     }
 
     private mutating func readURL(_ url: String) -> Bool {
-        let scheme = ["redis://", "needletail://"].first { url.hasPrefix($0) }
+        let scheme = ["redis://", "rediss://", "needletail://"].first { url.hasPrefix($0) }
         guard let scheme else { return false }
+        if scheme == "rediss://" { usesTLS = true }
         var rest = url.dropFirst(scheme.count)
         if let at = rest.lastIndex(of: "@") {
             let who = rest[..<at]

@@ -1,3 +1,4 @@
+import NodeAccess
 import Wire
 
 /// Tracks the members of the server's cluster over a separate connection. If the server goes away,
@@ -14,10 +15,10 @@ final class Topology {
     private var parser = RESPReplyParser()
 
     /// Subscribes, and waits for no reply. `login` is the AUTH command, or empty.
-    func follow(host: String, port: UInt16, login: [String]) {
+    func follow(host: String, port: UInt16, tls: TLSOptions?, login: [String]) {
         others = []
         parser = RESPReplyParser()
-        link = try? Link.open(host: host, port: port).get()
+        link = try? Link.open(host: host, port: port, tls: tls).get()
         let commands = [
             login, ["INFO", "server"], ["CLUSTER", "NODES"], ["SUBSCRIBE", "__cluster__:topology"],
         ]

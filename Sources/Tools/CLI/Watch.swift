@@ -1,13 +1,15 @@
 import Glibc
+import NodeAccess
 
 /// `watch table/key …`: live updates over HTTP, a line each, until Ctrl-C or the end of the
 /// process. After a disconnect it resumes from the last event.
 struct Watch {
     let host: String
     let port: UInt16
+    let tls: TLSOptions?
     let topics: [[UInt8]]
-    /// A key for tables that are not open to all.
-    let apiKey: String?
+    /// A key for tables that are not open to all. Each connection asks for it, as tokens expire.
+    let apiKey: () -> String?
     let text: ChangeText
     let out: ([UInt8]) -> Void
     let printError: (String) -> Void
@@ -19,7 +21,7 @@ struct Watch {
         var reader = EventReader()
         var wasConnected = false
         while true {
-            switch Link.open(host: host, port: port) {
+            switch Link.open(host: host, port: port, tls: tls) {
             case .failure(let failure):
                 printError("Could not connect to \(host):\(port): \(failure.reason)")
                 guard wasConnected else { return false }
@@ -101,7 +103,7 @@ struct Watch {
         let query = topics.map { "topic=" + Self.escaped($0) }.joined(separator: "&")
         var text = "GET /subscribe?\(query) HTTP/1.1\r\nHost: \(host):\(port)\r\n"
         text += "Accept: text/event-stream\r\n"
-        if let apiKey {
+        if let apiKey = apiKey() {
             text +=
                 apiKey.hasPrefix("ntl_")
                 ? "X-API-Key: \(apiKey)\r\n" : "Authorization: Bearer \(apiKey)\r\n"

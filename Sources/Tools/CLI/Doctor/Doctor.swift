@@ -1,4 +1,5 @@
 import Glibc
+import NodeAccess
 
 /// `doctor URL`: opens a stream of live updates through any proxies, watches it, and reports
 /// problems.
@@ -51,12 +52,10 @@ enum Doctor {
         _ address: WebAddress, seconds: Int, checksNames: Bool
     ) -> Result<Observation, LinkFailure> {
         let link: Link
-        switch Link.open(host: address.host, port: address.port) {
+        let tls = address.isSecure ? TLSOptions(check: checksNames ? .always : .never) : nil
+        switch Link.open(host: address.host, port: address.port, tls: tls, offer: "http/1.1") {
         case .failure(let failure): return .failure(failure)
         case .success(let open): link = open
-        }
-        if address.isSecure, let why = link.secure(host: address.host, checksNames: checksNames) {
-            return .failure(LinkFailure(why))
         }
         let startMs = nowMs()
         // Offer compression, as browsers do. The stream must still arrive uncompressed.
