@@ -50,6 +50,18 @@ import Testing
         #expect(Page(verdicts, label: "").text.contains("keeps 0 of 1 promises"))
     }
 
+    @Test(arguments: [
+        (4.0, false, "PASS: this node keeps"), (4, true, "PASS in part"),
+        (6, true, "FAIL: this node misses the promise for push."),
+    ])
+    func `the answer for a running node begins with its verdict`(
+        _ ms: Double, _ isPartial: Bool, _ start: String
+    ) {
+        let line = Verdicts.Line(
+            promise: .push, measured: ms, remark: "", isWhole: true, isPartial: isPartial)
+        #expect(Verdicts(command: .measure, lines: [line]).answer.hasPrefix(start))
+    }
+
     @Test func `a smoke run passes however slow it is`() throws {
         #expect(try holds("get", 900, judgesFigures: false))
     }

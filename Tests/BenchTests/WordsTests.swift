@@ -27,6 +27,7 @@ import Testing
             ("get example.org", "example.org", 6660, nil),
             ("get http://h:1/health?x=1", "h", 1, "/health?x=1"),
             ("get h:1/", "h", 1, "/"), ("put h:1/", "h", 1, nil),
+            ("get https://h/a", "h", 443, "/a"), ("https://h:1", "h", 1, nil),
             ("get [::1]:80/a", "::1", 80, "/a"),
         ] as [(String, String, UInt16, String?)])
     func `a target is read as people write it`(
@@ -48,7 +49,7 @@ import Testing
 
     @Test(
         arguments: [
-            ("", "say what to run"), ("fly", "\"fly\": is none of"),
+            ("--keys 3", "is not for measure"), ("fly", "\"fly\": is none of"),
             ("get h:1 --speed 3", "\"--speed\": no such option"),
             ("get h:1 --connections", "--connections: needs a value"),
             ("get h:1 --connections many", "\"many\" is not a whole number from 1 to 20000"),
@@ -95,15 +96,16 @@ import Testing
         report.label = "<script>"
         let text = Page(report).text
         #expect(text.contains("<h1>1,234 replies a second, 99 % of them within 2.5 ms.</h1>"))
-        #expect(text.contains("<path class=curve d=\"M56.0 ") && text.contains("Caution: none"))
+        #expect(text.contains(">5 ms: promised") && text.contains("Caution: none"))
         #expect(text.contains("&lt;script&gt;"))
-        for word in ["<script", " src=", "href=", "url("] { #expect(!text.contains(word)) }
+        for word in ["<script", " src=", "href=\"http", "url("] { #expect(!text.contains(word)) }
+        #expect(text.split(separator: "<figure>").count == 2 && !text.contains("<details open"))
     }
 
     @Test func `the answer comes first and names lost work, and details need verbose`() {
         var report = report(rate: 1234, latency: 2_500_000)
         report.add("requests", 3, "")
-        let answer = "1,234 replies a second, 99 % of them within 2.5 ms; but 3 requests failed.\n"
+        let answer = "3 requests failed. 1,234 replies a second, 99 % of them within 2.5 ms.\n"
         #expect(report.text(isVerbose: false) == answer + "caution: none\n")
         #expect(report.text(isVerbose: true) == answer + "\n" + report.table)
     }
@@ -114,7 +116,7 @@ import Testing
         report.latencies[0].name = "delivery"
         report.add("streams", 500, "")
         report.add("stopped.listeners", 150, "")
-        #expect(report.answer.contains("350 listeners"))
+        #expect(report.answer.hasPrefix("With 350 listeners connected"))
         #expect(report.answer.hasSuffix("beside 150 that stopped reading."))
     }
 

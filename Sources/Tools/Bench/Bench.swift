@@ -1,5 +1,6 @@
 import Glibc
 import Machine
+import NodeAccess
 
 /// The entry point of `needletail-bench`: takes the arguments and returns the exit code.
 public enum Bench {
@@ -23,26 +24,43 @@ public enum Bench {
     private static func run(_ settings: Settings) -> Int32 {
         Interrupt.listen()
         do throws(RunError) {
-            if settings.command == .verify {
-                let verdicts = try VerifyRun(settings: settings).verdicts()
-                Output.print(
-                    settings.isJSON
-                        ? verdicts.json.text + "\n" : verdicts.answer + "\n" + verdicts.table)
-                if let path = settings.htmlPath {
-                    try Output.save(Page(verdicts, label: settings.label).text, at: path)
+            switch settings.command {
+            case .verify: return try show(VerifyRun(settings: settings).verdicts(), settings)
+            case .measure:
+                return try show(MeasureRun(target: Target(settings)).verdicts(), settings)
+            case .storm: return try show(report(settings), settings)
+            default:
+                let target = try Target(settings)
+                var report =
+                    target.needsOwnKeys
+                    ? try target.withOwnKeys(Bench.report) : try Bench.report(target.settings)
+                if settings.htmlPath != nil {
+                    report.version = (try? target.metrics())?["version"]?.string
                 }
-                return verdicts.hold ? 0 : 1
+                return try show(report, settings)
             }
-            let report = try Bench.report(settings)
-            Output.print(
-                settings.isJSON
-                    ? report.json.text + "\n" : report.text(isVerbose: settings.isVerbose))
-            if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
-            return settings.command != .get && report.cautions.contains(Report.onlyFailures) ? 1 : 0
         } catch {
             Output.error("\(error)\n")
             return 1
         }
+    }
+
+    private static func show(_ verdicts: Verdicts, _ settings: Settings) throws(RunError) -> Int32 {
+        Output.print(
+            settings.isJSON
+                ? verdicts.json.text + "\n" : verdicts.text(isVerbose: settings.isVerbose))
+        if let path = settings.htmlPath {
+            try Output.save(Page(verdicts, label: settings.label).text, at: path)
+        }
+        return verdicts.hold ? 0 : 1
+    }
+
+    private static func show(_ report: Report, _ settings: Settings) throws(RunError) -> Int32 {
+        Output.print(
+            settings.isJSON ? report.json.text + "\n" : report.text(isVerbose: settings.isVerbose))
+        if let path = settings.htmlPath { try Output.save(Page(report).text, at: path) }
+        let didNothing = settings.command != .get && report.cautions.contains(Report.onlyFailures)
+        return didNothing || !report.refusals.isEmpty ? 1 : 0
     }
 
     static func report(_ settings: Settings) throws(RunError) -> Report {
@@ -59,16 +77,18 @@ public enum Bench {
     }
 
     static func reach(_ settings: Settings) throws(RunError) -> (Peer, DriverMaker) {
-        do throws(SystemError) {
-            let peer = try Peer.resolve(
-                host: settings.host, port: settings.port, sources: settings.sources)
-            return (peer, try DriverMaker(settings.driver))
-        } catch {
-            throw RunError("\(error)")
-        }
+        try orFail { (try peer(settings), try DriverMaker(settings.driver)) }
     }
 
-    private static func authorization(
+    static func peer(_ settings: Settings) throws(RunError) -> Peer {
+        var peer = try orFail {
+            try Peer.resolve(host: settings.host, port: settings.port, sources: settings.sources)
+        }
+        peer.tls = settings.usesTLS ? settings.tlsOptions : nil
+        return peer
+    }
+
+    static func authorization(
         _ settings: Settings, _ peer: Peer
     ) throws(RunError) -> [String] {
         guard let user = settings.user else { return [] }

@@ -23,6 +23,7 @@ struct BusyRun {
         let (heard, read) = (try quiet.report(), try reader.report())
         report.add(heard.latency("by the kernel") ?? heard.latency("delivery"), as: "quiet topic")
         report.add(read.latency("latency"), as: "GET")
+        report.refusals += (heard.refusals + read.refusals).map { "beside the busy topic, \($0)" }
         let lost = heard.count("publish_requests") - heard.count("deliveries")
         report.add("quiet_lost", lost, .count, "events of the quiet topic that did not arrive")
         let failed = read.count("requests") - read.count("replies_2xx")
@@ -67,6 +68,7 @@ struct BusyRun {
         settings.command = .get
         settings.fills = settings.path == nil
         settings.path = settings.path ?? settings.keyPath + "-read"
+        settings.sendsMessages = false
         settings.publishPath = nil
         settings.publishMethod = "PUT"
         return settings

@@ -24,6 +24,7 @@ struct PushRun {
             command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
             label: settings.label)
         report.conditions = conditions
+        if let refusal = refusal(of: listeners.merged()) { report.refusals.append(refusal) }
         whenOpen()
         let idle =
             isPush
@@ -62,11 +63,30 @@ struct PushRun {
         guard listeners.connectedSoFar > 0 else {
             unsafe control.pointee.startNs.store(.max, ordering: .releasing)
             listeners.join()
-            throw RunError(
-                "no stream was answered with \(subscription.status): is \(subscription.path) the path, and is a "
-                    + "--user or a --header needed?")
+            throw RunError(refusal(of: listeners.merged()) ?? "no stream was opened")
         }
         return listeners
+    }
+
+    /// Says why streams are missing after the opening; nil if the server has taken them all.
+    private func refusal(of heard: borrowing ListenerFigures) -> String? {
+        let missing = UInt64(settings.listeners) - heard.connected
+        if heard.closedAtOnce > 0 {
+            // Browsers would not come back after another status.
+            let why = Array("closed at once, as when a node is full or its --rate is exceeded".utf8)
+            return Refusal(status: Int(subscription.status), body: why).text(
+                count: heard.closedAtOnce, of: "stream")
+        }
+        guard missing > 0, !Interrupt.hasCome else { return nil }
+        if let refusal = heard.refusal { return refusal.text(count: missing, of: "stream") }
+        // HTTP/2's statuses are not decoded, so one more request asks for the reason.
+        let reply = try? Exchange.run(
+            "GET", settings.listenPath, headers: headers, peer: peer, host: settings.target,
+            timeoutSeconds: 5, isStream: true)
+        if let reply, reply.status >= 300 {
+            return reply.refusal.text(count: missing, of: "stream")
+        }
+        return "\(Cells.counted(Double(missing), "stream")) could not be opened"
     }
 
     /// Writes the events. Returns the server's resource usage after the warm-up.
@@ -149,7 +169,6 @@ struct PushRun {
             plan.staleNs = UInt64(settings.staleMs) * 1_000_000
             plan.writers = settings.publishes ? settings.writers : 0
             plan.isWebSocket = settings.isWebSocket
-            plan.usesTLS = settings.usesTLS
             plan.isBusy = settings.command == .busy
             plan.stoppedFrom = settings.listeners - settings.stopped
             plan.http2Streams = settings.http2Streams

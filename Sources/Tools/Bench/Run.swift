@@ -25,7 +25,7 @@ struct RequestRun {
 
     private var readShare: Double {
         switch settings.command {
-        case .put, .push, .busy, .drops, .verify: return 0
+        case .put, .push, .busy, .drops, .verify, .measure: return 0
         case .mixed: return settings.reads
         case .get, .hold, .storm: return 1
         case .resp: break
@@ -44,7 +44,6 @@ struct RequestRun {
     func plan(thread: Int) -> LoadPlan {
         var plan = LoadPlan()
         plan.language = settings.command == .resp ? .resp : .http
-        plan.usesTLS = settings.usesTLS
         plan.thread = thread
         plan.threads = settings.threads
         plan.connections = Self.share(settings.connections, thread, settings.threads)
@@ -91,9 +90,8 @@ struct RequestRun {
         let figures = senders.merged()
         guard figures.statuses[2] == UInt64(settings.keys) else {
             throw RunError(
-                "--fill: of \(settings.keys) writes \(figures.statuses[2]) were accepted, "
-                    + "\(figures.statuses[4] + figures.statuses[5]) refused: is a --user or a "
-                    + "--header needed?")
+                figures.refusedWrites.text(of: "write")
+                    ?? "only \(figures.statuses[2]) of \(settings.keys) keys could be written")
         }
     }
 
@@ -184,6 +182,14 @@ struct RequestRun {
 
 /// Why a run could not be made: one line for stderr, exit code 1.
 struct RunError: Error, CustomStringConvertible {
-    let description: String
-    init(_ message: String) { description = "needletail-bench: \(message)" }
+    let message: String
+
+    init(_ message: String) { self.message = message }
+
+    var description: String { "needletail-bench: \(message)" }
+}
+
+/// Runs `body`, and turns its error into that of the run.
+func orFail<T>(_ body: () throws -> T) throws(RunError) -> T {
+    do { return try body() } catch { throw error as? RunError ?? RunError("\(error)") }
 }

@@ -10,21 +10,28 @@ struct Exchange {
     let body: [UInt8]
 
     var json: JSONValue? { JSONValue.parse(body) }
+    var refusal: Refusal { Refusal(status: status, body: body) }
 
+    /// With `isStream`, a reply with 200 is not read to its end.
     static func run(
         _ method: String, _ path: String, headers: [String] = [], body: JSONValue? = nil,
-        peer: Peer, host: String, timeoutSeconds: Int = 30
+        peer: Peer, host: String, timeoutSeconds: Int = 30, isStream: Bool = false
     ) throws(SystemError) -> Exchange {
         let request = RequestTemplate.http(
             method: method, path: path, host: host, headers: headers + ["Connection: close"],
             contentType: body == nil ? nil : "application/json",
             body: body.map { Array($0.text.utf8) } ?? (method == "POST" ? [] : nil))
         let fd = try peer.connect(number: 0)
+        let secure = peer.tls.map { SecureConnections($0, host: peer.host, count: 1) }
+        try secure?.shakeHands(0, fd: fd)
         defer { close(fd) }
         var limit = timeval(tv_sec: timeoutSeconds, tv_usec: 0)
         unsafe setsockopt(
             fd, SOL_SOCKET, SO_RCVTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
-        _ = unsafe send(fd, request.bytes, request.count, Int32(MSG_NOSIGNAL))
+        var text = [UInt8](repeating: 0, count: request.count)
+        unsafe request.write(to: &text, key: 0)
+        text = secure?.encrypted(0, text) ?? text
+        _ = unsafe send(fd, text, text.count, Int32(MSG_NOSIGNAL))
         var reply: [UInt8] = []
         var block = [UInt8](repeating: 0, count: 4096)
         while reply.count < replyBytesMax {
@@ -32,7 +39,9 @@ struct Exchange {
             // A ring that has just been closed still interrupts its process once.
             if count < 0, errno == EINTR { continue }
             if count <= 0 { break }
-            reply += block[..<count]
+            let piece = Array(block[..<count])
+            reply += secure?.decrypted(0, piece) ?? piece
+            if isStream, Exchange(reply).status == 200 { break }
         }
         return Exchange(reply)
     }

@@ -39,6 +39,10 @@ import Synchronization
     /// How often a listener lost its network.
     var outages: UInt64 = 0
     var refused: UInt64 = 0
+    /// Listeners whose stream the server opened, and closed before the run began.
+    var closedAtOnce: UInt64 = 0
+    /// The first refusal over HTTP/1.1.
+    var refusal: Refusal? = nil
     var connectFailures: UInt64 = 0
     var disconnects: UInt64 = 0
     /// Streams that reconnected, and those that resumed from an id.
@@ -111,6 +115,8 @@ import Synchronization
         byes += other.byes
         comments += other.comments
         connected += other.connected
+        refusal = refusal ?? other.refusal
+        closedAtOnce += other.closedAtOnce
         refused += other.refused
         connectFailures += other.connectFailures
         disconnects += other.disconnects

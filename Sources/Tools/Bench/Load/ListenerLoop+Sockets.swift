@@ -164,6 +164,13 @@ extension ListenerLoop {
             if unsafe slots[link].phase == .open {
                 unsafe hear(link, buffer + used + step.bodyStart, step.bodyCount, moment)
                 if step.kind == .reply { return lost(link) }
+            } else if unsafe slots[link].phase == .refused, step.kind != .needMore,
+                unsafe figures.pointee.refusal == nil
+            {
+                let body = unsafe Array(
+                    UnsafeBufferPointer(
+                        start: buffer + used + step.bodyStart, count: step.bodyCount))
+                unsafe figures.pointee.refusal = Refusal(status: Int(http.status), body: body)
             }
             used += step.consumed
         }
@@ -255,6 +262,10 @@ extension ListenerLoop {
     private mutating func ended(_ index: Int) {
         guard unsafe slots[index].phase != .waiting else { return }
         unsafe figures.pointee.disconnects += 1
+        if fromNs == .max, unsafe slots[index].phase == .open && !slots[index].wasClosedAtOnce {
+            unsafe slots[index].wasClosedAtOnce = true
+            unsafe figures.pointee.closedAtOnce += 1
+        }
         retryLater(index)
     }
 

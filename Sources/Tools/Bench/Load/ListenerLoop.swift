@@ -21,7 +21,6 @@ import Synchronization
         /// The number of writing threads to wait for. With none, the run ends after its duration.
         var writers = 1
         var isWebSocket = false
-        var usesTLS = false
         /// Millions of events come: they are skimmed, and only the first listener's are timed.
         var isBusy = false
         /// Listeners of all threads from this number on stop reading while events are written.
@@ -59,6 +58,7 @@ import Synchronization
         var phase = Phase.due
         var wasTold = false
         var isSettled = false
+        var wasClosedAtOnce = false
         /// The storm has begun, and this listener has not received its key's state again.
         var isAway = false
         /// The length of the listener's last event id, which is stored in `ids`.
@@ -194,7 +194,10 @@ import Synchronization
         self.subscription = subscription
         request = subscription.template
         let isHTTP2 = plan.http2Streams != nil
-        secure = plan.usesTLS ? SecureConnections(count: plan.links, isHTTP2: isHTTP2) : nil
+        secure = peer.tls.map {
+            SecureConnections(
+                $0, host: peer.host, count: plan.links, isHTTP2: isHTTP2, savesMemory: !plan.isBusy)
+        }
         unsafe self.figures = unsafe figures
         unsafe self.control = unsafe control
         self.epollFD = epollFD

@@ -3,7 +3,6 @@ struct LoadPlan: Sendable {
     enum Language: Sendable { case http, resp }
 
     var language = Language.http
-    var usesTLS = false
     var thread = 0
     var threads = 1
     /// The number of connections of this thread.

@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import NodeAccess
 
 /// The server under measurement: where it is, and how connections to it are made.
 struct Peer: Sendable {
@@ -12,6 +13,9 @@ struct Peer: Sendable {
     /// One address has some 28,000 ports to one server, and each that closes is held for a minute.
     /// On loopback, all of 127.0.0.0/8 can serve as source addresses, which avoids a shortage.
     let sources: Int
+    let host: String
+    /// nil: plain text.
+    var tls: TLSOptions?
 
     /// A connect that takes longer than this has failed: the server's queue is full.
     private static let connectTimeoutSeconds = 5
@@ -29,7 +33,8 @@ struct Peer: Sendable {
                 "resolve \(host)", EADDRNOTAVAIL, hint: "give an address such as 127.0.0.1:6660")
         }
         defer { unsafe freeaddrinfo(found) }
-        var peer = unsafe Peer(isIPv6: first.pointee.ai_family == AF_INET6, sources: sources)
+        var peer = unsafe Peer(
+            host: host, isIPv6: first.pointee.ai_family == AF_INET6, sources: sources)
         if peer.isIPv6 {
             unsafe memcpy(&peer.storage6, address, MemoryLayout<sockaddr_in6>.size)
         } else {
@@ -43,13 +48,20 @@ struct Peer: Sendable {
         return peer
     }
 
-    private init(isIPv6: Bool, sources: Int) {
+    private init(host: String, isIPv6: Bool, sources: Int) {
+        self.host = host
         self.isIPv6 = isIPv6
         self.sources = sources
     }
 
     private var isLoopback4: Bool {
         !isIPv6 && UInt32(bigEndian: storage.sin_addr.s_addr) >> 24 == 127
+    }
+
+    var isListening: Bool {
+        guard let fd = try? connect(number: 0) else { return false }
+        close(fd)
+        return true
     }
 
     /// A connected socket, by a plain connect(2). `number` chooses the source address. Unless

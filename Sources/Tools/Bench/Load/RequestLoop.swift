@@ -90,7 +90,7 @@ import Synchronization
         figures: UnsafeMutablePointer<ThreadFigures>, control: UnsafeMutablePointer<RunControl>
     ) throws(SystemError) -> RequestLoop {
         let batchBytes = plan.pipeline * max(read.count, write.count)
-        let outBytes = plan.usesTLS ? SecureConnections.room(for: batchBytes) : batchBytes
+        let outBytes = peer.tls != nil ? SecureConnections.room(for: batchBytes) : batchBytes
         let slotPages = try Pages(byteCount: plan.connections * MemoryLayout<Slot>.stride)
         let pendingPages = try Pages(
             byteCount: plan.connections * plan.pipeline * MemoryLayout<Pending>.stride)
@@ -114,7 +114,7 @@ import Synchronization
         self.plan = plan
         self.peer = peer
         self.driver = driver
-        secure = plan.usesTLS ? SecureConnections(count: plan.connections) : nil
+        secure = peer.tls.map { SecureConnections($0, host: peer.host, count: plan.connections) }
         unsafe self.figures = unsafe figures
         unsafe self.control = unsafe control
         self.events = events
@@ -322,7 +322,12 @@ import Synchronization
                 let size = plan.language == .http ? step.bodyCount : step.consumed
                 let text = unsafe UnsafeBufferPointer(
                     start: bytes + used - step.consumed + start, count: size)
-                unsafe refused(status: slot.pointee.http.status, Array(text))
+                let status = unsafe Int(slot.pointee.http.status)
+                if unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next) - 1].isWrite {
+                    unsafe refusedWrite(status: status, Array(text))
+                } else {
+                    unsafe figures.pointee.refusedReads.add(status: status, body: Array(text))
+                }
             case .violation: return violated(index)
             }
         }
@@ -333,20 +338,18 @@ import Synchronization
     }
 
     /// Stops the run if a refusal of a write will last. A server that is busy may recover.
-    private func refused(status: UInt16, _ text: [UInt8]) {
+    private func refusedWrite(status: Int, _ text: [UInt8]) {
+        unsafe figures.pointee.refusedWrites.add(status: status, body: text)
         let lasts =
             plan.language == .http ? status != 429 && (status < 500 || status == 507) : !hasWritten
         guard lasts, unsafe figures.pointee.failure == nil else { return }
-        let line = String(decoding: text.prefix(300).prefix { $0 >= 0x20 }, as: UTF8.self)
-        let hint = "\nWrites need --user, and a --table in which that user may write the keys."
-        let why = JSONValue.parse(text)?["error"]?.string ?? line
+        let hint = status == 401 ? "; give --user or --header" : ""
         unsafe figures.pointee.failure =
-            "a write was refused\(status > 0 ? " with \(status)" : ""): \(why)"
-            + (status == 401 || status == 403 ? hint : "")
+            "a write was \(Refusal(status: status, body: text).text)" + hint
         unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
     }
 
-    /// Returns false if a write was refused.
+    /// Returns false if the request was refused.
     @inline(__always)
     private mutating func answered(
         _ slot: UnsafeMutablePointer<Slot>, _ index: UInt32, _ nowNs: UInt64
@@ -371,7 +374,10 @@ import Synchronization
                 unsafe figures.pointee.reads.record(nowNs &- request.startNs)
             }
         }
-        guard request.isWrite else { return true }
+        guard request.isWrite else {
+            return unsafe digit == 2 || slot.pointee.http.status == 404
+                || slot.pointee.http.status == 304
+        }
         events?.answered(request.event, isSuccess: digit == 2)
         if digit == 2 { hasWritten = true }
         return digit == 2
@@ -611,6 +617,14 @@ import Synchronization
             guard unsafe nowNs > slot.pointee.sentNs + plan.timeoutNs else { continue }
             unsafe figures.pointee.timedOut += UInt64(slot.pointee.owed)
             close(UInt32(index))
+        }
+        // A run with a request limit has no deadline that would end it without its server.
+        let isCutOff =
+            plan.requestsMax != nil && isSending
+            && (0..<plan.connections).allSatisfy { unsafe slots[$0].state == .none }
+        if isCutOff { unsafe figures.pointee.failure = "the server takes no more connections" }
+        if isCutOff || Interrupt.hasCome {
+            unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
         }
     }
 }

@@ -2,32 +2,34 @@ import CMachine
 import COpenSSL
 import Glibc
 import Machine
+import NodeAccess
 
 /// TLS for the connections of one thread. The handshake blocks, as the connect before it
-/// does. After it the caller moves the bytes. The server's certificate is not checked.
+/// does. After it the caller moves the bytes.
 @safe final class SecureConnections {
     /// The most that one TLS record carries.
     private static let recordBytesMax = 16 * 1024
-    private static let handshakeTimeoutSeconds = 5
 
-    private let context = unsafe SSL_CTX_new(TLS_client_method())
+    private let client: TLSClient
+    private let savesMemory: Bool
     private let sessions: UnsafeMutableBufferPointer<OpaquePointer?>
     private let plain = UnsafeMutablePointer<UInt8>.allocate(capacity: recordBytesMax)
 
-    init(count: Int, isHTTP2: Bool = false) {
+    /// With `savesMemory`, an idle connection gives up OpenSSL's two buffers of 16 KiB.
+    init(
+        _ options: TLSOptions, host: String, count: Int, isHTTP2: Bool = false,
+        savesMemory: Bool = false
+    ) {
+        client = TLSClient(options, host: host, offer: isHTTP2 ? "h2" : nil)
+        self.savesMemory = savesMemory
         unsafe sessions = .allocate(capacity: count)
         unsafe sessions.initialize(repeating: nil)
-        // Browsers begin with X25519, and the key exchange decides what a server keeps in memory.
-        var groups = Array("X25519:P-256:P-384".utf8CString)
-        unsafe SSL_CTX_ctrl(context, SSL_CTRL_SET_GROUPS_LIST, 0, &groups)
-        if isHTTP2 { unsafe SSL_CTX_set_alpn_protos(context, [2] + Array("h2".utf8), 3) }
     }
 
     deinit {
         for index in unsafe 0..<sessions.count { unsafe SSL_free(sessions[index]) }
         unsafe sessions.deallocate()
         unsafe plain.deallocate()
-        unsafe SSL_CTX_free(context)
     }
 
     /// The room that this many bytes need once they are encrypted.
@@ -35,21 +37,18 @@ import Machine
 
     /// Closes the socket if the handshake fails.
     func shakeHands(_ index: UInt32, fd: Int32) throws(SystemError) {
-        unsafe SSL_free(sessions[Int(index)])
-        let session = unsafe SSL_new(context)
-        unsafe sessions[Int(index)] = unsafe session
-        var limit = timeval(tv_sec: Self.handshakeTimeoutSeconds, tv_usec: 0)
-        unsafe setsockopt(
-            fd, SOL_SOCKET, SO_RCVTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
-        unsafe SSL_set_fd(session, fd)
-        repeat {
-            errno = 0
-            if unsafe SSL_connect(session) == 1 {
-                return unsafe SSL_set_bio(session, BIO_new(BIO_s_mem()), BIO_new(BIO_s_mem()))
+        do throws(AccessFailure) {
+            let session = unsafe try client.shakeHands(on: fd)
+            if savesMemory {
+                unsafe SSL_ctrl(session, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
             }
-        } while errno == EINTR
-        close(fd)
-        throw SystemError("TLS handshake", EPROTO, hint: "does the server have a certificate?")
+            unsafe SSL_set_bio(session, BIO_new(BIO_s_mem()), BIO_new(BIO_s_mem()))
+            unsafe SSL_free(sessions[Int(index)])
+            unsafe sessions[Int(index)] = unsafe session
+        } catch {
+            close(fd)
+            throw SystemError("TLS handshake", EPROTO, hint: "\(error)")
+        }
     }
 
     /// Returns how many bytes are to be sent. `target` may be `bytes`, and has `room(for: count)`.
@@ -61,6 +60,23 @@ import Machine
         unsafe SSL_write(session, bytes, Int32(count))
         let room = Int32(Self.room(for: count))
         return max(0, Int(unsafe BIO_read(SSL_get_wbio(session), target, room)))
+    }
+
+    /// The TLS records that carry the bytes.
+    func encrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
+        var records = [UInt8](repeating: 0, count: Self.room(for: bytes.count))
+        let count = unsafe encrypt(index, bytes, count: bytes.count, into: &records)
+        return Array(records[..<count])
+    }
+
+    /// The plain text that these bytes from the socket complete.
+    func decrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
+        unsafe receive(index, bytes, count: bytes.count)
+        var text: [UInt8] = []
+        while let plain = unsafe decrypt(index) {
+            text += unsafe Array(UnsafeBufferPointer(start: plain.bytes, count: plain.count))
+        }
+        return text
     }
 
     func receive(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) {

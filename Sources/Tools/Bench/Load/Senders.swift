@@ -61,14 +61,14 @@ struct RequestTexts: Sendable {
         guard settings.command == .resp else {
             if let payload = settings.payload {
                 return .http(
-                    method: settings.publishMethod, path: settings.publishPath ?? settings.keyPath,
+                    method: settings.publishMethod, path: settings.writePath,
                     host: settings.target, headers: headers, contentType: "application/json",
                     body: Array(RequestTemplate.withKey(payload).utf8))
             }
             let isJSON = settings.body == .json
             return .http(
                 method: settings.publishMethod,
-                path: settings.publishPath ?? settings.keyPath, host: settings.target,
+                path: settings.writePath, host: settings.target,
                 headers: headers,
                 contentType: isJSON ? "application/json" : "application/octet-stream",
                 body: isJSON

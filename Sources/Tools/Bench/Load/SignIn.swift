@@ -14,8 +14,7 @@ enum SignIn {
             throw RunError("\(error)")
         }
         guard let token = reply.json?["token"]?.string else {
-            throw RunError(
-                "--user \(user): POST /auth/\(user) was answered with status \(reply.status)")
+            throw RunError("the login of \(user) was \(reply.refusal.text)")
         }
         return token
     }

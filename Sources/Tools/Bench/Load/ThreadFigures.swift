@@ -16,6 +16,9 @@ struct ThreadFigures: ~Copyable, LoadFigures {
     var intended: UInt64 = 0
     /// Replies by the first digit of their status; RESP counts as 2, its errors as 5.
     var statuses = InlineArray<6, UInt64>(repeating: 0)
+    /// These include the warm-up. A read of a missing key is no refusal.
+    var refusedWrites = Refusals()
+    var refusedReads = Refusals()
     /// The number of RESP nil replies, for missing keys.
     var absent: UInt64 = 0
     var bytesIn: UInt64 = 0
@@ -47,6 +50,8 @@ struct ThreadFigures: ~Copyable, LoadFigures {
         replied += other.replied
         intended += other.intended
         for digit in 0..<6 { statuses[digit] += other.statuses[digit] }
+        refusedWrites.merge(other.refusedWrites)
+        refusedReads.merge(other.refusedReads)
         absent += other.absent
         bytesIn += other.bytesIn
         timedOut += other.timedOut

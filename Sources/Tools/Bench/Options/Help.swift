@@ -7,14 +7,18 @@ enum Help {
         var text = """
             needletail-bench: a load generator for Needletail and similar servers.
 
-            Usage: needletail-bench get|put|mixed|push|busy|hold|drops|resp [TARGET] [options]
+            Usage: needletail-bench [measure] [TARGET] [options]
+                   needletail-bench get|put|mixed|push|busy|hold|drops|resp [TARGET] [options]
                    needletail-bench verify|storm [options]
                    needletail-bench --compare A.json B.json
                    needletail-bench --help
 
-            TARGET is HOST:PORT or http://HOST:PORT/PATH; by default 127.0.0.1:6660. A PATH is requested
-            as given, with {key} replaced by a key. Without a PATH, the keys of --table are requested.
+            TARGET is HOST:PORT or http[s]://HOST:PORT/PATH. A PATH is requested as given, with {key}
+            replaced by a key. Without a PATH, the keys of --table are requested. The default is the
+            systemd service, which needs sudo, or else 127.0.0.1:6660.
 
+              measure  check push latency, GET latency and memory of a running node against the
+                       promises, and remove the keys afterwards; the default command
               get      read over HTTP: the path, or keys of the table
               put      write keys
               mixed    read and write keys; --reads is the share of reads
@@ -33,6 +37,7 @@ enum Help {
                        exits 1 if one is missed
 
             Examples
+              sudo needletail-bench --html report.html
               needletail-bench get 127.0.0.1:6660/health --duration 5s
               needletail-bench mixed --rate 20000 --keys 100000 --distribution zipf --fill --user me
               needletail-bench push --listeners 5000 --rate 20 --user me --pid $(pidof needletail)
@@ -59,7 +64,7 @@ enum Help {
             Durations are seconds, or have the unit ms, s, m or h. Sizes are bytes, or have the unit KiB
             or MiB. If an option is repeated, the last one wins. The report says if the load generator
             was the bottleneck; the results are then a lower bound for the server.
-            Exit codes: 0 success, 1 the run failed, its writes were refused or verify missed a target,
+            Exit codes: 0 success, 1 the run failed, the server refused work, or a promise was missed,
             64 usage error.
 
             """

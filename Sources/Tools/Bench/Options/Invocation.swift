@@ -1,3 +1,5 @@
+import NodeAccess
+
 /// Why a run does not start: one line for stderr.
 struct UsageError: Error, Equatable, CustomStringConvertible {
     /// EX_USAGE of sysexits.h.
@@ -16,45 +18,47 @@ enum Invocation {
 
     static func read(_ arguments: [String]) throws(UsageError) -> Invocation {
         if arguments.contains("--help") || arguments.contains("-h") { return .print(Help.text) }
-        guard let first = arguments.first else {
-            throw UsageError(
-                "say what to run: get, put, mixed, push, busy, hold, drops, storm, resp or verify; "
-                    + "see --help")
-        }
+        let first = arguments.first ?? "measure"
         if first == "--compare" {
             guard arguments.count == 3 else {
                 throw UsageError("--compare: needs two files that --json has written")
             }
             return .compare(arguments[1], arguments[2])
         }
-        guard let command = Settings.Command(rawValue: first) else {
+        let namesCommand = !first.hasPrefix("--") && !first.contains(":")
+        guard let command = namesCommand ? Settings.Command(rawValue: first) : .measure else {
             throw UsageError(
-                "\(Values.quoted(first)): is none of get, put, mixed, push, busy, hold, drops, "
-                    + "storm, resp, verify, --compare and --help")
+                "\(Values.quoted(first)): is none of measure, get, put, mixed, push, busy, hold, "
+                    + "drops, storm, resp, verify, --compare and --help")
         }
         var settings = Settings()
         settings.command = command
         var given: Set<String> = []
-        var rest = arguments.dropFirst()
-        var hasTarget = false
+        var rest = arguments.dropFirst(namesCommand ? 1 : 0)
         while let word = rest.popFirst() {
             if word.hasPrefix("--") {
                 given.insert(try take(word, &rest, &settings))
                 continue
             }
-            guard !hasTarget, !settings.startsNode else {
+            guard !settings.hasTarget, !settings.startsNode else {
                 throw UsageError(
                     "\(Values.quoted(word)): unexpected argument; needletail-bench takes a "
                         + "command, one target (verify and storm none) and options")
             }
-            hasTarget = true
+            settings.hasTarget = true
             guard Values.target(word, &settings) else {
                 throw UsageError(
                     "\(Values.quoted(word)) is not a target: write HOST:PORT or "
-                        + "http://HOST:PORT/PATH")
+                        + "http[s]://HOST:PORT/PATH")
             }
         }
-        try settle(&settings, given)
+        settings.given = given
+        if given.contains("insecure") { settings.tlsOptions.check = .never }
+        if command == .measure {
+            try settleMeasure(&settings)
+        } else {
+            try settle(&settings, given)
+        }
         return .run(settings)
     }
 
@@ -81,6 +85,20 @@ enum Invocation {
                 "\(spelling): \(Values.quoted(value ?? "")) is not \(option.expects)")
         }
         return option.name
+    }
+
+    /// The promises fix the rest of the workload.
+    private static func settleMeasure(_ settings: inout Settings) throws(UsageError) {
+        let allowed = [
+            "listeners", "rate", "duration", "warmup", "timeout", "drain", "table", "ws", "h2",
+            "driver", "tls", "cacert", "insecure", "cpus", "header", "user", "pid", "needletail",
+            "verbose", "json", "html", "quiet", "label",
+        ]
+        if let name = settings.given.subtracting(allowed).min() {
+            throw UsageError("--\(name): is not for measure; name another command, such as push")
+        }
+        if settings.path != nil { throw UsageError("measure: takes a target without a path") }
+        try settleListening(&settings, settings.given, isLive: true)
     }
 
     private static func settleListening(
@@ -141,7 +159,7 @@ enum Invocation {
             if settings.path != nil { throw UsageError("resp: takes HOST:PORT without a path") }
         case .verify:
             if settings.isSmoke, !given.contains("duration") { settings.durationMs = 500 }
-        case .get, .put, .mixed: break
+        case .measure, .get, .put, .mixed: break
         }
         if settings.stopped > settings.listeners || settings.writers > settings.connections {
             throw UsageError(
@@ -157,9 +175,6 @@ enum Invocation {
         try settleListening(&settings, given, isLive: isLive)
         if settings.usesTLS, settings.startsNode {
             throw UsageError("--tls: is not for verify and storm")
-        }
-        if settings.usesTLS, settings.user != nil {
-            throw UsageError("--tls: --user logs in without TLS; give a token with --header")
         }
         if isLive, !given.contains("sources"), settings.host.hasPrefix("127.") {
             settings.sources = max(1, (settings.sockets + 9_999) / 10_000)

@@ -1,3 +1,5 @@
+import NodeAccess
+
 /// One option: how it is written, what it means and how its value is read. `--help` and parsing
 /// both read the table, so neither can know an option that the other doesn't.
 struct Option: Sendable {
@@ -211,7 +213,8 @@ struct Option: Sendable {
     private static let live: [Option] = [
         number(
             "listeners", .live, 1...4_000_000,
-            "The number of listening streams, divided evenly among the keys. Default: 1000; storm: 15000."
+            "The number of listening streams, divided evenly among the keys. Default: 1000; "
+                + "measure: up to 5000; storm: 15000."
         ) {
             $1.listeners = $0
         },
@@ -281,9 +284,19 @@ struct Option: Sendable {
             "The I/O backend for requests. Listeners always use epoll, which reports kernel "
                 + "receive times. Default: auto, io_uring where it works."
         ) { $1.driver = $0 },
-        flag("tls", .how, "Sends and listens over TLS. The certificate is not checked.") {
+        flag("tls", .how, "Use TLS for a target without https://. The certificate is not checked.")
+        {
             $0.usesTLS = true
         },
+        text(
+            "cacert", .how, "FILE", "a path",
+            "Use TLS, and trust this authority instead of the machine's."
+        ) {
+            $1.usesTLS = true
+            $1.tlsOptions.check = .always
+            $1.tlsOptions.authorityFile = $0
+        },
+        flag("insecure", .how, "Do not check the certificate of an https:// target.") { _ in },
         number(
             "sources", .how, 1...65_000,
             "How many source addresses in 127.0.0.0/8 to connect from; each has about 28000 "
@@ -356,7 +369,7 @@ struct Option: Sendable {
         },
         text(
             "html", .print, "FILE", "a path",
-            "Also write the result as one HTML page with latency charts. It needs no other file."
+            "Also write the result as one HTML page with a latency chart. It needs no other file."
         ) { $1.htmlPath = $0 },
         flag("quiet", .print, "No progress line on stderr.") { $0.isQuiet = true },
         text(

@@ -1,7 +1,9 @@
+import NodeAccess
+
 /// All options of a run, typed and within range.
 struct Settings: Sendable {
     enum Command: String, CaseIterable, Sendable {
-        case get, put, mixed, push, busy, hold, drops, storm, resp, verify
+        case measure, get, put, mixed, push, busy, hold, drops, storm, resp, verify
     }
     enum DriverChoice: String, CaseIterable, Sendable { case auto, uring, epoll }
     enum RESPCommand: String, CaseIterable, Sendable {
@@ -15,6 +17,9 @@ struct Settings: Sendable {
     var command = Command.get
     var host = "127.0.0.1"
     var port: UInt16 = 6660
+    var hasTarget = false
+    /// The names of the options on the command line.
+    var given: Set<String> = []
     /// A path that is requested verbatim; nil: request keys of the table.
     var path: String?
 
@@ -32,6 +37,9 @@ struct Settings: Sendable {
 
     // The data.
     var table = "bench"
+    var keyPrefix = ""
+    /// When the written keys expire; nil: never.
+    var ttlSeconds: Int?
     var keys = 10_000
     var size = 256
     var isWords = false
@@ -65,6 +73,7 @@ struct Settings: Sendable {
     // Transport and execution.
     var driver = DriverChoice.auto
     var usesTLS = false
+    var tlsOptions = TLSOptions(check: .never)
     var sources = 1
     var cpus: [Int] = []
     var headers: [String] = []
@@ -90,16 +99,47 @@ struct Settings: Sendable {
     /// Whether the run writes events for listeners.
     var publishes: Bool { command == .push || command == .busy || command == .drops }
     var startsNode: Bool { command == .verify || command == .storm }
-    var keyPath: String { path ?? "/\(table)/key/\(RequestTemplate.keyPlaceholder)" }
+    private var key: String { keyPrefix + RequestTemplate.keyPlaceholder }
+    var keyPath: String { path ?? "/\(table)/key/\(key)" }
+    var writePath: String {
+        let path = publishPath ?? keyPath
+        guard let ttlSeconds, !sendsMessages else { return path }
+        return path + "?ttl=\(ttlSeconds)s"
+    }
     var listenPath: String {
         subscribePath ?? (command == .hold ? path : nil)
-            ?? "/\(table)/subscribe/\(RequestTemplate.keyPlaceholder)"
+            ?? "/\(table)/subscribe/\(key)"
+    }
+
+    mutating func aim(at listener: LocalNode.Listener) {
+        host = listener.host
+        port = listener.port
+        if !host.hasPrefix("127.") { sources = 1 }
+        guard let tls = listener.tls, !usesTLS else { return }
+        usesTLS = true
+        tlsOptions = tls
+    }
+
+    /// The workload of the promise `get`.
+    mutating func usePromisedReads() {
+        command = .get
+        rate = Promise.readsPerSecond
+        connections = 8
+    }
+
+    /// The workload of the promises about push: each listener has a key of its own.
+    mutating func usePromisedPush(listeners: Int) {
+        command = .push
+        rate = Promise.writesPerSecond
+        self.listeners = listeners
+        keys = listeners
+        connections = 4
     }
 
     /// Publishes events as messages, which are not stored.
     mutating func useMessages() {
         sendsMessages = true
-        publishPath = publishPath ?? "/\(table)/publish/\(RequestTemplate.keyPlaceholder)"
+        publishPath = publishPath ?? "/\(table)/publish/\(key)"
         publishMethod = "POST"
     }
 
@@ -115,7 +155,6 @@ struct Settings: Sendable {
 
     /// Appends events to logs and follows them, unless other paths were given.
     mutating func useLogs() {
-        let key = RequestTemplate.keyPlaceholder
         followsLog = true
         subscribePath = subscribePath ?? "/\(table)/subscribe/\(key)?from=end"
         guard publishPath == nil else { return }

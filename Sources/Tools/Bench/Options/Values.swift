@@ -1,3 +1,5 @@
+import NodeAccess
+
 /// Parses option values. Parsing is strict: invalid text is refused, not guessed at.
 enum Values {
     static func whole(_ text: some StringProtocol) -> Int? {
@@ -39,10 +41,17 @@ enum Values {
         !text.isEmpty && text.utf8.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
     }
 
-    /// `host:port` with an optional scheme and path; the scheme can only be http.
+    /// `host:port` with an optional scheme and path.
     static func target(_ text: String, _ settings: inout Settings) -> Bool {
         var rest = text[...]
-        if rest.hasPrefix("http://") { rest = rest.dropFirst(7) }
+        if rest.hasPrefix("http://") {
+            rest = rest.dropFirst(7)
+        } else if rest.hasPrefix("https://") {
+            rest = rest.dropFirst(8)
+            settings.port = 443
+            settings.usesTLS = true
+            settings.tlsOptions.check = .always
+        }
         if let slash = rest.firstIndex(of: "/") {
             let path = String(rest[slash...])
             guard isLine(path), !path.contains(" ") else { return false }

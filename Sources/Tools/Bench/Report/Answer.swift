@@ -1,28 +1,33 @@
-/// The result of a run in one sentence.
+/// The result of a run in one sentence, after any lost work.
 extension Report {
     /// A server whose own memory grows less in the second half of a run has reached its level.
     private static let flatBytesMax = 4.0 * 1024 * 1024
 
     var answer: String {
-        guard !cautions.contains(Self.onlyFailures) else { return "No request succeeded." }
-        return result + (faults.isEmpty ? "." : "; but \(faults.joined(separator: ", ")).")
+        let didNothing = cautions.contains(Self.onlyFailures)
+        let sentences = didNothing ? refusals + ["No request succeeded"] : faults + [result]
+        return sentences.map(Cells.sentence).joined(separator: " ")
     }
 
-    /// The work that was lost.
+    /// The work that was lost, beginning with refusals.
     var faults: [String] {
-        let unanswered = count("requests") - count("replies_2xx")
-        let unaccepted = count("publish_requests") - count("publish_replies_2xx")
+        func failed(_ prefix: String) -> Double {
+            let explained = refusals.isEmpty ? ["2xx"] : ["2xx", "3xx", "4xx", "5xx"]
+            return explained.reduce(count(prefix + "requests")) {
+                $0 - count(prefix + "replies_" + $1)
+            }
+        }
         let counts: [(Double, String)] = [
-            (unanswered, "requests failed"),
+            (failed(""), "requests failed"),
             // A flood is meant to meet refusals.
-            (command == "busy" ? 0 : unaccepted, "writes were not accepted"),
-            (count("missed"), "deliveries were missed"), (count("duplicates"), "came twice"),
-            (count("out_of_order"), "came out of order"),
+            (command == "busy" ? 0 : failed("publish_"), "writes were not accepted"),
+            (count("missed"), "deliveries were missed"), (count("duplicates"), "events came twice"),
+            (count("out_of_order"), "events came out of order"),
             (count("behind_at_end"), "listeners did not end at the last value"),
             (count("quiet_lost"), "of the quiet topic's events were lost"),
             (count("get_failed") + count("others_failed"), "GETs of other clients failed"),
         ]
-        return counts.filter { $0.0 > 0 }.map { "\(Cells.value($0.0, .count)) \($0.1)" }
+        return refusals + counts.filter { $0.0 > 0 }.map { "\(Cells.value($0.0, .count)) \($0.1)" }
     }
 
     private var result: String {
@@ -44,8 +49,8 @@ extension Report {
         case "push":
             guard latency("delivery") != nil else { return "No event arrived" }
             let stopped = count("stopped.listeners")
-            let reading = Cells.value(count("streams") - stopped, .count)
-            return "\(arrived) of the events reached \(reading) listeners, "
+            let reading = Cells.counted(count("streams") - stopped, "listener")
+            return "With \(reading) connected, \(arrived) of the accepted events arrived, "
                 + "99 % of them within \(p99("delivery"))"
                 + (stopped > 0
                     ? ", beside \(number("stopped.listeners")) that stopped reading" : "")

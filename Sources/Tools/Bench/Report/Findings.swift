@@ -19,6 +19,8 @@ extension Report {
             add(Latency(isRead ? "latency" : "read", figures.reads))
             add(Latency(figures.reads.count == 0 ? "latency" : "write", figures.writes))
         }
+        if let text = figures.refusedWrites.text(of: "write") { refusals.insert(text, at: 0) }
+        if let text = figures.refusedReads.text(of: "read") { refusals.append(text) }
         let isPush = settings.publishes
         let prefix = isPush ? "publish_" : ""
         add("seconds", seconds, .seconds, "measured")

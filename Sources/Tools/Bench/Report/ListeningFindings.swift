@@ -1,5 +1,7 @@
 /// Adds the listeners' figures to a report.
 extension Report {
+    static let readDelayAdvice =
+        "the times \"by the kernel\" measure the server, and the others include the generator"
     private static let readDelayNsMax: UInt64 = 1_000_000
     private static let readDelayShareMax = 0.2
 
@@ -106,8 +108,7 @@ extension Report {
         {
             cautions.append(
                 "1 % of events waited \(Cells.time(Double(delay))) or more in the kernel before "
-                    + "they were read: the rows \"by the kernel\" measure the server, and the "
-                    + "others include the generator")
+                    + "they were read: " + Self.readDelayAdvice)
         }
     }
 

@@ -1,86 +1,123 @@
-import Glibc
-import Machine
-
-/// A result as one HTML page, for `--html`. It has no script and loads nothing.
+/// A result as one HTML page, for `--html`: the answer, a few figures and one chart. The rest is
+/// folded away. It has no script and loads nothing.
 struct Page {
     private let heading: String
     private let lead: String
-    private let body: String
+    private var highlights: [Verdicts.Highlight]
+    private let curves: [Chart.Curve]
+    /// The load behind the first curve.
+    private let load: String
+    private let notes: [String]
+    private let folds: [String]
+
+    /// What the names of latencies mean.
+    private static let titles = [
+        "latency": "From a request to its reply",
+        "read": "From a read to its reply",
+        "write": "From a write to its reply",
+        "publish": "From a write to its reply",
+        "delivery": "From a write until a listener has read it",
+        "by the kernel": "From a write to a listener's socket",
+        "last listener": "From a write until its last listener has read it",
+        "by the kernel, last": "From a write to its last listener's socket",
+        "behind": "How long a listener was out of date",
+        "own lateness": "How late the generator sent a request",
+        "own read delay": "How late the generator read an event",
+        "quiet topic": "A push on another topic meanwhile",
+        "GET": "A GET by another client meanwhile",
+        "others' GET": "A GET by another client meanwhile",
+        "live again": "From the restart until a listener is live again",
+    ]
 
     init(_ report: Report) {
         heading = report.answer
-        lead = ([report.label, report.command + " " + report.target] + report.conditions)
-            .filter { !$0.isEmpty }.joined(separator: ", ")
-        let notes = report.cautions.map { "<p class=note>Caution: \(Self.escaped($0))</p>" }
-        let rows = report.figures.map { figure in
+        lead = Self.list([
+            report.label, report.version.map { "Needletail \($0)" } ?? "",
+            report.command + " " + report.target,
+        ])
+        let main = report.latencies.prefix(report.command == "mixed" ? 2 : 1)
+        let names = ["delivery": "push", "latency": "reply"]
+        curves =
+            report.cautions.contains(Report.onlyFailures)
+            ? [] : main.map { (names[$0.name] ?? $0.name, $0) }
+        highlights = curves.flatMap { curve in
+            ["p50", "p99"].map {
+                Verdicts.Highlight(
+                    name: "\(curve.title) \($0)", value: Cells.milliseconds(curve.latency[$0] ?? 0))
+            }
+        }
+        let memory = report.figure("server.rss").map { Verdicts.value($0, .bytes) }
+        highlights.append(
+            Verdicts.Highlight(
+                name: "memory", value: memory ?? "-",
+                details: [memory == nil ? "needs --pid" : "resident, at the end"]))
+        load = Self.list(report.conditions)
+        notes = report.cautions.map { "Caution: \($0)" }
+        let counts = report.figures.map { figure in
             "<tr><th class=m>\(Self.escaped(figure.name))"
                 + "<td class=n>\(Cells.value(figure.value, figure.unit))"
                 + "<td class=dim>\(Self.escaped(figure.says))"
         }
-        body =
-            notes.joined() + Self.charts(report.latencies.map { ($0.name, $0) })
-            + "<h2>Counts</h2><div class=sheet><table>\(rows.joined())</table></div>"
+        folds = [
+            Self.fold("What was run", report.conditions.map { "<tr><td>\(Self.escaped($0))" }),
+            Self.fold(report.latencies.map { ($0.name, $0) }), Self.fold("All counts", counts),
+        ]
     }
 
     init(_ verdicts: Verdicts, label: String) {
         heading = verdicts.answer
-        lead = ([label] + verdicts.conditions).filter { !$0.isEmpty }.joined(separator: ", ")
-        var table =
+        lead = Self.list([label, verdicts.node])
+        highlights = verdicts.highlights
+        let all: [Chart.Curve] = verdicts.lines.flatMap { line in
+            line.latencies.map { (line.promise.title, $0) }
+        }
+        let main = [Promise.push, .get].compactMap { promise in
+            all.first { $0.title == promise.title }
+        }
+        curves = main.isEmpty ? Array(all.prefix(1)) : main
+        load = verdicts.line(.push)?.promise.says ?? ""
+        let missed = verdicts.lines.filter { verdicts.command == .verify && !verdicts.holds($0) }
+        notes =
+            missed.map { "Missed: \($0.promise.says)" }
+            + verdicts.cautions.map { "Caution for \($0)" }
+        var rows = [
             "<tr class=dim><th colspan=2>Promise<th class=n>Promised<th class=n>Measured<th>"
-        var charts: [(String, Report.Latency)] = []
+        ]
         for line in verdicts.lines {
             let promise = line.promise
             let word = verdicts.word(line)
-            table += "<tr><th class=m>\(promise.name)<td>\(promise.says)"
-            if !line.remark.isEmpty { table += "<small>\(Self.escaped(line.remark))</small>" }
+            var row = "<tr><th class=m>\(promise.name)<td>\(promise.says)"
+            if !line.remark.isEmpty { row += "<small>\(Self.escaped(line.remark))</small>" }
             for value in [verdicts.promised(line), line.measured] {
-                table += "<td class=n>" + (value.map { Verdicts.value($0, promise.unit) } ?? "-")
+                row += "<td class=n>" + (value.map { Verdicts.value($0, promise.unit) } ?? "-")
             }
-            table += "<td class=\(word.lowercased())>\(word)"
-            charts += line.latencies.map {
-                (promise.name + (line.latencies.count > 1 ? ": \($0.name)" : ""), $0)
-            }
+            rows.append(row + "<td class=\(word.lowercased())>\(word)")
         }
-        body = "<div class=sheet><table>\(table)</table></div>" + Self.charts(charts)
+        folds =
+            (verdicts.command == .verify ? [Self.fold("All promises", rows)] : []) + [
+                Self.fold(all)
+            ]
     }
 
     var text: String {
-        """
-        <!doctype html>
-        <html lang=en><meta charset=utf-8>
-        <meta name=viewport content="width=device-width,initial-scale=1">
-        <meta http-equiv=Content-Security-Policy content="default-src 'none'; style-src 'unsafe-inline'">
-        <title>\(Self.escaped(heading)) · needletail-bench</title>
-        <style>\(Self.style)</style>
-        <main><p class=brand>\(Self.logo)needletail-bench</p>
-        <h1>\(Self.escaped(heading))</h1>
-        <p class=dim>\(Self.escaped(lead))<br>\(Self.escaped(Self.machine))</p>
-        \(body)
-        </main></html>
+        let machine = "Measured from a machine with \(Host.description), \(Host.time)"
+        return """
+            <!doctype html>
+            <html lang=en><meta charset=utf-8>
+            <meta name=viewport content="width=device-width,initial-scale=1">
+            <meta http-equiv=Content-Security-Policy content="default-src 'none'; style-src 'unsafe-inline'">
+            <title>\(Self.escaped(heading)) · needletail-bench</title>
+            <style>\(Self.style)</style>
+            <main><p class=brand>\(Self.logo)needletail-bench</p>
+            <h1>\(Self.escaped(heading))</h1>
+            <p class=dim>\(Self.escaped(lead))<br>\(Self.escaped(machine))</p>
+            <div class=figures>\(highlights.map(Self.figure).joined())</div>
+            \(chart)
+            \(notes.isEmpty ? "" : "<div class=note><p>\(notes.map(Self.escaped).joined(separator: "<p>"))</div>")
+            \(folds.joined(separator: "\n"))
+            </main></html>
 
-        """
-    }
-
-    /// The generator's machine, and the time.
-    private static var machine: String {
-        func value(_ path: String, _ name: String) -> Substring? {
-            let line = FileBytes.text(path)?.split(separator: "\n").first { $0.hasPrefix(name) }
-            return line?.dropFirst(name.count).drop { " \t:".contains($0) }
-        }
-        var words = ["\(sysconf(Int32(_SC_NPROCESSORS_ONLN))) processors"]
-        if let model = value("/proc/cpuinfo", "model name") { words[0] += " (\(model))" }
-        if let kiB = value("/proc/meminfo", "MemTotal").flatMap({ Double($0.prefix { $0 != " " }) })
-        {
-            words.append("\(Cells.decimals(kiB / 1_048_576, 1)) GiB of memory")
-        }
-        if let kernel = value("/proc/sys/kernel/osrelease", "") { words.append("Linux \(kernel)") }
-        var now = Glibc.time(nil)
-        var parts = unsafe tm()
-        unsafe gmtime_r(&now, &parts)
-        var date = [UInt8](repeating: 0, count: 32)
-        let count = unsafe strftime(&date, date.count, "%Y-%m-%d %H:%M UTC", &parts)
-        words.append(String(decoding: date[..<count], as: UTF8.self))
-        return "Measured from a machine with " + words.joined(separator: ", ")
+            """
     }
 
     static func escaped(_ text: String) -> String {
@@ -90,57 +127,52 @@ struct Page {
         return text.unicodeScalars.map { entities[$0] ?? String($0) }.joined()
     }
 
-    // MARK: Charts
+    // MARK: Parts
 
-    private static func charts(_ latencies: [(String, Report.Latency)]) -> String {
-        guard !latencies.isEmpty else { return "" }
-        return "<h2>Latency</h2><p class=dim>A curve shows the time within which a share of all "
-            + "samples was done. Lower is better, and the slowest are on the right.</p>"
-            + "<div class=charts>\(latencies.map(chart).joined(separator: "\n"))</div>"
+    private static func list(_ words: [String]) -> String {
+        words.filter { !$0.isEmpty }.joined(separator: ", ")
     }
 
-    /// Latency by percentile. Each step to the right is another nine, and each step up is ten times
-    /// as long.
-    private static func chart(_ title: String, _ latency: Report.Latency) -> String {
-        let (left, right, top, bottom) = (56.0, 316.0, 8.0, 148.0)
-        let nines = ["0", "90", "99", "99.9", "99.99 %"]
-        let low = log10(Double(max(latency.minimum, 1000))).rounded(.down)
-        let high = max(log10(Double(max(latency.maximum, 1000))).rounded(.up), low + 1)
-        func x(_ step: Double) -> String { Cells.decimals(left + (right - left) * step / 4, 1) }
-        func y(_ power: Double) -> String {
-            Cells.decimals(bottom - (bottom - top) * (max(power, low) - low) / (high - low), 1)
+    private static func figure(_ figure: Verdicts.Highlight) -> String {
+        "<p>\(escaped(figure.name))<br><b>\(figure.value)</b> "
+            + "<span class=\"\(figure.verdict.lowercased())\">\(figure.verdict)</span>"
+            + figure.details.map { "<small>\(escaped($0))</small>" }.joined() + "</p>"
+    }
+
+    /// A narrow screen shows a drawing of its own, because the wide one's text would be too small.
+    private var chart: String {
+        guard !curves.isEmpty else { return "" }
+        let wide = Chart(curves: curves, width: 960, height: 460)
+        let narrow = Chart(curves: curves, width: 380, height: 390)
+        var saved = wide
+        saved.captions = [heading, load, lead, Host.description].map {
+            $0.count > 120 ? $0.prefix(119) + "…" : $0
         }
-        var svg = ""
-        for power in stride(from: low, through: high, by: 1) {
-            svg += "<path class=rule d=\"M\(left) \(y(power))H\(right)\"/>"
-            svg +=
-                "<text class=y x=\(left - 6) y=\(y(power)) dy=4>\(Cells.span(pow(10, power)))</text>"
-        }
-        for (step, name) in nines.enumerated() {
-            svg += "<text x=\(x(Double(step))) y=\(bottom + 18)>\(name)</text>"
-        }
-        // The curve ends where the samples do: a hundred of them say nothing about the 99.9th.
-        let last = min(log10(Double(max(latency.count, 2))), 4)
-        var points: [String] = []
-        var (bucket, seen) = (0, latency.buckets[0].count)
-        for place in 0...100 {
-            let step = last * Double(place) / 100
-            let rank = (1 - pow(10, -step)) * Double(latency.count)
-            while Double(seen) < rank + 0.5, bucket + 1 < latency.buckets.count {
-                bucket += 1
-                seen += latency.buckets[bucket].count
+        return """
+            <figure><div class=wide>\(wide.svg)</div><div class=narrow>\(narrow.svg)</div>
+            <figcaption><span class=dim>Lower is better. The slowest are on the right.</span>
+            <a download=needletail-latency.svg href="\(saved.dataURL)">Save the chart as SVG</a></figcaption></figure>
+            """
+    }
+
+    private static func fold(_ title: String, _ rows: [String]) -> String {
+        "<details><summary>\(title)</summary><div class=sheet><table>\(rows.joined())</table></div></details>"
+    }
+
+    private static func fold(_ latencies: [Chart.Curve]) -> String {
+        guard !latencies.isEmpty else { return "" }
+        let columns = ["Samples"] + Report.Latency.shares.map(\.name) + ["Slowest"]
+        var rows = ["<tr class=dim><th>" + columns.map { "<th class=n>\($0)" }.joined()]
+        for (name, latency) in latencies {
+            let times = (latency.percentiles + [latency.maximum]).map(Cells.milliseconds)
+            let cells = ([Cells.value(Double(latency.count), .count)] + times).map {
+                "<td class=n>\($0)"
             }
-            points.append("\(x(step)) \(y(log10(Double(latency.buckets[bucket].value))))")
+            rows.append(
+                "<tr><th>\(titles[latency.name] ?? "")<small>\(escaped(name))</small>"
+                    + cells.joined())
         }
-        let curve = "M" + points.joined(separator: "L")
-        svg +=
-            "<path class=area d=\"\(curve)V\(bottom)H\(left)z\"/><path class=curve d=\"\(curve)\"/>"
-        let figures = [("p50", latency["p50"]), ("p99", latency["p99"]), ("max", latency.maximum)]
-            .map { "<span><small>\($0.0)</small>\(Cells.span(Double($0.1 ?? 0)))</span>" }
-        return "<figure><figcaption><b>\(escaped(title))</b><small>"
-            + "\(Cells.value(Double(latency.count), .count)) samples</small></figcaption>"
-            + "<svg viewBox=\"0 0 344 172\" role=img aria-label=\"Latency by percentile\">\(svg)</svg>"
-            + "<p class=figures>\(figures.joined())</p></figure>"
+        return fold("All latencies", rows)
     }
 
     // MARK: Looks
@@ -153,16 +185,15 @@ struct Page {
 
     private static let style = """
         :root{color-scheme:light dark;--sky:#f3f5f8;--paper:#fff;--ink:#151a21;--dim:#59626f;
-        --line:#dfe4ea;--warn:#8a4300;--warn-bg:#fff0dd;--bad:#b3231a}
+        --line:#dfe4ea;--warn:#8a4300;--warn-bg:#fff0dd;--bad:#b3231a;--number:#5636b8}
         @media(prefers-color-scheme:dark){:root{--sky:#10141a;--paper:#171c24;--ink:#e8ecf1;
-        --dim:#9da7b4;--line:#2a313c;--warn:#ffb066;--warn-bg:#33240f;--bad:#ff9b91}}
+        --dim:#9da7b4;--line:#2a313c;--warn:#ffb066;--warn-bg:#33240f;--bad:#ff9b91;--number:#bfaeff}}
         *{box-sizing:border-box;margin:0}
         body{font:.9375rem/1.5 system-ui,sans-serif;color:var(--ink);background:var(--sky)}
-        main{max-width:72rem;margin:auto;padding:1.5rem 1rem 2.5rem;display:grid;gap:1rem;
+        main{max-width:62rem;margin:auto;padding:1.5rem 1rem 2.5rem;display:grid;gap:1rem;
         grid-template-columns:minmax(0,1fr);overflow-wrap:break-word}
         h1{font-size:1.625rem;line-height:1.2;letter-spacing:-.02em;margin-top:1rem}
-        h2{font-size:1.125rem;margin-top:1.5rem}
-        h1,h2,b,.brand,.fail,.part{font-weight:650}
+        h1,summary,b,.brand,.fail,.part{font-weight:650}
         .brand{display:flex;align-items:center;gap:.6rem;font-size:1.125rem}
         .brand svg{width:1.75rem}
         small,.dim,.pass{color:var(--dim)}.fail{color:var(--bad)}.part{color:var(--warn)}
@@ -173,15 +204,16 @@ struct Page {
         .sheet{overflow-x:auto}
         table{width:100%;border-collapse:collapse}
         th,td{padding:.5rem 1rem;text-align:left;vertical-align:baseline}th{font-weight:400}
+        th:has(small){min-width:14rem}.note p+p{margin-top:.5rem}
         tr+tr{border-top:1px solid var(--line)}
         .n{text-align:right;white-space:nowrap;font-variant-numeric:tabular-nums}
-        .charts{display:grid;gap:1rem;grid-template-columns:repeat(auto-fill,minmax(18rem,1fr))}
-        figure{padding:1rem;display:grid;gap:.5rem}
-        figcaption{display:flex;justify-content:space-between;align-items:baseline;gap:.5rem}
-        figcaption small{white-space:nowrap}
-        .figures{display:flex;gap:1.5rem;font-size:1.125rem}
-        text{fill:var(--dim);font-size:12px;text-anchor:middle}.y{text-anchor:end}
-        .rule{stroke:var(--line)}.area{fill:var(--ink);opacity:.07}
-        .curve{fill:none;stroke:var(--ink);stroke-width:2;stroke-linejoin:round}
+        summary{cursor:pointer}details .sheet{margin-top:.5rem}a{color:inherit}
+        .figures{display:grid;gap:1rem;grid-template-columns:repeat(auto-fit,minmax(10rem,1fr))}
+        .figures b{font-size:1.625rem;line-height:1.2}
+        figure svg{display:block;width:100%;height:auto;fill:var(--dim)}figure rect{fill:none}
+        figcaption{display:flex;flex-wrap:wrap;justify-content:space-between;gap:.5rem;padding:0 1rem 1rem}
+        .rule{stroke:var(--line)}.limit{stroke:var(--warn)}
+        .first{stroke:var(--ink)}.second{stroke:var(--number)}
+        .narrow{display:none}@media(max-width:40rem){.narrow{display:block}.wide{display:none}}
         """
 }

@@ -55,6 +55,9 @@ struct Report {
     var latencies: [Latency] = []
     /// Warnings about the reliability of the figures. Empty if there are none.
     var cautions: [String] = []
+    /// The work that the server refused, each with its status and reason.
+    var refusals: [String] = []
+    var version: String?
 
     mutating func add(
         _ name: String, _ value: Double, _ unit: Figure.Unit = .count, _ says: String
@@ -92,6 +95,7 @@ struct Report {
             ("answer", .string(answer)), ("conditions", .array(conditions.map { .string($0) })),
             ("figures", .object(figures.map { ($0.name, .number($0.value)) })),
             ("latencies_ns", .object(latencies.map { ($0.name, Self.json($0)) })),
+            ("refusals", .array(refusals.map { .string($0) })),
             ("cautions", .array(cautions.map { .string($0) })),
         ])
     }

@@ -47,6 +47,14 @@ enum Cells {
         }
     }
 
+    static func counted(_ count: Double, _ noun: String) -> String {
+        "\(grouped(count)) \(noun)\(count == 1 ? "" : "s")"
+    }
+
+    static func sentence(_ text: String) -> String { text.hasSuffix(".") ? text : text + "." }
+
+    static func milliseconds(_ ns: UInt64) -> String { Verdicts.value(Double(ns) / 1e6, .ms) }
+
     /// A time as it stands in a sentence.
     static func span(_ ns: Double) -> String {
         let (scale, unit) = ns < 1e6 ? (1e3, "µs") : ns < 1e9 ? (1e6, "ms") : (1e9, "s")

@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import NodeAccess
 import Synchronization
 
 /// Runs on the main thread during a measurement. Shows progress, and samples the server's usage
@@ -54,7 +55,9 @@ struct Watch {
             if !hasLast, nowNs >= untilNs || isDone {
                 last = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
                 seconds = Double(nowNs - (beganNs ?? nowNs)) / 1e9
-                if settings.pid != nil { strangersSeconds = strangers(last) - busyAtStart }
+                if settings.pid != nil, last.userNs != nil {
+                    strangersSeconds = strangers(last) - busyAtStart
+                }
                 done = progress() &- done
                 hasLast = true
             }
@@ -151,6 +154,15 @@ enum Interrupt {
             signal(SIGINT, SIG_DFL)
         }
     }
+
+    /// For a run that must clean up: `kill` and a lost terminal end it as Control-C does.
+    static func listenForTermination() {
+        for number in [SIGTERM, SIGHUP] {
+            let before = signal(number) { _ in Interrupt.flag.store(true, ordering: .relaxed) }
+            // Under nohup(1), the signal stays ignored.
+            if let before { signal(number, before) }
+        }
+    }
 }
 
 /// Writes text to stdout and stderr.
@@ -159,13 +171,23 @@ enum Output {
 
     static func print(_ text: String) { FileBytes.write(Array(text.utf8), to: 1) }
 
-    /// Creates or replaces a file.
+    /// Creates or replaces a file. A new file belongs to the user who ran sudo. Root follows no
+    /// symbolic link, because another user may have planted it.
     static func save(_ text: String, at path: String) throws(RunError) {
-        let fd = unsafe open(path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0o644)
+        let isRoot = geteuid() == 0
+        let flags = O_WRONLY | O_CREAT | O_CLOEXEC | (isRoot ? O_NOFOLLOW : 0)
+        let created = unsafe open(path, flags | O_EXCL, 0o644)
+        let fd = unsafe created >= 0 ? created : open(path, flags | O_TRUNC, 0o644)
         defer { if fd >= 0 { close(fd) } }
         guard fd >= 0, FileBytes.write(Array(text.utf8), to: fd) else {
-            throw RunError(
-                "\(SystemError("write \(path)", errno, hint: "give --html another path"))")
+            let code = errno
+            let hint = (code == ELOOP ? "root follows no link: " : "") + "give --html another path"
+            throw RunError("\(SystemError("write \(path)", code, hint: hint))")
         }
+        guard isRoot, created >= 0,
+            let user = LocalNode.environment("SUDO_UID").flatMap({ uid_t($0) }),
+            let group = LocalNode.environment("SUDO_GID").flatMap({ gid_t($0) })
+        else { return }
+        if fchown(fd, user, group) != 0 { error("needletail-bench: \(path) belongs to root\n") }
     }
 }

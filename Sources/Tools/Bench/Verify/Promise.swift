@@ -4,7 +4,7 @@ struct Promise: Sendable {
 
     let name: String
     /// `{listeners}` stands for their number.
-    let words: String
+    var words: String
     /// The most that passes, in `unit`; of a percentage, the least. If it is nil, only the
     /// workload must be complete.
     let promised: Double?
@@ -12,6 +12,8 @@ struct Promise: Sendable {
     let ours: Double
     let unit: Unit
     var listeners = 0
+
+    var title: String { name == "get" ? "GET" : name }
 
     var says: String {
         words.split(separator: " ")
@@ -21,30 +23,38 @@ struct Promise: Sendable {
 
     /// The number of records in the canonical workload. The memory and disk promises refer to it.
     static let records = 100_000
+    /// Bytes of a value of some fifty words.
+    static let valueBytes = 348
+    static let readsPerSecond = 500.0
+    static let writesPerSecond = 300.0
+    static let pushMs = 5.0
     static let stormListeners = 15_000
     /// The node's own memory for a listener with TLS and HTTP/2 on a socket of its own.
     /// Nine tenths of it are OpenSSL's and nghttp2's.
     static let browserBytesMax = 26_500.0
 
+    static let memory = Promise(
+        name: "memory", words: "resident memory with all records", promised: 350e6, ours: 60e6,
+        unit: .bytes)
+    static let get = Promise(
+        name: "get", words: "GET p99 at 500 requests/s", promised: 20, ours: 1, unit: .ms)
+    static let push = Promise(
+        name: "push", words: "push p99, {listeners} listeners, 300 inserts/s", promised: pushMs,
+        ours: 1, unit: .ms, listeners: 5_000)
+
     static let table: [Promise] = [
-        Promise(
-            name: "memory", words: "resident memory with all records",
-            promised: 350e6, ours: 60e6, unit: .bytes),
+        memory,
         Promise(
             name: "disk", words: "files after a snapshot and a stop", promised: 30e6,
             ours: 12e6, unit: .bytes),
         Promise(
             name: "restart", words: "from start to ready, median of three", promised: 1000,
             ours: 400, unit: .ms),
-        Promise(
-            name: "get", words: "GET p99 at 500 requests/s", promised: 20, ours: 1,
-            unit: .ms),
+        get,
         Promise(
             name: "push-one", words: "push p99, 1 listener, 300 inserts/s", promised: 5, ours: 1,
             unit: .ms),
-        Promise(
-            name: "push", words: "push p99, {listeners} listeners, 300 inserts/s",
-            promised: 5, ours: 1, unit: .ms, listeners: 5_000),
+        push,
         Promise(
             name: "broadcast", words: "one write reaches all {listeners} listeners",
             promised: nil, ours: 200, unit: .ms, listeners: 5_000),
@@ -80,8 +90,18 @@ struct Verdicts {
         var isPartial = false
         /// The latencies behind the figure, for charts.
         var latencies: [Report.Latency] = []
+        /// A disturbed generator makes a figure worse. These explain that, and don't change the verdict.
+        var cautions: [String] = []
+
+        var remarkWithNote: String {
+            ([remark] + cautions.prefix(1).map { "note: \($0)" }).filter { !$0.isEmpty }.joined(
+                separator: "; ")
+        }
     }
 
+    var command = Settings.Command.verify
+    var version: String?
+    var memoryBytes: Double?
     var conditions: [String] = []
     var lines: [Line] = []
 
@@ -104,17 +124,9 @@ struct Verdicts {
 
     func count(_ word: String) -> Int { lines.count { self.word($0) == word } }
 
-    // MARK: Printing
+    func line(_ promise: Promise) -> Line? { lines.first { $0.promise.name == promise.name } }
 
-    var answer: String {
-        let failed = count("FAIL")
-        if judgesFigures {
-            let words = failed > 0 ? "misses \(failed)" : "keeps \(count("PASS"))"
-            return "This machine \(words) of \(lines.count) promises."
-        }
-        let words = failed > 0 ? "failed in \(failed) of \(lines.count) lines" : "lost no work"
-        return "This small smoke run \(words). It says nothing about the promises."
-    }
+    // MARK: Printing
 
     var table: String {
         var text = conditions.joined(separator: ", ") + "\n\n"
@@ -127,7 +139,7 @@ struct Verdicts {
             text += Cells.right(judgesFigures ? Self.value(promise.ours, promise.unit) : "-", 10)
             text += Cells.right(line.measured.map { Self.value($0, promise.unit) } ?? "-", 12)
             text += "  " + word(line)
-            text += line.remark.isEmpty ? "\n" : "  \(line.remark)\n"
+            text += line.remarkWithNote.isEmpty ? "\n" : "  \(line.remarkWithNote)\n"
         }
         guard judgesFigures else { return text }
         text += "\n\(count("PASS")) passed, \(count("FAIL")) failed"
@@ -151,14 +163,34 @@ struct Verdicts {
                 ("ours", .number(line.promise.ours)),
                 ("measured", line.measured.map { .number($0) } ?? .null),
                 ("holds", .bool(holds(line))), ("partial", .bool(line.isPartial)),
-                ("remark", .string(line.remark)),
+                ("remark", .string(line.remarkWithNote)),
             ])
         }
         return .object([
             ("tool", .string("needletail-bench")), ("format", .number(1)),
-            ("command", .string("verify")),
+            ("command", .string(command.rawValue)), ("answer", .string(answer)),
+            ("version", version.map { .string($0) } ?? .null),
+            ("machine", .string(Host.description)),
             ("conditions", .array(conditions.map { .string($0) })), ("lines", .array(lines)),
             ("holds", .bool(hold)),
         ])
+    }
+}
+
+extension Verdicts.Line {
+    /// `figure` takes the promise's figure from the first of the latencies that are named.
+    init(
+        _ promise: Promise, _ report: Report, _ names: [String],
+        _ figure: (Report.Latency) -> UInt64?, _ fault: String?
+    ) {
+        let ns = report.latency(names[0]).flatMap(figure)
+        self.init(
+            promise: promise, measured: ns.map { Double($0) / 1e6 }, remark: fault ?? "",
+            isWhole: fault == nil,
+            latencies: names.compactMap(report.latency), cautions: report.cautions)
+    }
+
+    init(_ promise: Promise, failure: RunError) {
+        self.init(promise: promise, measured: nil, remark: failure.message, isWhole: false)
     }
 }

@@ -1,14 +1,12 @@
 import Glibc
 import Machine
+import NodeAccess
 
 /// `verify`: starts a node, runs the canonical workload, and compares each promise with the
 /// measurement.
 struct VerifyRun {
     let settings: Settings
 
-    /// Bytes of a value of some fifty words.
-    private static let valueBytes = 348
-    private static let insertsPerSecond = 300.0
     private static let restarts = 3
     private static let snapshotNsMax: UInt64 = 120_000_000_000
     /// A smoke run must hold on a busy machine, so it waits this long for replies and events.
@@ -76,8 +74,9 @@ struct VerifyRun {
     private func verdicts(
         _ node: inout NodeProcess, token: String, secret: String
     ) throws(RunError) -> Verdicts {
-        var verdicts = Verdicts()
-        verdicts.conditions = ["\(records) records of 50 words (\(Self.valueBytes) bytes)"]
+        let metrics = try? Exchange.run("GET", "/metrics", peer: node.peer, host: node.host)
+        var verdicts = Verdicts(version: metrics?.json?["version"]?.string)
+        verdicts.conditions = ["\(records) records of 50 words (\(Promise.valueBytes) bytes)"]
         if settings.isSmoke {
             verdicts.judgesFigures = false
             verdicts.conditions += ["smoke run: results are not judged"]
@@ -100,15 +99,12 @@ struct VerifyRun {
                 }
                 verdicts.lines.append(line)
             } catch {
-                let why = error.description.split(separator: ": ", maxSplits: 1).last
-                verdicts.lines.append(
-                    Verdicts.Line(
-                        promise: promise, measured: nil, remark: why.map(String.init) ?? "",
-                        isWhole: false))
+                verdicts.lines.append(Verdicts.Line(promise, failure: error))
                 // The remaining checks still need a running node.
                 if kill(node.pid, 0) != 0 || node.pid == 0 { _ = try node.start() }
             }
         }
+        verdicts.memoryBytes = verdicts.line(.memory)?.measured
         return verdicts
     }
 
@@ -138,15 +134,7 @@ struct VerifyRun {
     /// The server's executable: next to this program, unless `--needletail` gives a path.
     private func needletail() throws(RunError) -> String {
         if let path = settings.needletail { return path }
-        var link = [CChar](repeating: 0, count: 4096)
-        guard unsafe readlink("/proc/self/exe", &link, link.count - 1) > 0 else {
-            throw RunError("where is the server? say --needletail PATH")
-        }
-        let own = String(
-            decoding: link.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }, as: UTF8.self)
-        let path =
-            own.split(separator: "/", omittingEmptySubsequences: false).dropLast()
-            .joined(separator: "/") + "/needletail"
+        let path = LocalNode.serverProgram
         guard unsafe access(path, X_OK) == 0 else {
             throw RunError("\(path) is missing: ./dev build, or say --needletail PATH")
         }
@@ -179,7 +167,7 @@ struct VerifyRun {
         words.headers = ["Authorization: Bearer \(token)"]
         words.table = "verify"
         words.keys = records
-        words.size = Self.valueBytes
+        words.size = Promise.valueBytes
         words.isWords = true
         words.cpus = settings.cpus
         words.driver = settings.driver
@@ -282,8 +270,7 @@ struct VerifyRun {
         _ promise: Promise, _ node: NodeProcess, _ token: String
     ) throws(RunError) -> Verdicts.Line {
         var words = words(node, .get, token)
-        words.rate = 500
-        words.connections = 8
+        words.usePromisedReads()
         let report = try run(words)
         return line(promise, report, ["latency"], { $0["p99"] }, report.faults.first)
     }
@@ -296,10 +283,7 @@ struct VerifyRun {
         words.usesTLS = areBrowsers
         words.http2Streams = areBrowsers ? 1 : nil
         words.table = "verify-\(promise.name)"
-        words.rate = Self.insertsPerSecond
-        words.listeners = listeners
-        words.keys = listeners
-        words.connections = 4
+        words.usePromisedPush(listeners: listeners)
         words.sources = 1
         let report = try run(words)
         var fault = faults(report, listeners: listeners)
@@ -334,7 +318,9 @@ struct VerifyRun {
         words.isFlood = true
         // A `lagged` for the warm-up would excuse a loss after it.
         words.warmupMs = 0
-        let flood = try run(words)
+        var flood = try run(words)
+        // A flood is meant to meet refusals.
+        flood.refusals = []
         fault = fault ?? faults(flood, listeners: promise.listeners).map { "in a flood, \($0)" }
         let arrived = Cells.share(flood.figure("arrived") ?? 0)
         return Verdicts.Line(
@@ -367,7 +353,7 @@ struct VerifyRun {
         let listeners = promise.listeners
         var words = words(node, .drops, token)
         words.table = "verify-\(promise.name)"
-        words.rate = Self.insertsPerSecond
+        words.rate = Promise.writesPerSecond
         words.listeners = listeners
         words.keys = max(listeners / 10, 1)
         words.connections = 1
@@ -415,19 +401,12 @@ struct VerifyRun {
         return words.isEmpty ? nil : words.joined(separator: ", ")
     }
 
-    /// `figure` takes the promise's figure from the first of the latencies that are named.
     private func line(
         _ promise: Promise, _ report: Report, _ names: [String],
         _ figure: (Report.Latency) -> UInt64?, _ fault: String?
     ) -> Verdicts.Line {
-        let ns = report.latency(names[0]).flatMap(figure)
-        // A disturbed generator makes a figure worse. The note explains that, but does not change
-        // the verdict.
-        let caution = settings.isSmoke ? nil : report.cautions.first
-        let remark = [fault, caution.map { "note: \($0)" }].compactMap { $0 }
-        return Verdicts.Line(
-            promise: promise, measured: ns.map { Double($0) / 1e6 },
-            remark: remark.joined(separator: "; "), isWhole: fault == nil,
-            latencies: names.compactMap(report.latency))
+        var line = Verdicts.Line(promise, report, names, figure, fault)
+        if settings.isSmoke { line.cautions = [] }
+        return line
     }
 }

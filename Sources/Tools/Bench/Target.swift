@@ -1,0 +1,109 @@
+import Machine
+import NodeAccess
+
+/// The running server of a command: the one on the command line, or else this machine's node.
+struct Target {
+    private(set) var settings: Settings
+    /// nil for a target that somebody typed, which never gets the service's secrets.
+    private let node: LocalNode?
+
+    /// How long keys and tokens outlive the planned run, if the program is killed.
+    private static let spareSeconds = 600
+
+    init(_ given: Settings) throws(RunError) {
+        settings = given
+        let local = given.hasTarget ? nil : LocalNode()
+        if let notice = local?.settings.notice {
+            if given.command == .measure, case .unreadable? = local?.settings {
+                throw RunError(notice)
+            }
+            Output.error("\(RunError(notice))\n")
+        }
+        node = local?.isService == true || given.command == .measure ? local : nil
+        guard let node else { return }
+        settings.aim(at: try orFail { try node.listener() })
+        settings.pid = settings.pid ?? node.pid
+        guard try Bench.peer(settings).isListening else {
+            let remedy =
+                node.isService
+                ? "try sudo systemctl start needletail" : "start a node, or give its address"
+            throw RunError("nobody answers at \(settings.target): \(remedy)")
+        }
+    }
+
+    /// Whether a run on the service has left the login and the paths to us.
+    var needsOwnKeys: Bool {
+        node != nil && !hasLogin && settings.command != .resp
+            && settings.given.isDisjoint(with: ["subscribe-path", "publish-path"])
+    }
+
+    /// The node's `/metrics`; nil if it does not show them.
+    func metrics() throws(RunError) -> JSONValue? {
+        var settings = settings
+        if let node { settings.aim(at: try orFail { try node.listener(forOperators: true) }) }
+        let reply = try Self.ask("GET", "/metrics", settings)
+        return reply.status == 200 ? reply.json : nil
+    }
+
+    /// Runs `body` with a login and with keys under a random prefix, and then removes the keys.
+    func withOwnKeys<T>(_ body: (Settings) throws(RunError) -> T) throws(RunError) -> T {
+        var settings = settings
+        let seconds =
+            (settings.warmupMs + settings.durationMs + settings.drainMs) / 1000 + Self.spareSeconds
+        settings.keyPrefix = "run-\(String(UInt64.random(in: 0 ... .max), radix: 36))-"
+        settings.ttlSeconds = seconds
+        if settings.command == .get || settings.command == .mixed { settings.fills = true }
+        settings.subscribePath = nil
+        settings.publishPath = nil
+        if settings.followsLog { settings.useLogs() }
+        if settings.sendsMessages { settings.useMessages() }
+        if let node, !hasLogin {
+            // A backend has no rate limit and no quota. `measure` makes two runs with one token.
+            let keys = "\(settings.table)/\(settings.keyPrefix)*"
+            let options = [
+                "--backend", "--sub", "needletail-bench", "--read", keys, "--write", keys, "--for",
+                "\(2 * seconds)s",
+            ]
+            let token = try orFail { try node.token(options, program: settings.needletail) }
+            settings.headers = ["Authorization: Bearer \(token)"]
+        }
+        settings.headers += try Bench.authorization(settings, Bench.peer(settings))
+        settings.user = nil
+        Interrupt.listenForTermination()
+        defer { Self.removeKeys(settings, expiringInSeconds: seconds) }
+        return try body(settings)
+    }
+
+    private var hasLogin: Bool { settings.user != nil || !settings.headers.isEmpty }
+
+    private static func removeKeys(_ settings: Settings, expiringInSeconds seconds: Int) {
+        let why: String
+        do throws(RunError) {
+            let reply = try ask(
+                "DELETE", "/\(settings.table)/keys?prefix=\(settings.keyPrefix)", settings)
+            // With the last three, no key could be written either.
+            if [200, 401, 403, 404].contains(reply.status) { return }
+            why = reply.refusal.text
+        } catch {
+            why = error.message
+        }
+        Output.error(
+            "needletail-bench: the keys \(settings.table)/\(settings.keyPrefix)* were not removed, "
+                + "and expire within \(seconds / 60 + 1) minutes (\(why))\n")
+    }
+
+    private static func ask(_ method: String, _ path: String, _ settings: Settings) throws(RunError)
+        -> Exchange
+    {
+        let reply = try orFail {
+            try Exchange.run(
+                method, path, headers: settings.headers, peer: Bench.peer(settings),
+                host: settings.target)
+        }
+        guard reply.status > 0 else {
+            let why = TLSClient.lastError.map { ": \($0)" } ?? ""
+            throw RunError("\(settings.target) sent no HTTP reply" + why)
+        }
+        return reply
+    }
+}
