@@ -12,7 +12,13 @@ enum Command {
         do {
             let service = ServiceSettings.find(for: arguments, environment: variable)
             if let notice = service.notice { complain(notice) }
-            return try run(try Invocation.read(arguments) { variable($0) ?? service[$0] })
+            let invocation = try Invocation.read(arguments) { variable($0) ?? service[$0] }
+            if case .backup(let request) = invocation, case .node(let url) = request.source,
+                url.isFromSettings
+            {
+                try service.checkListener(host: url.address.host, port: url.address.port)
+            }
+            return try run(invocation)
         } catch let error as OptionsError {
             let line = "\(error)\n"
             _ = unsafe write(2, line, line.utf8.count)

@@ -21,13 +21,13 @@ struct Target {
         }
         node = local?.isService == true || given.command == .measure ? local : nil
         guard let node else { return }
-        settings.aim(at: try orFail { try node.listener() })
+        let listener = try orFail { try node.listener() }
+        try orFail { try node.settings.checkListener(host: listener.host, port: listener.port) }
+        settings.aim(at: listener)
         settings.pid = settings.pid ?? node.pid
         guard try Bench.peer(settings).isListening else {
-            let remedy =
-                node.isService
-                ? "try sudo systemctl start needletail" : "start a node, or give its address"
-            throw RunError("nobody answers at \(settings.target): \(remedy)")
+            throw RunError(
+                "nobody answers at \(settings.target): start a node, or give its address")
         }
     }
 

@@ -37,7 +37,7 @@ public enum Program {
             if !settings.namesServer { try settings.use(LocalNode()) }
         } catch {
             printError("\(error)")
-            return usageError
+            return 1
         }
         let terminal = Terminal()
         if settings.asksPassword, let terminal { settings.password = askPassword(terminal) }

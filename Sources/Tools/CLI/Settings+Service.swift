@@ -11,6 +11,7 @@ extension Settings {
         serviceNotice = node.settings.notice
         guard node.isService else { return }
         let listener = try node.listener()
+        try node.settings.checkListener(host: listener.host, port: listener.port)
         service = Service(node: node, listener: listener)
         host = listener.host
         port = listener.port
@@ -31,7 +32,11 @@ extension Settings {
 
     /// The admin's password, unless the user has given a login.
     var servicePassword: String? {
-        password == nil && user == nil ? currentService?.node.adminPassword : nil
+        // A session may reconnect long after its start.
+        guard password == nil, user == nil, let node = currentService?.node,
+            (try? node.settings.checkListener(host: host, port: port)) != nil
+        else { return nil }
+        return node.adminPassword
     }
 
     /// HTTP takes no password, so the service's admin needs a token.

@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -138,6 +139,25 @@ def errors_name_the_remedy(home):
     with open(home + "/settings", "w") as file:
         file.write("NEEDLETAIL_LISTEN=1\n")
     begins(run(home, "-bench"), 1, ".*nobody answers at 127.0.0.1:1: try sudo systemctl start")
+
+
+@case
+def another_user_on_the_port_of_the_service_gets_no_secret(home):
+    need(os.geteuid() == 0, "root")
+    with service(home) as node:
+        node.drain()
+    os.seteuid(65534)
+    try:
+        stranger = socket.socket()
+    finally:
+        os.seteuid(0)
+    with stranger:
+        stranger.bind(("127.0.0.1", 0))
+        stranger.listen()
+        with open(home + "/settings", "a") as file:
+            file.write(f"NEEDLETAIL_LISTEN={stranger.getsockname()[1]}\n")
+        for command in (["-cli", "ping"], ["-bench"], ["", "backup", "copy"]):
+            begins(run(home, *command), 1, ".*a program of user 65534 has the service's port")
 
 
 @case
