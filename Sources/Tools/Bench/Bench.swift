@@ -31,6 +31,9 @@ public enum Bench {
             case .storm: return try show(report(settings), settings)
             default:
                 let target = try Target(settings)
+                if target.needsOwnKeys {
+                    try target.requireRoom(forValues: target.storedValues, ofBytes: settings.size)
+                }
                 var report =
                     target.needsOwnKeys
                     ? try target.withOwnKeys(Bench.report) : try Bench.report(target.settings)

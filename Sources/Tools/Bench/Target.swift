@@ -21,6 +21,9 @@ struct Target {
         }
         node = local?.isService == true || given.command == .measure ? local : nil
         guard let node else { return }
+        if given.command == .resp {
+            throw RunError("resp overwrites keys and leaves them behind: give the server's address")
+        }
         let listener = try orFail { try node.listener() }
         try orFail { try node.settings.checkListener(host: listener.host, port: listener.port) }
         settings.aim(at: listener)
@@ -33,7 +36,7 @@ struct Target {
 
     /// Whether a run on the service has left the login and the paths to us.
     var needsOwnKeys: Bool {
-        node != nil && !hasLogin && settings.command != .resp
+        node != nil && !hasLogin
             && settings.given.isDisjoint(with: ["subscribe-path", "publish-path"])
     }
 
@@ -43,6 +46,25 @@ struct Target {
         if let node { settings.aim(at: try orFail { try node.listener(forOperators: true) }) }
         let reply = try Self.ask("GET", "/metrics", settings)
         return reply.status == 200 ? reply.json : nil
+    }
+
+    /// A run must neither evict the node's records nor take the memory for their next writes.
+    func requireRoom(forValues count: Double, ofBytes size: Int) throws(RunError) {
+        guard let metrics = try metrics(), let used = metrics["keyspace_bytes"]?.number,
+            let limit = metrics["memory"]?["limit_bytes"]?.number, limit > 0
+        else { return }
+        // Generous, because each shard has its own part of the limit, and an index.
+        let needed = 2 * count * (Double(size) + 100)
+        guard used + needed > 0.8 * limit else { return }
+        throw RunError(
+            "this run would bring the node near its --max-memory: make it smaller, or run "
+                + "needletail-bench verify, which starts a node of its own")
+    }
+
+    /// The most values that the run stores. A log keeps each entry.
+    var storedValues: Double {
+        let seconds = Double(settings.warmupMs + settings.durationMs) / 1000
+        return Double(settings.keys) + (settings.followsLog ? (settings.rate ?? 0) * seconds : 0)
     }
 
     /// Runs `body` with a login and with keys under a random prefix, and then removes the keys.

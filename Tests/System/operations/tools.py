@@ -123,6 +123,16 @@ def a_node_with_few_connections_keeps_half_of_them(home):
 
 
 @case
+def a_run_on_the_service_neither_evicts_nor_overwrites_records(home):
+    with service(home, "--eviction", "lru", "--max-memory", "16MiB"):
+        begins(run(home, "-bench", "mixed", "--keys", "100000"), 1, ".*near its --max-memory")
+        begins(run(home, "-bench", "resp", "--command", "set"), 1, ".*give the server's address")
+        writes = "".join(f"*3\r\n$3\r\nSET\r\n$5\r\n{key:05}\r\n$1000\r\n{'v' * 1000}\r\n" for key in range(20_000))
+        same(run(home, "-cli", "--pipe", text=writes)[0], 0)
+        begins(run(home, "-bench", *BRIEF), 1, ".*near its --max-memory")
+
+
+@case
 def a_target_must_prove_its_name(home):
     with service(home) as node:
         for host, trust, code in [

@@ -19,6 +19,8 @@ struct MeasureRun {
 
     func verdicts() throws(RunError) -> Verdicts {
         let metrics = try target.metrics()
+        try target.requireRoom(
+            forValues: Double(max(Self.readKeys, wantedListeners)), ofBytes: Promise.valueBytes)
         return try target.withOwnKeys { given throws(RunError) in
             var settings = given
             settings.size = Promise.valueBytes
@@ -42,6 +44,11 @@ struct MeasureRun {
             }
             return verdicts
         }
+    }
+
+    private var wantedListeners: Int {
+        target.settings.given.contains("listeners")
+            ? target.settings.listeners : Promise.push.listeners
     }
 
     private func conditions(_ metrics: JSONValue?) -> [String] {
@@ -71,7 +78,7 @@ struct MeasureRun {
     private func push(_ base: Settings, _ metrics: JSONValue?) throws(RunError) -> (
         line: Verdicts.Line, report: Report?
     ) {
-        let wanted = base.given.contains("listeners") ? base.listeners : Promise.push.listeners
+        let wanted = wantedListeners
         let limit = limits(base, metrics).filter { $0.listeners < wanted }.min {
             $0.listeners < $1.listeners
         }
