@@ -34,7 +34,7 @@ struct Target {
         }
     }
 
-    /// Whether a run on the service has left the login and the paths to us.
+    /// Whether the run is on the service, and the command line gives neither a login nor paths.
     var needsOwnKeys: Bool {
         node != nil && !hasLogin
             && settings.given.isDisjoint(with: ["subscribe-path", "publish-path"])
@@ -87,7 +87,7 @@ struct Target {
                 "\(2 * seconds)s",
             ]
             let token = try orFail { try node.token(options, program: settings.needletail) }
-            settings.headers = ["Authorization: Bearer \(token)"]
+            settings.headers.append("Authorization: Bearer \(token)")
         }
         settings.headers += try Bench.authorization(settings, Bench.peer(settings))
         settings.user = nil
@@ -96,7 +96,11 @@ struct Target {
         return try body(settings)
     }
 
-    private var hasLogin: Bool { settings.user != nil || !settings.headers.isEmpty }
+    private var hasLogin: Bool {
+        let names = settings.headers.map { $0.prefix { $0 != ":" }.lowercased() }
+        return settings.user != nil || names.contains("authorization")
+            || names.contains("x-api-key")
+    }
 
     private static func removeKeys(_ settings: Settings, expiringInSeconds seconds: Int) {
         let why: String

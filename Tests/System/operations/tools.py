@@ -75,7 +75,7 @@ def one_command_measures_the_service_and_leaves_no_key(home):
         begins((code, output), int(code != 0), verdict + r".*\nmachine .*Linux.*\nnode +Needletail \d.*, TLS.*\n"
                r"push p99 +[\d.]+ ms.*10 listeners.*\nGET p99 +[\d.]+ ms.*\nmemory +[\d.]+ MB +PASS")
         same(("step 2 of 2" in output, "\x1b" in output), (True, False))
-        begins(run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", *BRIEF), 0, "With 10 listeners")
+        begins(run(home, "-bench", "push", "--log", "--table", "bench", "--rate", "300", "--header", "X-A: b", *BRIEF), 0, "With 10 listeners")
         same(ask_table(home, "dbsize\nget key00000000"), ["1", "mine"])
     with open(home + "/report.html") as file:
         page = file.read()
@@ -185,7 +185,7 @@ def the_cli_is_the_admin_of_the_service_and_of_no_other_server(home):
         value = "v" * 500_000
         same(run(home, "-cli", "-x", "set", "long", text=value), (0, "OK\n"))
         same(run(home, "-cli", "get", "long") == (0, value + "\n"), True)
-        same(run(home, "-cli", "--tls", "--insecure", "-p", str(node.port), "strlen", "long")[1] == "500000\n", False)
+        begins(run(home, "-cli", "--tls", "--insecure", "-p", str(node.port), "strlen", "long"), 1, "NOAUTH|NOPERM|DENIED")
         same(run(home, "-cli", "--pipe", text="*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n" * 5000), (0, "5000 replies, 0 errors\n"))
         with started(home, "-cli", "watch", "default/n") as watch:
             same("5000" in watch.stdout.readline(), True)
