@@ -228,6 +228,20 @@ def a_node_starts_on_a_full_disk_and_takes_writes_when_there_is_room(s):
 
 
 @case
+def a_backup_on_a_full_disk_fails_instead_of_waiting(s):
+    node = s.service().wait_started()
+    token = admin_token(node)
+    put(node, token, "k")
+    s.faults.arm("allocate", errno.ENOSPC)
+    same(node.ask("POST", "/admin/snapshot", b"", token).status, 503)
+    for _ in range(2):
+        assert b"no room for a snapshot" in node.ask("GET", "/admin/backup", token=token).body
+        node.restart()
+    s.faults.disarm("allocate")
+    same(node.wait_ready().ask("GET", "/admin/backup", token=token).status, 200)
+
+
+@case
 def a_member_starts_on_a_full_disk_and_joins_when_there_is_room(s):
     def is_ready(node):
         return node.ask("GET", "/ready").status == 200

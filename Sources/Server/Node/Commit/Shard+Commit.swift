@@ -114,11 +114,9 @@ extension Shard {
         guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
         metrics.counters.diskTrouble = trouble?.rawValue ?? 0
         DiskTrouble.report(trouble, ofShard: number)
-        if acceptsNoMoreRequests {
-            // See `awaitsSnapshot`.
-            publishCounters()
-            unsafe state.pointee.wakeAll()
-        }
+        // See `hasDiskTrouble`.
+        publishCounters()
+        unsafe state.pointee.wakeAll()
         switch trouble {
         case nil: log.info("disk takes writes again", ("shard", number))
         case .full:

@@ -36,9 +36,13 @@ extension Shard {
     /// has all records anyway.
     var awaitsSnapshot: Bool {
         @inline(never) mutating get {
-            unsafe store.durability.signals.pointee.isRunning
-                && state.pointee.metrics.allSatisfy { $0.counters.diskTrouble == 0 }
+            unsafe store.durability.signals.pointee.isRunning && !hasDiskTrouble
         }
+    }
+
+    /// Whether the journal of any shard refuses writes. A change wakes all shards.
+    var hasDiskTrouble: Bool {
+        mutating get { unsafe state.pointee.metrics.contains { $0.counters.diskTrouble != 0 } }
     }
 
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,

@@ -91,6 +91,12 @@ extension Store {
                 shard, start: journal.pointee.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
         }
+        if snapshot.stage == .rotating, unsafe journal.pointee.trouble != nil {
+            snapshotter.failBackup(
+                because:
+                    "the disk has no room for a snapshot; free space, or stop the node and back up its directory"
+            )
+        }
         if snapshot.stage == .waiting,
             unsafe signals.pointee.stage.load(ordering: .acquiring) == .walking
         {

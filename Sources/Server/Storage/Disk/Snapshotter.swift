@@ -169,6 +169,15 @@ public import Synchronization
         request(at: nowMs)
     }
 
+    /// A journal gets no new segment. The snapshot waits for space, but a backup's client must not.
+    func failBackup(because reason: String) {
+        let backup = state.withLock { state in
+            defer { state.isBackupWaiting = false }
+            return state.isBackupWaiting ? state.backup : state.run?.backup.take()
+        }
+        backup?.fail(reason)
+    }
+
     // MARK: A backup's cut
 
     /// The snapshot of a backup, from the end of its walks until its journals' ends are fixed.

@@ -71,8 +71,8 @@ extension Shard {
             log.error("backup failed", ("error", reason))
             dropBackup(line)
             guard let owedHead else { return close(line) }
-            let why = gathered == nil ? "the node's log says why" : reason
-            replyError(line, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + why))
+            replyError(
+                line, owedHead, .serviceUnavailable, ErrorText("The backup failed: " + reason))
         case .block(let bytes, let totalBytes, let isLast):
             if let owedHead {
                 beginBackupReply(line, owedHead, bytes: totalBytes, lost: backup.lostFiles)
@@ -197,13 +197,15 @@ extension Shard {
             ordering: .relaxed)
     }
 
-    /// Replies to the requests that wait for a snapshot, once it has ended.
+    /// Replies to the requests that wait for a snapshot, once it has ended or waits for space.
     mutating func answerSnapshotWaiters() {
-        guard !http.snapshotWaiters.isEmpty,
+        guard !http.snapshotWaiters.isEmpty, let snapshotter = store.durability.snapshotter else {
+            return
+        }
+        let hasEnded =
             unsafe store.durability.signals.pointee.ended.load(ordering: .acquiring)
-                != http.snapshotsEnded,
-            let snapshotter = store.durability.snapshotter
-        else { return }
+            != http.snapshotsEnded
+        guard hasEnded || hasDiskTrouble else { return }
         let metrics = snapshotter.metrics
         let waiters = http.snapshotWaiters
         http.snapshotWaiters.removeAll()
@@ -213,7 +215,7 @@ extension Shard {
         let body = Array(text.utf8)
         for ticket in waiters {
             deliver(ticket) { shard, line, shape in
-                if metrics.lastFailed {
+                if !hasEnded || metrics.lastFailed {
                     return shard.replyError(
                         line, shape, .serviceUnavailable,
                         "The snapshot failed: the node's log says why")
