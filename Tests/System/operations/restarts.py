@@ -177,6 +177,18 @@ def clients_wait_while_the_node_loads_and_get_no_error(s):
 
 
 @case
+def a_flood_of_connections_drops_no_waiting_client(s):
+    node = s.service("--max-connections", "100").wait_started()
+    with s.loading(node):
+        client = Connection(node)
+        client.send(request("GET", "/health"))
+        for _ in range(200):
+            s.enter_context(Origin(node, "127.0.0.2").connect(node.timeout_s))
+        until(lambda: queued_clients(node) == 0, "the flood is not accepted", node)
+    same(client.read().status, 200)
+
+
+@case
 def a_backends_handshake_passes_those_of_returning_listeners(s):
     node = s.service(*s.tls_options(), shards=1).wait_started()
     backend = "127.0.0.9"

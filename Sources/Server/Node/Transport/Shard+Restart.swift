@@ -1,6 +1,5 @@
-import Glibc
 import Machine
-import Monitoring
+import Pools
 import Synchronization
 
 /// A shard's part in a restart under systemd, which loses no new connection.
@@ -31,11 +30,11 @@ extension Shard {
             listener != Self.operationsListener
         else { return assignToShard(fd, listener: listener) }
         transport.restart.held.append((fd, listener))
-        // The other descriptors are for the node's files.
+        // Only the usual limits share the connections fairly, though clients then get 503.
         let socketCount = unsafe state.pointee.socketCount + transport.restart.held.count
-        if socketCount > settings.connectionsMax {
-            Glibc.close(transport.restart.held.removeFirst().fd)
-            metrics.counters.connectionsRefused &+= 1
+        if socketCount >= settings.connectionsMax {
+            unsafe state.pointee.holdsClients.store(false, ordering: .relaxed)
+            while !transport.restart.held.isEmpty { releaseHeldSockets() }
         }
     }
 
