@@ -29,7 +29,7 @@ import Synchronization
     let shedUntilMs = Atomic<UInt64>(0)
     /// Shards that have no stream left in a long drain.
     let shardsShed = Atomic<Int>(0)
-    /// Shards that wait for no client's first request any more.
+    /// Shards that are done with the stage `closing`.
     let shardsClosed = Atomic<Int>(0)
     /// After a restart under systemd, accepted sockets wait until the node can serve them.
     let holdsClients = Atomic<Bool>(false)

@@ -272,7 +272,7 @@ import Synchronization
         if timeoutMs > Self.finishingMsMax { shed(signals, forMs: timeoutMs - Self.finishingMsMax) }
         let end = Clock.monotonicMs() + min(timeoutMs, Self.finishingMsMax)
         if Systemd.isSupervising {
-            stopAccepting(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
+            closeListeners(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
         }
         unsafe state.pointee.enter(.draining)
         while !report.allEnded {
@@ -287,7 +287,7 @@ import Synchronization
 
     /// Leaves new clients to the next process, and waits for the first requests of those that this
     /// one has accepted. Another signal ends the wait.
-    private func stopAccepting(_ signals: Signals, withinMs: UInt64) {
+    private func closeListeners(_ signals: Signals, withinMs: UInt64) {
         unsafe state.pointee.enter(.closing)
         _ = wait(signals, atMostMs: withinMs) {
             unsafe state.pointee.wakeAll()

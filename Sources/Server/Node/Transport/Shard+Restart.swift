@@ -2,7 +2,7 @@ import Machine
 import Pools
 import Synchronization
 
-/// A shard's part in a restart under systemd, which loses no new connection.
+/// A shard's part in a restart under systemd.
 struct Restart {
     /// Sockets that the new process has accepted while it loads. In the kernel's queue they would
     /// leave no room for the backend's.
@@ -18,7 +18,7 @@ extension Shard {
     private static var heldPerTurnMax: Int { 256 }
     private static var scanEveryMs: UInt64 { 10 }
     /// The first bytes may only open the conversation, as AUTH or HTTP/2's preface does.
-    private static var quietMs: UInt64 { 100 }
+    private static var quietMs: UInt64 { 250 }
     /// Browsers open spare connections, on which no request may ever come.
     private static var firstBytesMsMax: UInt64 { 1000 }
 
@@ -75,12 +75,20 @@ extension Shard {
     private mutating func hasNewClient() -> Bool {
         for number in transport.lineNumbers {
             let line = transport.line(number)
-            guard line.state == .open, case .unknown = line.session else { continue }
+            guard line.state == .open else { continue }
+            if isLoggingIn(line) { return true }
+            guard case .unknown = line.session else { continue }
             let isSpare =
                 line.deadlineMeaning == .idle
                 && line.deadlineMs + Self.firstBytesMsMax < turn.nowMs + settings.idleTimeoutMs
             if !isSpare { return true }
         }
         return !transport.restart.held.isEmpty
+    }
+
+    /// On a busy node, the check of a password takes longer than `quietMs`.
+    private mutating func isLoggingIn(_ line: Line) -> Bool {
+        line.flags.contains(.awaitsReply) && !line.flags.contains(.waiting)
+            && payer(of: line).isAddress
     }
 }
