@@ -59,7 +59,10 @@ struct Joining {
             case .refused(let text): throw SystemError("join \(member)", EACCES, hint: text)
             case .wait(let text): reason = text
             }
-            if reason != why { log.info("joining", ("member", "\(member)"), ("waits", reason)) }
+            if reason != why {
+                log.info("joining", ("member", "\(member)"), ("waits", reason))
+                Systemd.notifyReady(status: "Waiting to join \(member): \(reason)", log)
+            }
             why = reason
             if Signals().wait(timeoutMs: Self.pauseMs) != nil {
                 throw SystemError("join \(member)", EINTR, hint: "stopped while it waited: \(why)")

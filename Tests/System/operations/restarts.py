@@ -92,8 +92,9 @@ def a_single_node_on_all_addresses_starts_without_a_warning(s):
 @case
 def a_node_has_started_while_it_waits_for_its_cluster(s):
     port = free_port()
-    node = s.service("--engine", engine(), port=port, NEEDLETAIL_JOIN=f"127.0.0.1:{port},127.0.0.1:{free_port()}", **ENVIRONMENT)
-    assert "Waiting" in node.wait_started().notices[-1]["STATUS"], node.notices
+    for name, own, join in [("listed", port, f"127.0.0.1:{port},127.0.0.1:1"), ("joining", None, "127.0.0.1:1")]:
+        node = s.service("--engine", engine(), name=name, port=own, NEEDLETAIL_JOIN=join, **ENVIRONMENT)
+        assert "Waiting" in node.wait_started().notices[-1]["STATUS"], node.notices
 
 
 @case

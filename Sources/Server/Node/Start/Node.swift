@@ -204,7 +204,11 @@ import Synchronization
     private func releaseClients(_ signals: Signals) -> Int32? {
         guard setup.listeners.areInherited else { return nil }
         let check: ProblemCheck = unsafe state.pointee.problemCheck
-        let signal = wait(signals, atMostMs: Self.catchingUpMsMax) { check.whyNotReady == nil }
+        let signal = wait(signals, atMostMs: Self.catchingUpMsMax) {
+            // Without a journal a member cannot catch up.
+            check.whyNotReady == nil
+                || (parts.durability.isReady && parts.durability.runFiles?.exist == false)
+        }
         unsafe state.pointee.holdsClients.store(false, ordering: .sequentiallyConsistent)
         unsafe state.pointee.wakeAll()
         return signal
