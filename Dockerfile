@@ -1,11 +1,6 @@
-# docker build -t needletail .
-# docker run -p 6660:6660 -v needletail:/data needletail
-#
-# docker build --target packages --output dist .      leaves the .deb, the tarball and their checksums in ./dist
+# The image, and with `--target packages` the .deb and the tarball. docs/guides/install.md has the commands.
 #
 # Each step is a script of this repository; deploy/test-image runs them without Docker.
-# Container runtimes refuse io_uring by default, and the node then uses epoll. To allow it:
-# --security-opt seccomp=deploy/seccomp.json
 
 FROM swift:6.3-bookworm AS build
 WORKDIR /source

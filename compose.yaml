@@ -1,13 +1,14 @@
 # Three nodes, on the ports 6660 to 6662 of this machine. See docs/guides/cluster.md.
 #
 #   export CLUSTER_SECRET=$(openssl rand -hex 16) ADMIN_PASSWORD=$(openssl rand -hex 16)
-#   docker compose up
+#   DOCKER_BUILDKIT=1 docker-compose up -d
 #
+# That is Debian 12's command. With a newer Docker, write `docker compose up -d`.
 # Each node finds its own name in the list, so a container may get another address at its next start.
 
 x-node: &node
   build: .
-  # Docker's own profile refuses io_uring.
+  # The default profile of newer Docker versions blocks io_uring.
   security_opt: ["seccomp=./deploy/seccomp.json"]
   restart: unless-stopped
   stop_grace_period: 20s

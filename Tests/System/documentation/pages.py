@@ -14,7 +14,7 @@ from place import Place
 
 #: What changes the machine, or needs one that is not here.
 ELSEWHERE = re.compile(
-    r"^\s*(sudo |\./dev |docker |git |systemctl |apt(-get)? |dpkg |install |cd |bench-scripts|Tests/|deploy/|pip )")
+    r"^\s*(sudo |\./dev |(DOCKER_BUILDKIT=1 )?docker |git |systemctl |apt(-get)? |dpkg |install |cd |bench-scripts|Tests/|deploy/|pip )")
 LIMIT = 20
 #: The result of a block whose program is not installed.
 LACKING = "skipped"
@@ -27,7 +27,7 @@ PROXIES = {
 
 
 def all_pages(top):
-    """Generated pages have no commands of their own, and operations/production.py plays the production guide."""
+    """Generated pages have no commands of their own, and vps/run.py plays the production guide."""
     generated = {f"docs/reference/{name}.md" for name in ("http", "options", "commands", "counts")}
     found = ["README.md", *sorted(os.path.relpath(p, top) for p in glob.glob(f"{top}/docs/*/*.md"))]
     return [name for name in found if name not in generated | {"docs/guides/production.md"}]
