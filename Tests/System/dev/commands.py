@@ -21,6 +21,7 @@ SCRIPTS = {
     "build": "./dev build && ./dev build --debug",
     "docs": "./dev docs && ./dev docs --run docs/guides/cache.md",
     "verify": "./dev verify --smoke",
+    "vps": "./dev vps --list",
     "bench": "KEYS=100 LISTENERS=10 ./dev bench",
     **{command: f"./dev {command}" for command in ("engine", "package", "help")},
 }

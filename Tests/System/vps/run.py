@@ -1,0 +1,556 @@
+#!/usr/bin/env python3
+"""Plays the guides on an emulated 1 GB VPS, under the real systemd and in the real Docker engine. `./dev vps` installs what it needs.
+
+Each case starts from a snapshot of the guest, so each can run alone. The three programs come from the folder of NEEDLETAIL_BINARY.
+"""
+import json
+import os
+import pathlib
+import platform
+import re
+import shlex
+import shutil
+import sys
+import textwrap
+from contextlib import contextmanager, suppress
+
+sys.path += [sys.path[0] + "/..", sys.path[0] + "/../documentation"]
+from guest import HERE, KEPT, booted, run, section
+from harness import TOP, Failure
+from harness.run import binary, case, main, need, same
+
+PRODUCTION = "docs/guides/production.md"
+INSTALL = "docs/guides/install.md"
+SITE = "https://live.example.com"
+BACKUPS = "/var/backups/needletail"
+GREETING = "/default/key/greeting"
+
+
+def printed(page, pattern):
+    return re.search(pattern, pathlib.Path(TOP, page).read_text(), re.M)[1]
+
+
+def has(text, part):
+    if part not in text:
+        raise Failure(f"{part!r} is not in:\n{text}")
+
+
+def add_settings(guest, lines):
+    guest.do(f"echo {shlex.quote(lines)} | sudo tee -a /etc/needletail.env")
+
+
+def drop_last_setting(guest):
+    guest.do("sudo sed -i '$d' /etc/needletail.env")
+
+
+def unit(guest, name):
+    return guest.do(f"systemctl show --value -p {name} needletail")
+
+
+def journal(guest):
+    return guest.do(printed(PRODUCTION, r"`([^`]*journalctl[^`]*)`") + " -o cat")
+
+
+def warnings(log):
+    return re.findall(r"^\S+Z (?:warn|error) .*", log, re.M)
+
+
+def is_refused(guest, port):
+    """7 is curl's exit code for that. A port that systemd holds for no node would make it wait instead."""
+    same(guest.do(f"curl -s -m 20 -o /dev/null 127.0.0.1:{port}/health || echo $?"), "7")
+
+
+def store_greeting(guest):
+    guest.do(f"""curl -sSf -X PUT --json '{{"value":"hello"}}' -H "Authorization: Bearer $(sudo needletail token --admin)" \
+        127.0.0.1:6660{GREETING}""")
+
+
+def is_served(guest, port=6660):
+    has(guest.do(f"curl -sSf -m 120 127.0.0.1:{port}{GREETING}"), "hello")
+
+
+def is_served_during(guest, command):
+    before = unit(guest, "MainPID")
+    outcomes = json.loads(guest.do(f"python3 knock.py 6660 {GREETING} {command}").splitlines()[-1])
+    print(f"   a connection every 10 ms: {outcomes}", flush=True)
+    same(list(outcomes), ["200"])
+    same(unit(guest, "MainPID") in (before, "0"), False)
+
+
+def append(guest, text):
+    guest.do(f"""curl -sSf --json '{{"value":"{text}"}}' -H "Authorization: Bearer $BACKEND" {SITE}/inbox/append/7""")
+
+
+def listen(guest):
+    """curl never connects again, so all that it prints came over one connection."""
+    guest.do(f"""token=$(sudo needletail token --sub 7 --read inbox/7); rm -f heard
+        curl -sN -H "Authorization: Bearer $token" '{SITE}/inbox/subscribe/7?from=start' >heard 2>&1 &""")
+    hears(guest, "Hello")
+
+
+def hears(guest, text):
+    return guest.eventually("cat heard", f"…{text}…")
+
+
+def codes(guest, *paths):
+    return [guest.do(f"curl -s -o /dev/null -w '%{{http_code}}' {SITE}{path}") for path in paths]
+
+
+def backups(guest):
+    return guest.do(f"sudo ls {BACKUPS}").split()
+
+
+def rented(home, *qemu_options):
+    need(os.geteuid() == 0 and platform.machine() == "x86_64", "root on x86-64")
+    need(all(map(shutil.which, ["qemu-system-x86_64", "qemu-img", "mmdebstrap", "ssh"])), "the programs that ./dev vps installs")
+    return booted(home, *qemu_options)
+
+
+def with_a_slow_clock(home):
+    """In real time, three emulated nodes miss their deadlines. This guest's clock counts 2 ns for each instruction instead."""
+    return rented(home, "-icount", "shift=1")
+
+
+# --- The states that cases start from ---------------------------------------------------------
+
+def empty(guest):
+    run(TOP + "/deploy/package", guest.home, os.path.dirname(binary()),
+        env={**os.environ, "ONLY_DEB": "1", "DPKG_DEB_COMPRESSOR_TYPE": "none"})
+    package, = pathlib.Path(guest.home).glob("*.deb")
+    guest.eventually("systemctl is-system-running --wait")
+    guest.put(package, package.name)
+    guest.put(HERE / "knock.py", "knock.py")
+
+
+def installed(guest):
+    guest.become(empty)
+    guest.play(PRODUCTION, "Install")
+    # Otherwise the node reports the emulator's slowness as a problem, and needs ten seconds for a password.
+    add_settings(guest, "NEEDLETAIL_TEST_TURN=60s\nNEEDLETAIL_TEST_CHEAP_HASH=1")
+
+
+def serving(guest):
+    """Without TLS, because the guest is too slow for a hundred handshakes a second."""
+    guest.become(installed)
+    guest.do("sudo systemctl enable --now needletail")
+    store_greeting(guest)
+
+
+def before_https(guest):
+    guest.become(installed)
+    guest.do("sudo systemd-run -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 pebble -config /etc/pebble.json")
+    # curl needs seconds here to read the usual list of authorities.
+    guest.do("sudo cp /usr/local/share/ca-certificates/pebble.crt /etc/ssl/certs/ca-certificates.crt")
+    guest.eventually("curl -sSf https://localhost:15000/roots/0 | sudo tee -a /etc/ssl/certs/ca-certificates.crt")
+    guest.play(PRODUCTION, "Settings")
+
+
+def in_production(guest):
+    guest.become(before_https)
+    guest.play(PRODUCTION, "With certbot")
+    guest.play(PRODUCTION, "Start")
+
+
+def in_a_cluster(guest):
+    """Two more machines are network namespaces, each with a copy of the unit. All three read the same settings."""
+    guest.become(installed)
+    settings = dict(section("docs/guides/cluster.md", "Start"))[""]
+    add_settings(guest, re.sub(r"(\w+)=…", r"\1=\1-of-this-test-and-of-no-other", settings))
+    guest.do("sudo bash -ec " + shlex.quote("""
+        ip link add lan up type bridge
+        ip address add 10.0.0.1/24 dev lan
+        for n in 2 3; do
+            ip netns add machine$n
+            ip link add to$n up master lan type veth peer name eth0 netns machine$n
+            ip -n machine$n address add 10.0.0.$n/24 dev eth0
+            ip -n machine$n link set eth0 up
+            ip -n machine$n link set lo up
+            sed -E -e "/^(StateDirectory|Environment=NEEDLETAIL_DIR)=/ s/$/$n/" \
+                -e "/^ExecStart=/ a NetworkNamespacePath=/run/netns/machine$n" \
+                /usr/lib/systemd/system/needletail.service >/etc/systemd/system/needletail$n.service
+        done"""))
+    # Each start returns although the later nodes are still missing.
+    for name in "needletail", "needletail2", "needletail3":
+        guest.do(f"sudo systemctl start {name}")
+    cluster_is_whole(guest)
+
+
+def cluster_is_whole(guest):
+    """The status may also name a slow turn of the cluster's thread."""
+    guest.eventually("sudo needletail status || true", "…3 of 3 nodes alive…copies   complete…")
+
+
+def with_docker(guest):
+    """The Dockerfile is the real one. The stand-in for Swift's image already has what its scripts would build, so they do nothing."""
+    guest.become(empty)
+    run(TOP + "/deploy/build-image-root", guest.home + "/image", os.path.dirname(binary()))
+    run("tar", "-C", guest.home, "-cf", guest.home + "/image.tar", "image")
+    # Docker would need minutes here to import the stand-ins. So it gets empty layers, and tar fills their folders.
+    with open(guest.home + "/image.tar", "rb") as image:
+        guest.do(f"""sudo systemctl start docker
+            fill() {{ sudo tar -xf $2 -C "$(docker inspect -f '{{{{.GraphDriver.Data.UpperDir}}}}' $1)"; }}
+            tar -C / -c srv | docker import - debian:bookworm-slim
+            swift={printed("Dockerfile", "^FROM (.*) AS build")}
+            docker create --name swift --workdir /image debian:bookworm-slim true
+            docker commit swift $swift
+            fill debian:bookworm-slim /opt/slim.tar
+            fill $swift -""", stdin=image)
+    guest.do("""rm *.deb
+        mkdir deploy
+        echo 'mkdir -p .build/packages; touch .build/packages/needletail.deb' >dev
+        echo true >deploy/build-image-root
+        chmod +x dev deploy/build-image-root""")
+    for name in "Dockerfile", ".dockerignore", "compose.yaml", "deploy/seccomp.json":
+        guest.put(f"{TOP}/{name}", name)
+    guest.do("echo '.*' >>.dockerignore")
+
+
+def in_a_container(guest):
+    guest.become(with_docker)
+    guest.play(INSTALL, "In a container", waits=True)
+
+
+# --- The production guide ---------------------------------------------------------------------
+
+@case
+def guide_leads_to_https_without_a_warning(guest):
+    guest.become(in_production)
+    same(codes(guest, "/inbox/key/7", "/dashboard"), ["401", "200"])
+    rules = guest.do("cat " + printed(PRODUCTION, r"rule_files: \[(.*)\]"))
+    guest.play(PRODUCTION, "Back up")
+    metrics = guest.do(f"curl -sSf -H 'Accept: text/plain' {SITE}/metrics")
+    for name in "needletail_last_backup_time_seconds", "needletail_certificate_expiry_time_seconds":
+        same((name in rules, bool(re.search(rf"^{name} [1-9]", metrics, re.M))), (True, True))
+    has(guest.do(printed("docs/guides/alerts.md", r"`([^`]*journalctl[^`]*)`")), "Finished")
+    log = journal(guest)
+    has(log, "Z info listening")
+    same(warnings(log), [])
+
+
+@case
+def guide_leads_to_a_benchmark_report(guest):
+    guest.become(in_production)
+    same(guest.do("sudo needletail-cli ping"), "PONG")
+    keys = f"""curl -sSf {SITE}/stats | grep -oE '"total_keys": ?[0-9]+'"""
+    before = guest.do(keys)
+    _, command = section("docs/guides/vps.md", "Measure your node")[0]
+    # Under emulation, the promises of latency fail.
+    said = guest.do(f"{command} 2>progress || [ $? = 1 ]; [ -O report.html ] || {{ cat progress; false; }}")
+    (KEPT / "report.html").write_text(guest.do("cat report.html"))
+    print(textwrap.indent(f"{said}\nthe report is in {KEPT}/report.html", "   "), flush=True)
+    verdict, *lines = filter(None, said.splitlines())
+    same((verdict[:4] in ("PASS", "FAIL"), "refused" in verdict), (True, False))
+    same([line.split()[0] for line in lines[:5]], ["machine", "node", "push", "GET", "memory"])
+    same(len(re.findall(r"^(?:push|GET) p99 +[\d,.]+ m?s", said, re.M)), 2)
+    same(guest.do(keys), before)
+
+
+@case
+def guide_renews_the_certificate_and_the_listener_stays(guest):
+    guest.become(in_production)
+    listen(guest)
+    served = "openssl s_client -connect live.example.com:443 -verify_return_error </dev/null 2>/dev/null | openssl x509 -noout -serial"
+    before = guest.do(served)
+    guest.do("sudo certbot renew --force-renewal --no-random-sleep-on-renew")
+    after = guest.do("sudo openssl x509 -noout -serial -in /etc/letsencrypt/live/live.example.com/cert.pem")
+    same(after != before, True)
+    guest.eventually(served, after)
+    guest.do("sudo systemctl reload needletail")
+    append(guest, "After the renewal")
+    hears(guest, "After the renewal")
+
+
+@case
+def guide_with_caddy_passes_events_on_and_hides_the_metrics(guest):
+    guest.become(before_https)
+    guest.do("sudo systemctl start caddy")
+    guest.play(PRODUCTION, "With Caddy")
+    # Caddy gets its certificate in the background.
+    guest.eventually(f"curl -sS {SITE}")
+    guest.play(PRODUCTION, "Start")
+    listen(guest)
+    append(guest, "At once")
+    hears(guest, "At once")
+    same(codes(guest, "/inbox/key/7", "/ready", "/metrics"), ["401", "200", "404"])
+    guest.do("curl -sSf 127.0.0.1:6660/metrics")
+    guest.play(PRODUCTION, "Back up")
+
+
+@case
+def backups_are_made_at_night_in_a_sandbox_and_only_the_oldest_go(guest):
+    guest.become(in_production)
+    guest.do("systemd-analyze security --threshold=20 needletail needletail-backup")
+    old = [f"2020-01-0{day}T030000Z.backup" for day in range(1, 8)]
+    from_a_wrong_clock = [f"2999-01-0{day}T030000Z.backup" for day in range(1, 8)]
+    others = [*from_a_wrong_clock, "mine.backup"]
+    # The timer's random delay would begin anew when the clock jumps.
+    guest.do("sudo sed -i /^RandomizedDelaySec/d /usr/lib/systemd/system/needletail-backup.timer; sudo systemctl daemon-reload")
+    guest.do(f"sudo env -C {BACKUPS} touch {' '.join(old + others)}; sudo date -s 'tomorrow 04:00'")
+    guest.eventually("sudo journalctl -u needletail-backup", "…Finished…")
+    kept = backups(guest)
+    same((kept[:6], kept[7:]), (old[1:], others))
+
+    guest.do("sudo systemctl stop needletail")
+    guest.fails("sudo systemctl start needletail-backup")
+    same(backups(guest), kept)
+
+
+@case
+def restore_works_twice(guest):
+    guest.become(in_production)
+    append(guest, "In the evening")
+    guest.play(PRODUCTION, "Back up")
+    for _ in range(2):
+        append(guest, "In the morning")
+        guest.play(PRODUCTION, "Restore")
+        listen(guest)
+        append(guest, "After the restore")
+        same(re.findall(r"In the \w+", hears(guest, "After the restore")), ["In the evening"])
+
+
+@case
+def purge_leaves_only_backups_and_old_data_and_gives_them_to_root(guest):
+    guest.become(in_production)
+    guest.play(PRODUCTION, "Back up")
+    guest.play(PRODUCTION, "Restore")
+    kept = backups(guest)
+    guest.do("sudo apt purge -y needletail")
+    is_refused(guest, 443)
+    same(backups(guest), kept)
+    same(guest.do("sudo find /etc /var/lib/systemd -name '*needletail*'"), "")
+    same(guest.do(f"sudo find /var/lib/needletail.* {BACKUPS} ! -user root -o ! -group root"), "")
+
+
+# --- systemd ----------------------------------------------------------------------------------
+
+@case
+def idle_node_with_io_uring_causes_no_iowait(guest):
+    guest.become(serving)
+    # The second round sleeps as on a kernel without the flag, whatever Debian has backported.
+    for setting in "NEEDLETAIL_IO=uring", "NEEDLETAIL_IO_MASK=no-iowait":
+        add_settings(guest, setting)
+        guest.do("sudo systemctl restart needletail")
+        is_served(guest)
+        _, names, _, values = guest.do("sync; vmstat 10 2").splitlines()
+        percent = dict(zip(names.split(), map(int, values.split())))
+        print(f"   vmstat over 10 s with {setting}: {percent['wa']} % iowait, {percent['id']} % idle", flush=True)
+        # A busy processor would hide iowait.
+        same((percent["wa"] < 2, percent["id"] > 50), (True, True))
+
+
+@case
+def restart_refuses_no_connection_and_stop_refuses_all(guest):
+    guest.become(serving)
+    for _ in range(2):
+        is_served_during(guest, "sudo systemctl restart needletail")
+    same(warnings(journal(guest)), [])
+    guest.do("sudo systemctl stop needletail")
+    is_refused(guest, 6660)
+
+
+@case
+def restart_loses_no_https_request(guest):
+    guest.become(in_production)
+    answers = guest.do(f"""(while [ ! -e enough ]; do curl -s -o /dev/null -w '%{{http_code}}\\n' {SITE}/health || true; done) &
+        for _ in 1 2; do sudo systemctl restart needletail; done
+        touch enough; wait""").split()
+    same(set(answers), {"200"})
+
+
+@case
+def restart_moves_to_a_changed_port(guest):
+    guest.become(serving)
+    add_settings(guest, "NEEDLETAIL_LISTEN=127.0.0.1:7000")
+    guest.do("sudo systemctl restart needletail")
+    is_served(guest, 7000)
+    is_refused(guest, 6660)
+    # The socket that systemd keeps is in the way of this one.
+    add_settings(guest, "NEEDLETAIL_LISTEN=0.0.0.0:7000")
+    guest.do("sudo systemctl restart needletail; curl -sSf 10.0.2.15:7000/health")
+
+
+@case
+def killed_node_comes_back_and_its_clients_wait(guest):
+    guest.become(serving)
+    pid = unit(guest, "MainPID")
+    guest.do(f"sudo needletail-cli SAVE; sudo kill -9 {pid}; while [ -e /proc/{pid} ]; do :; done")
+    is_served(guest)
+    same(unit(guest, "NRestarts"), "1")
+
+
+@case
+def bad_setting_fails_the_restart(guest):
+    guest.become(serving)
+    add_settings(guest, "NEEDLETAIL_FSYNC=allways")
+    guest.fails("sudo systemctl restart needletail")
+    same(unit(guest, "ActiveState"), "failed")
+    has(journal(guest), "allways")
+    is_refused(guest, 6660)
+    drop_last_setting(guest)
+    guest.do("sudo systemctl restart needletail")
+    is_served(guest)
+
+
+@case
+def taken_port_fails_the_start_and_the_node_comes_up_when_it_is_free(guest):
+    guest.become(serving)
+    guest.do("""sudo systemctl stop needletail
+        sudo systemd-run --unit squatter --socket-property ListenStream=127.0.0.1:6660 true""")
+    guest.fails("sudo systemctl start needletail")
+    # Starts are too slow here to reach systemd's usual limit of five in ten seconds.
+    same(unit(guest, "StartLimitIntervalUSec"), "0")
+    guest.do("sudo systemctl stop squatter.socket")
+    guest.eventually("systemctl is-active needletail")
+    is_served(guest)
+
+
+@case
+def full_disk_lets_the_node_restart_and_boot(guest):
+    guest.become(serving)
+    # This also takes half of root's reserve, so files that a restart deletes make no room for the node.
+    guest.do("sudo needletail-cli SAVE; sync; sudo fallocate -l $(($(stat -f -c '(%a + %f) / 2 * %S' /))) /filler")
+
+    def only_reads():
+        is_served(guest)
+        has(guest.do("needletail-cli SET late refused || true"), "MISCONF")
+        has(guest.fails("sudo needletail status"), "disk")
+    guest.do("sudo systemctl restart needletail")
+    only_reads()
+    guest.do("sudo systemctl stop needletail")
+    same((unit(guest, "Result"), "drain cut short" in journal(guest)), ("success", False))
+    guest.reboot()
+    guest.eventually("systemctl is-active needletail")
+    only_reads()
+
+    guest.do("sudo rm /filler")
+    guest.eventually("needletail-cli SET late stored", "OK")
+    same(unit(guest, "NRestarts"), "0")
+    same(guest.do("sudo systemctl restart needletail; needletail-cli GET late"), "stored")
+
+
+@case
+def upgrade_refuses_no_connection(guest):
+    guest.become(serving)
+    (_, commands), = section(PRODUCTION, "Upgrade")
+    is_served_during(guest, "bash -ec " + shlex.quote(commands))
+
+
+@case
+def upgrade_replaces_a_unit_that_does_not_wait_for_the_node(guest):
+    """As that of version 1.1.0."""
+    guest.become(serving)
+    guest.do("""sudo systemctl stop needletail
+        sudo sed -i -E '/^(Type|NotifyAccess|FileDescriptorStoreMax|KillMode)=/d' /usr/lib/systemd/system/needletail.service
+        sudo systemctl daemon-reload
+        sudo systemctl start needletail""")
+    guest.eventually("curl -sf 127.0.0.1:6660/ready")
+    guest.play(PRODUCTION, "Upgrade")
+    is_served_during(guest, "sudo systemctl restart needletail")
+
+
+@case
+def upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
+    guest.become(serving)
+    add_settings(guest, "NEEDLETAIL_FSYNC=allways")
+    said = guest.do(printed(PRODUCTION, r"^(.*--reinstall.*deb)$"))
+    has(said, "THE NODE DID NOT START")
+    has(said, "allways")
+    same(guest.do("sudo dpkg --audit"), "")
+
+
+@case
+def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
+    guest.become(empty)
+    guest.put(TOP + "/deploy/needletail.service", "needletail.service")
+    guest.do("""dpkg-deb -x *.deb files
+        sudo cp files/usr/bin/* /usr/local/bin
+        sudo cp needletail.service /etc/systemd/system
+        sudo systemctl enable --now needletail""")
+    store_greeting(guest)
+    is_served_during(guest, "sudo systemctl restart needletail")
+
+
+# --- A cluster --------------------------------------------------------------------------------
+
+@case(shared=with_a_slow_clock)
+def cluster_forms_from_the_package_alone(guest):
+    guest.become(in_a_cluster)
+    admin = "redis-cli -p 6660 --no-auth-warning --user admin --pass ADMIN_PASSWORD-of-this-test-and-of-no-other"
+    same(guest.do(f"{admin} -h 10.0.0.2 SET gate B44"), "OK")
+    guest.eventually(f"{admin} -h 10.0.0.3 GET gate", "B44")
+    guest.do("grep '^==== nats-server' /usr/share/doc/needletail/copyright")
+    guest.play(PRODUCTION, "Back up")
+
+
+@case(shared=with_a_slow_clock)
+def cluster_node_keeps_its_nats_until_it_has_stopped(guest):
+    guest.become(in_a_cluster)
+    for verb in "restart", "stop":
+        cluster_is_whole(guest)
+        guest.do(f"sudo systemctl {verb} needletail; sudo journalctl --sync")
+        drain = re.findall(r"^Stopping needletail.*?^Stopped needletail", journal(guest), re.M | re.S)[-1]
+        same([line for line in warnings(drain) if re.search("engine|NATS", line)], [])
+        same("Killing" in drain, False)
+
+
+@case(shared=with_a_slow_clock)
+def cluster_node_survives_an_oom_kill_of_nats(guest):
+    guest.become(in_a_cluster)
+    node = unit(guest, "MainPID")
+    nats = guest.do(f"pgrep -P {node}")
+    guest.do(f"echo 1000 | sudo tee /proc/{nats}/oom_score_adj; echo f | sudo tee /proc/sysrq-trigger")
+    guest.eventually("sudo journalctl -u needletail", "…OOM killer…")
+    guest.eventually(f"pgrep -P {node} | grep -vx {nats}")
+    cluster_is_whole(guest)
+    same(unit(guest, "MainPID"), node)
+
+
+# --- Docker -----------------------------------------------------------------------------------
+
+def commands_in_comments(name):
+    return re.findall(r"^#   (.*)", pathlib.Path(TOP, name).read_text(), re.M)
+
+
+@case(shared=with_a_slow_clock)
+def docker_builds_and_runs_as_the_guides_say(guest):
+    guest.become(in_a_container)
+    guest.play(INSTALL, "Get the package")
+    guest.do("ls dist/*.deb")
+    same([("sh", printed("README.md", r"`([^`]*docker build[^`]*)`"))], section(INSTALL, "Get the package"))
+
+    has(guest.do("docker logs needletail"), "driver=uring")
+    guest.eventually("docker inspect -f '{{.State.Health.Status}}' needletail", "healthy")
+    same(guest.do("docker stop needletail >/dev/null; docker wait needletail"), "0")
+    guest.do("docker rm needletail")
+
+    guest.play("deploy/README.md", "The image")
+    guest.eventually('redis-cli -p 6660 --no-auth-warning --user admin --pass "$ADMIN_PASSWORD" GET greeting', "hello")
+
+
+@case(shared=with_a_slow_clock)
+def docker_compose_forms_a_cluster_and_forms_it_again(guest):
+    guest.become(in_a_container)
+    guest.do("docker rm -f needletail")
+    secrets, up = commands_in_comments("compose.yaml")
+    admin = 'redis-cli --no-auth-warning --user admin --pass "$ADMIN_PASSWORD"'
+    guest.do(secrets)
+    for count in "1", "2":
+        guest.do(up)
+        guest.eventually("for port in 6660 6661 6662; do curl -sf 127.0.0.1:$port/ready; done")
+        guest.eventually("docker exec debian_one_1 needletail status || true", "…3 of 3 nodes alive…")
+        guest.eventually(f"{admin} -p 6660 SADD starts {count} | grep -x '[01]'")
+        guest.eventually(f"{admin} -p 6662 SCARD starts", count)
+        guest.do("docker-compose down")
+
+
+@contextmanager
+def with_journal(guest):
+    try:
+        yield guest
+    except Failure:
+        with suppress(Failure):
+            print(guest.do("sudo journalctl -u 'needletail*' -u docker -n 40 -o cat"), flush=True)
+        raise
+
+
+main(with_journal, rented)
