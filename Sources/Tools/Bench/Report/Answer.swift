@@ -20,7 +20,7 @@ extension Report {
         let counts: [(Double, String)] = [
             (failed(""), "requests failed"),
             // A flood is meant to meet refusals.
-            (command == "busy" ? 0 : failed("publish_"), "writes were not accepted"),
+            (command == "busy" ? 0 : failed("publish_"), "writes got no answer in time"),
             (count("missed"), "deliveries were missed"), (count("duplicates"), "events came twice"),
             (count("out_of_order"), "events came out of order"),
             (count("behind_at_end"), "listeners did not end at the last value"),

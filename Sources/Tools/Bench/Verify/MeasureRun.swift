@@ -61,6 +61,7 @@ struct MeasureRun {
             words.append(driver == "uring" ? "io_uring" : "epoll")
         }
         if let keys = metrics?["key_count"]?.number { words.append(Cells.counted(keys, "record")) }
+        if !settings.hasTarget { words.append("on the same machine as the load") }
         return words
     }
 
@@ -141,7 +142,7 @@ struct MeasureRun {
             sockets.append(
                 (
                     Self.openingNsMax / ns,
-                    "take too long to connect; --listeners asks for them anyway"
+                    "take too long to connect; to force them, add --listeners 5000"
                 ))
         }
         return sockets.map { (Int(min(max($0.0, 0), 1e9)) * (settings.http2Streams ?? 1), $0.1) }
