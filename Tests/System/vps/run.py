@@ -462,6 +462,7 @@ def upgrade_says_that_the_node_did_not_start_and_leaves_dpkg_in_order(guest):
 def unit_of_the_tarball_runs_with_a_dynamic_user(guest):
     guest.become(empty)
     guest.put(TOP + "/deploy/needletail.service", "needletail.service")
+    guest.do(printed(INSTALL, r"`(sudo install[^`]*)`"))
     guest.do("""dpkg-deb -x *.deb files
         sudo cp files/usr/bin/* /usr/local/bin
         sudo cp needletail.service /etc/systemd/system
