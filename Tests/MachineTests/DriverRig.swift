@@ -19,9 +19,7 @@ enum DriverKind: String, CaseIterable, Codable, Sendable {
         case .uringOneByOne:
             try Driver.uring(
                 limits: limits,
-                features: IOFeatures.all.subtracting([
-                    .multishotAccept, .multishotReceive, .noIOWait,
-                ]),
+                features: IOFeatures.all.subtracting([.multishotAccept, .multishotReceive]),
                 waker: waker)
         case .epoll: try Driver.epoll(limits: limits, waker: waker)
         }

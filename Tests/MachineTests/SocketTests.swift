@@ -120,7 +120,8 @@ import Testing
             Issue.record("this kernel has io_uring, and it was not chosen")
             return
         }
-        #expect(features == allowed)
+        // With deferred work, a driver that sleeps outside the ring would wake up late.
+        #expect(features == allowed.subtracting(.deferTaskrun))
     }
 
     @Test func `every feature has a name of its own for the mask`() {

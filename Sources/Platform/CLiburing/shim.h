@@ -70,18 +70,10 @@ static inline void nt_ring_wait_no_iowait(struct io_uring *ring, bool is_registe
     syscall(SYS_io_uring_enter, ring->enter_ring_fd, queued, 1, flags, &wait, sizeof wait);
 }
 
-// Sleeps in ppoll(2) until the ring has work. With deferred task work, that takes three descriptors:
-// - `ring_events`, the ring's registered eventfd, reports work that arrives during the sleep;
-// - the ring itself shows work that arrived before, but since Linux 6.3 it wakes nobody;
-// - `waker` is an eventfd that the ring reads. One eventfd signals another only after some milliseconds.
-static inline void nt_ring_poll(struct io_uring *ring, int ring_events, int waker, int64_t timeout_ns)
+// Sleeps in ppoll(2) until the ring has a completion. The ring must not defer its task work.
+static inline void nt_ring_poll(struct io_uring *ring, int64_t timeout_ns)
 {
-    uint64_t count;
-    (void)!read(ring_events, &count, sizeof count);
-    io_uring_cq_eventfd_toggle(ring, true);
-    __atomic_thread_fence(__ATOMIC_SEQ_CST);
-    struct pollfd wanted[] = {{ring_events, POLLIN, 0}, {ring->ring_fd, POLLIN, 0}, {waker, POLLIN, 0}};
+    struct pollfd wanted = {ring->ring_fd, POLLIN, 0};
     struct __kernel_timespec span = {timeout_ns / 1000000000, timeout_ns % 1000000000};
-    syscall(SYS_ppoll, wanted, 3, timeout_ns < 0 ? NULL : &span, NULL, 0);
-    io_uring_cq_eventfd_toggle(ring, false);
+    syscall(SYS_ppoll, &wanted, 1, timeout_ns < 0 ? NULL : &span, NULL, 0);
 }

@@ -25,8 +25,6 @@ import Glibc
     let waker: Waker
     let endpoints: UnsafeMutablePointer<Endpoint>
 
-    /// The eventfd on which the driver sleeps if it lacks `noIOWait`.
-    private let ringEvents: Int32?
     private let endpointPages: Pages
     private let bufferPages: Pages
     private let ringPages: Pages
@@ -80,10 +78,8 @@ import Glibc
             let count = limits.receiveBufferCount
             let spareBuffers = try FreeList(count, capacity: count, kept: 0)
             unsafe try registerBuffers(ring, at: ringPages.base, count: limits.receiveBufferCount)
-            let ringEvents = features.contains(.noIOWait) ? nil : unsafe try registerEvents(ring)
             return unsafe UringDriver(
                 ring: ring, limits: limits, features: features, waker: waker,
-                ringEvents: ringEvents,
                 endpointPages: endpointPages, bufferPages: bufferPages, ringPages: ringPages,
                 parked: parked, longSends: longSends, spareBuffers: spareBuffers)
         } catch {
@@ -108,19 +104,6 @@ import Glibc
         }
     }
 
-    private static func registerEvents(
-        _ ring: UnsafeMutablePointer<io_uring>
-    ) throws(SystemError) -> Int32 {
-        let fd = eventfd(0, Int32(EFD_CLOEXEC | EFD_NONBLOCK))
-        guard fd >= 0 else { throw SystemError("eventfd", errno, hint: "raise ulimit -n") }
-        let result = unsafe io_uring_register_eventfd(ring, fd)
-        guard result == 0 else {
-            Glibc.close(fd)
-            throw SystemError("io_uring_register_eventfd", -result, hint: "start with --io epoll")
-        }
-        return fd
-    }
-
     /// Returns the features that are in use.
     private static func setUp(
         _ ring: UnsafeMutablePointer<io_uring>, features: IOFeatures
@@ -141,10 +124,15 @@ import Glibc
             throw SystemError("io_uring_setup", -result, hint: hint(forSetupError: -result))
         }
         var used = features
+        if parameters.features & UInt32(nt_feature_no_iowait) == 0 { used.remove(.noIOWait) }
+        if used.contains(.deferTaskrun), !used.contains(.noIOWait) {
+            // Deferred work does not wake a thread that sleeps outside the ring.
+            unsafe io_uring_queue_exit(ring)
+            return unsafe try setUp(ring, features: used.subtracting(.deferTaskrun))
+        }
         if features.contains(.registeredRing), unsafe io_uring_register_ring_fd(ring) != 1 {
             used.remove(.registeredRing)
         }
-        if parameters.features & UInt32(nt_feature_no_iowait) == 0 { used.remove(.noIOWait) }
         return used
     }
 
@@ -162,7 +150,7 @@ import Glibc
 
     private init(
         ring: UnsafeMutablePointer<io_uring>, limits: DriverLimits, features: IOFeatures,
-        waker: Waker, ringEvents: Int32?, endpointPages: consuming Pages,
+        waker: Waker, endpointPages: consuming Pages,
         bufferPages: consuming Pages,
         ringPages: consuming Pages, parked: consuming IndexQueue, longSends: consuming LongSends,
         spareBuffers: consuming FreeList
@@ -171,7 +159,6 @@ import Glibc
         unsafe self.ring = unsafe ring
         self.limits = limits
         self.features = features
-        self.ringEvents = ringEvents
         unsafe endpoints = unsafe endpointPages.bound(to: Endpoint.self)
         bufferMask = Int32(limits.receiveBufferCount - 1)
         self.endpointPages = endpointPages
@@ -201,7 +188,6 @@ import Glibc
         for index in 0..<limits.socketsMax where unsafe endpoints[index].flags.contains(.open) {
             unsafe Glibc.close(endpoints[index].fd)
         }
-        if let ringEvents { Glibc.close(ringEvents) }
         unsafe taken.deallocate()
         unsafe listenerFDs.deallocate()
         unsafe wakeCount.deallocate()
@@ -388,14 +374,14 @@ import Glibc
     /// available completions and is called again.
     private mutating func submitAndWait(timeoutNs: UInt64?) {
         let timeoutNs = timeoutNs.map { Int64(clamping: $0) } ?? -1
-        guard let ringEvents else {
+        if features.contains(.noIOWait) {
             return unsafe nt_ring_wait_no_iowait(
                 ring, features.contains(.registeredRing), timeoutNs)
         }
         if unsafe io_uring_sq_ready(ring) > 0 { _ = unsafe io_uring_submit_and_get_events(ring) }
         guard unsafe nt_ring_ready(ring) == 0 else { return }
-        unsafe nt_ring_poll(ring, ringEvents, waker.fd, timeoutNs)
-        _ = unsafe io_uring_get_events(ring)
+        unsafe nt_ring_poll(ring, timeoutNs)
+        if unsafe io_uring_cq_has_overflow(ring) { _ = unsafe io_uring_get_events(ring) }
     }
 
     private mutating func understand(_ operation: Operation, result: Int32, flags: UInt32) {

@@ -4,7 +4,7 @@ import Glibc
 struct Descriptors {
     /// For listeners, files and standard streams.
     private static let reserve = 128
-    /// A ring or an epoll set, an eventfd for wake-ups, and one for the ring.
+    /// A ring or an epoll set, an eventfd for wake-ups, and one to spare.
     private static let reservePerShard = 3
 
     let connectionsMax: Int
