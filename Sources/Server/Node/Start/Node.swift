@@ -195,6 +195,9 @@ import Synchronization
     }
 
     private func notifySystemd() {
+        guard Systemd.isSupervising else { return }
+        // Each shard takes its records over in its next turn. Until then /ready answers 503.
+        while !parts.durability.isReady { usleep(200) }
         for case let fd? in setup.listeners.fds { Systemd.store(listener: fd, log) }
         Systemd.notifyReady(status: "Listening on \(setup.listeners.main.address.text)", log)
     }
