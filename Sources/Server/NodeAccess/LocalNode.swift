@@ -75,10 +75,7 @@ public struct LocalNode: Equatable, Sendable {
 
     /// The path of `needletail`, which is installed beside the running program.
     public static var serverProgram: String {
-        var link = [UInt8](repeating: 0, count: 4096)
-        let count = unsafe readlink("/proc/self/exe", &link, link.count)
-        let own = String(decoding: link.prefix(max(count, 0)), as: UTF8.self)
-        return WholeFile.folder(of: own) + "/needletail"
+        WholeFile.folder(of: ProcessFacts.executable) + "/needletail"
     }
 
     public static func environment(_ name: String) -> String? {
