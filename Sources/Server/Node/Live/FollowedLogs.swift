@@ -21,7 +21,7 @@ final class FollowedLogs {
         let hash: UInt64
         let key: [UInt8]
         var from: LogFrom
-        /// The log's name in event ids; nil under a prefix.
+        /// The log's name in event ids; nil under a prefix. Only `setName` changes it.
         var name: UInt32? = nil
         /// The client has got `following`.
         var isAnnounced = false
@@ -36,8 +36,10 @@ final class FollowedLogs {
     static let placeBytes = 128
 
     var places: [Place] = [] {
-        didSet { if places.count != countedPlaces { countMemory() } }
+        didSet { if places.count != countedPlaces { countPlaces() } }
     }
+    /// Each event's id needs this number.
+    private(set) var namedCount = 0
     private var countedPlaces = 0
     private let held: HeldBytes
     var dialect = LogDialect.events
@@ -50,11 +52,12 @@ final class FollowedLogs {
 
     /// A key may become a log at any time, so its place can't be refused. No share counts it here:
     /// the subscription has paid in advance.
-    private func countMemory() {
+    private func countPlaces() {
         let bytes = places.reduce(Self.ownBytes) { $0 + Self.placeBytes + $1.key.count }
         if bytes > held.count { _ = held.grow(by: bytes - held.count, isNeeded: true) }
         if bytes < held.count { held.shrink(by: held.count - bytes) }
         countedPlaces = places.count
+        namedCount = places.count { $0.isNamed }
     }
 
     func index(of topic: Topic) -> Int? {
@@ -72,7 +75,10 @@ final class FollowedLogs {
         }
     }
 
-    var namedCount: Int { places.count { $0.isNamed } }
+    func setName(_ name: UInt32, at index: Int) {
+        places[index].name = name
+        countPlaces()
+    }
 
     func writeID(into writer: inout ByteWriter) {
         var left = LogPlaces.countMax
@@ -91,6 +97,11 @@ extension Subscriber {
     var logsInID: Int {
         guard flags.contains(.followsLogs), !mayGrow, let logs else { return 0 }
         return min(logs.namedCount, LogPlaces.countMax)
+    }
+
+    /// Logs need no position in the feed, and other topics have none while they catch up.
+    func hasPositionInID(besideLogs count: Int) -> Bool {
+        count == 0 || count != subscriptionCount && pending == 0
     }
 }
 

@@ -1,4 +1,5 @@
 import Accounts
+import HTTPAPI
 import Monitoring
 import Storage
 import Buffers
@@ -304,11 +305,16 @@ extension Shard {
             count = deliverAll(to: number, through: last)
         } else {
             unsafe stream.pointee.served = last
-            if count > 1, unsafe stream.pointee.sharesIDs, unsafe stream.pointee.skipped == 0,
+            // A lone event is shared in its own frame, but that lacks the id of a log's reader.
+            let followsLogs = unsafe stream.pointee.flags.contains(.followsLogs)
+            if count > 1 || followsLogs && queue.visitedCount > 1,
+                unsafe stream.pointee.skipped == 0,
                 unsafe SubscriptionState(rawValue: subscription.pointee.state).isLive,
-                unsafe !stream.pointee.flags.contains(.isUnended)
+                unsafe !stream.pointee.flags.contains(.isUnended),
+                let reader = unsafe BatchReader(
+                    stream.pointee, of: live.subscribers.topics.topic(of: listener))
             {
-                deliverBatch(events, of: queue, to: listener, number)
+                deliverBatch(events, of: queue, to: listener, number, reader)
             } else {
                 for place in events { deliver(queue.events[place], to: listener) }
             }
@@ -319,26 +325,35 @@ extension Shard {
     /// Delivers events to a stream whose bytes are those of other streams. The first stream at a
     /// place gets the events one by one, and the next ones share the result.
     private mutating func deliverBatch(
-        _ events: Range<Int>, of queue: TopicQueue, to listener: UInt32, _ number: UInt32
+        _ events: Range<Int>, of queue: TopicQueue, to listener: UInt32, _ number: UInt32,
+        _ reader: BatchReader
     ) {
         let stream = unsafe live.subscribers.slots.place(number)
-        let format = unsafe stream.pointee.format
-        let known = queue.batches.firstIndex { $0.format == format }
+        let known = queue.batches.firstIndex { $0.layout == reader.layout }
         if let known, case let batch = queue.batches[known], batch.events == events,
-            unsafe canHold(stream, Int(batch.byteCount))
-                || batch.hasOnlyMessages && canHoldMessages(stream, Int(batch.byteCount)),
+            batch.logBefore == reader.log?.offset,
+            unsafe stream.pointee.seq < queue.events[events.lowerBound].frame.pointee.seq,
+            unsafe canHold(stream, batch.bytes.count)
+                || batch.hasOnlyMessages && canHoldMessages(stream, batch.bytes.count),
             unsafe mayReceive(stream, events, of: queue)
         {
             metrics.counters.eventsPushed &+= UInt64(events.count)
             unsafe stream.pointee.lastEventMs = turn.wallMs
             unsafe stream.pointee.seq = queue.events[events.upperBound - 1].frame.pointee.seq
-            return unsafe add(batch.frame, 0, batch.byteCount, to: number)
+            if let log = reader.log, let offset = batch.logAfter {
+                unsafe stream.pointee.logs?.places[log.index].from = .after(offset)
+            }
+            return unsafe add(
+                batch.frame, batch.bytes.lowerBound, batch.bytes.upperBound, to: number)
         }
         let (before, pushed) = unsafe (lastPiece(of: stream), metrics.counters.eventsPushed)
         for place in events { deliver(queue.events[place], to: listener) }
         guard metrics.counters.eventsPushed &- pushed == events.count,
-            unsafe stream.pointee.sharesIDs,
-            let piece = unsafe gatherPieces(stream, after: before), piece.next == Slab<Piece>.none
+            unsafe transport.line(stream.pointee.connection).state == .open,
+            reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
+            let after = unsafe BatchReader(
+                stream.pointee, of: live.subscribers.topics.topic(of: listener)),
+            after.layout == reader.layout, let piece = onePiece(of: number, after: before)
         else { return }
         if let known {
             unsafe live.subscribers.frames.release(queue.batches.remove(at: known).frame)
@@ -346,8 +361,19 @@ extension Shard {
         unsafe piece.frame.pointee.references += 1
         queue.batches.append(
             unsafe TopicQueue.Batch(
-                events: events, format: format, frame: piece.frame, byteCount: piece.end,
+                events: events, layout: reader.layout, logBefore: reader.log?.offset,
+                logAfter: after.log?.offset, frame: piece.frame, bytes: piece.start..<piece.end,
                 hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 }))
+    }
+
+    /// All of a stream's output that follows `before`; nil if it can't be combined.
+    private mutating func onePiece(of number: UInt32, after before: UInt32?) -> Piece? {
+        let stream = unsafe live.subscribers.slots.place(number)
+        _ = unsafe gatherPieces(stream, after: before)
+        var first = unsafe stream.pointee.firstPiece
+        if let before { first = unsafe live.subscribers.pieces.place(before).pointee.next }
+        guard unsafe first == lastPiece(of: stream) else { return nil }
+        return unsafe live.subscribers.pieces.place(first).pointee
     }
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.

@@ -38,14 +38,17 @@ extension Shard {
         listener.hasForeignID = listener.lastID == nil
     }
 
-    /// Gives a stream a place in a log that it names by key.
+    /// Gives a stream a place in a log that it names by key, and returns its index. `known` saves
+    /// the search for it.
     @discardableResult
-    mutating func follow(_ topic: Topic, from: LogFrom, _ number: UInt32) -> Int {
+    mutating func follow(
+        _ topic: Topic, from: LogFrom, _ number: UInt32, at known: Int? = nil
+    ) -> Int {
         let logs = self.logs(of: number)
-        let index = place(in: topic, from: from, number)
+        let index = known ?? place(in: topic, from: from, number)
         logs.places[index].from = from
         if !logs.places[index].isNamed {
-            logs.places[index].name = unsafe logName(topic.table, topic.bytes)
+            unsafe logs.setName(logName(topic.table, topic.bytes), at: index)
         }
         return index
     }
@@ -122,21 +125,21 @@ extension Shard {
         guard unsafe mayReceive(stream, frame) else { return }
         let topic = unsafe Topic(
             frame.pointee.table, isKey: true, hash: frame.pointee.hash, FramePool.key(frame))
-        let known = unsafe stream.pointee.logs.flatMap { logs in
-            logs.index(of: topic).map { logs.places[$0].from }
-        }
+        let logs = unsafe stream.pointee.logs
+        let index = logs?.index(of: topic)
+        let known = index.flatMap { logs?.places[$0].from }
         if !isNamed {
             guard known == nil, state.isLive || wants(listener, state, event) else { return }
         }
         guard unsafe isNew(stream, frame) else { return }
         let from = known ?? .after(event.logFrom ?? logHead.before)
         if logHead.kind != .wake, from == .after(logHead.before),
-            unsafe stream.pointee.logs?.dialect ?? .events == .events,
+            logs?.dialect ?? .events == .events,
             unsafe canHold(stream, text.count + idRoom(number))
         {
             metrics.counters.eventsPushed &+= 1
             unsafe stream.pointee.lastEventMs = turn.wallMs
-            if isNamed { follow(topic, from: .after(logHead.after), number) }
+            if isNamed { follow(topic, from: .after(logHead.after), number, at: index) }
             let withID = unsafe stream.pointee.flags.contains(.isCurrent)
             return unsafe send(logHead, text, nil, to: number, withID: withID, isNamed: isNamed)
         }

@@ -352,10 +352,7 @@ extension Shard {
         let stream = unsafe live.subscribers.slots.place(number)
         let logs = unsafe stream.pointee.logsInID
         defer { if logs > 0 { unsafe stream.pointee.logs?.writeID(into: &writer) } }
-        // Logs need no position in the feed, and other topics have none while they catch up.
-        if logs > 0, unsafe logs == stream.pointee.subscriptionCount || stream.pointee.pending > 0 {
-            return
-        }
+        guard unsafe stream.pointee.hasPositionInID(besideLogs: logs) else { return }
         EventID.write(origin: live.subscribers.origin, into: &writer)
         guard let positions = unsafe stream.pointee.positions else {
             unsafe EventID.write(

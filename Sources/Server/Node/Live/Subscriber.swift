@@ -140,11 +140,13 @@ import Pools
         set { seq = UInt64(UInt(bitPattern: newValue)) }
     }
 
-    /// Whether the stream sends an event with the same id as other streams do.
-    var sharesIDs: Bool {
-        flags.intersection([.isCurrent, .hasForm, .followsLogs]) == .isCurrent
-            && shard != Self.spansShards
+    /// Whether the stream is up to date, has no form, and has all its topics on one shard.
+    var isPlain: Bool {
+        flags.intersection([.isCurrent, .hasForm]) == .isCurrent && shard != Self.spansShards
     }
+
+    /// Whether the stream sends an event with the id that the event's frame has.
+    var sharesIDs: Bool { isPlain && !flags.contains(.followsLogs) }
 }
 
 extension Subscriber {

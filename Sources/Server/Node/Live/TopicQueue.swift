@@ -29,14 +29,21 @@ import Storage
         /// Enough for the data with its id, its framing and `lagged`.
         var bytes: Int { unsafe Int(frame.pointee.dataEnd - frame.pointee.dataStart) + 96 }
         var messageBytes: Int { unsafe frame.pointee.isMessage && !isLost ? bytes : 0 }
+        /// False if the event deletes or replaces what the key holds.
+        var keepsLog: Bool {
+            unsafe frame.pointee.isMessage || LogEventHead(in: FramePool.text(frame)) != nil
+        }
     }
 
     /// Some events as one stream got them, in one frame. Streams at the same place share it.
     @safe struct Batch {
         let events: Range<Int>
-        let format: Subscriber.Format
+        let layout: BatchReader.Layout
+        /// Where its readers stand in the topic's log, before and after these events.
+        let logBefore: LogOffset?
+        let logAfter: LogOffset?
         let frame: UnsafeMutablePointer<Frame>
-        let byteCount: UInt32
+        let bytes: Range<UInt32>
         let hasOnlyMessages: Bool
     }
 

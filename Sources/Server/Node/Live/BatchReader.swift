@@ -1,0 +1,34 @@
+import HTTPAPI
+import Keyspace
+
+/// What decides the bytes that a stream gets for a topic's events. Streams with the same layout and
+/// the same offset share a `TopicQueue.Batch`.
+struct BatchReader {
+    struct Layout: Equatable {
+        let format: Subscriber.Format
+        var followsLog = false
+        /// The parts of an event's id: the position in the shard's feed, and the log's offset.
+        var hasPosition = true
+        var hasOffset = false
+    }
+
+    private(set) var layout: Layout
+    /// The topic's log: its index in `FollowedLogs.places`, and how far the stream has read.
+    private(set) var log: (index: Int, offset: LogOffset)?
+
+    /// nil: the stream's bytes are its own. It has a form, is catching up, or its ids name other
+    /// shards or other logs.
+    init?(_ stream: Subscriber, of topic: Topic) {
+        layout = Layout(format: stream.format)
+        if stream.sharesIDs { return }
+        guard stream.isPlain, topic.isKey, let logs = stream.logs, logs.dialect == .events,
+            case let logsInID = stream.logsInID, logsInID <= 1,
+            let index = logs.index(of: topic), logs.places[index].isNamed,
+            let offset = logs.places[index].from.offset
+        else { return nil }
+        layout.followsLog = true
+        layout.hasPosition = stream.hasPositionInID(besideLogs: logsInID)
+        layout.hasOffset = logsInID == 1
+        log = (index, offset)
+    }
+}

@@ -1,0 +1,192 @@
+#!/usr/bin/env python3
+"""Readers of one log share their bytes, yet each gets every entry once, in order, and with its own id."""
+import itertools
+import re
+import ssl
+import subprocess
+import sys
+
+sys.path[0] += "/.."
+from harness.http1 import Connection, Origin, request
+from harness.listeners import Socket, Stream
+from harness.run import binary, case, main, same
+from live.scene import Scene
+
+LOG = "/t/subscribe/log?from=end"
+#: Of three equal readers, at least one gets the bytes that were made for another.
+COPIES = 3
+numbers = itertools.count()
+
+
+def fresh(count, length=200):
+    return [f"{next(numbers)} {'x' * length}" for _ in range(count)]
+
+
+def appends(values, key="log"):
+    return [("POST", f"/t/append/{key}", {"value": value}) for value in values]
+
+
+def send(scene, requests, token=None):
+    """As one pipeline, so that their events meet in a round."""
+    http = Connection(scene.node)
+    http.send(b"".join(request(*one, token or scene.alice) for one in requests))
+    same({http.read().status for _ in requests} - {200, 201, 202}, set())
+    http.close()
+
+
+def append(scene, count, length=200):
+    values = fresh(count, length)
+    send(scene, appends(values))
+    return values
+
+
+def following(reader, logs=1):
+    for _ in range(logs):
+        while reader.event()["event"] != "following":
+            pass
+    return reader
+
+
+def entries(reader, count):
+    """The next entries of `log`, each with the id that the client then has."""
+    found = []
+    while len(found) < count:
+        event = reader.event()
+        if (event["event"], event.get("key")) == ("Appended", "log"):
+            found.append({"id": getattr(reader, "id", None), **event})
+    return found
+
+
+def hear(readers, values):
+    for reader in readers:
+        same([entry["value"] for entry in entries(reader, len(values))], values)
+
+
+def subscribed(node):
+    socket = Socket(node)
+    same(socket("subscribe", table="t", key="log", **{"from": "end"}), 200)
+    return following(socket)
+
+
+def each_kind_gets_its_own_ids(scene, shards):
+    node = scene.start(shards=shards)
+    send(scene, appends([0]) + appends([0], "second") + appends([0], "third") + [("PUT", "/t/key/record", {"value": 0})])
+    position, offset = r"\w+-[\w.]+", r"~\w+\.\w+\.\w+"
+    kinds = [(LOG, 1, offset), (LOG + "&event=entry", 1, offset), ("/t/subscribe?key=log&key=record", 1, position + offset),
+             ("/t/subscribe?key=log&key=second", 2, offset * 2), ("/t/subscribe?key=log&key=third", 2, offset * 2),
+             ("/t/subscribe?prefix=log", 0, position)]
+    readers, raw = [], []
+    for _ in range(COPIES):
+        readers += [(following(Stream(node, path), logs), path, shape) for path, logs, shape in kinds]
+        readers += [(following(Socket(node, path=LOG)), LOG, offset), (subscribed(node), None, position)]
+        raw.append(following(Stream(node, LOG + "&raw=true")))
+    # A reader has caught up with all its topics once it has a whole id.
+    for reader, _, shape in readers:
+        while isinstance(reader, Stream) and not re.fullmatch(shape, reader.id or ""):
+            reader.id = next(reader.blocks).get("id", reader.id)
+    for count, others in (1, []), (20, []), (20, appends([1], "second") + [("PUT", "/t/key/record", {"value": 1})]), (2, []):
+        values = fresh(count)
+        send(scene, appends(values[:10]) + others + appends(values[10:]))
+        for reader in raw:
+            same([reader.message()[1] for _ in values], values)
+        for reader, path, shape in readers:
+            got = entries(reader, count)
+            same([entry["value"] for entry in got], values)
+            same([entry["id"] for entry in got if not re.fullmatch(shape, entry["id"])], [])
+            if path and count > 1:
+                resumed = Stream(node, path, last_id=got[count // 2 - 1]["id"])
+                hear([resumed], values[count // 2:])
+                resumed.close()
+    # Streams with different logs never get each other's ids.
+    second, third = ({reader.id for reader, path, _ in readers if path and path.endswith(key)} for key in ("second", "third"))
+    same(second & third, set())
+
+
+for count_ in 1, 3:
+    case(lambda scene, shards=count_: each_kind_gets_its_own_ids(scene, shards),
+         name=f"each kind of reader gets ids that resume it, with --shards {count_}")
+
+
+@case
+def readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
+    node = scene.start(shards=1)
+    fast, behind, values = [], [], []
+    for kind in (Stream, Socket) * COPIES:
+        fast.append(following(kind(node, path=LOG)))
+        behind.append(following(kind(Origin(node, "127.0.0.1", is_slow=True), path=LOG)))
+    for lap in range(30):
+        # A long entry is no event: each reader asks for it from its offset.
+        some = fresh(10, 1000) + fresh(int(lap % 10 == 9), 3000) + fresh(10, 1000)
+        send(scene, appends(some))
+        if lap % 7 == 0:
+            behind.append(Stream(node, "/t/subscribe/log?from=start"))
+        hear(fast, some)
+        values += some
+    hear(behind, values)
+    for count in 20, 1, 20:
+        hear(fast + behind, append(scene, count))
+
+
+@case
+def messages_a_deletion_and_a_replacement_keep_their_places_among_entries(scene):
+    node = scene.start(shards=1)
+    readers = [following(kind(node, path=LOG)) for kind in (Stream, Socket) * COPIES]
+    steps = {"Appended": appends([1])[0], "Published": ("POST", "/t/publish/log", {"value": 1}),
+             "Deleted": ("DELETE", "/t/key/log", None), "Updated": ("PUT", "/t/key/log", {"value": 1})}
+    for names in map(str.split, ("Appended Published Appended", "Published", "Appended Deleted Appended", "Appended Deleted",
+                                 "Appended Updated", "Deleted Appended Appended", "Updated Deleted Appended", "Appended Appended")):
+        send(scene, [steps[name] for name in names])
+        heard = [[{**(event := reader.event()), "id": event.get("id") or reader.id} for _ in names] for reader in readers]
+        same([event["event"] for event in heard[0]], names)
+        same(heard, [heard[0]] * len(readers))
+
+
+@case
+def a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
+    node = scene.start(shards=1)
+    scene.rules("t", read="owner")
+    readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob) * COPIES]
+    for count in 20, 1:
+        hear(readers[::2], append(scene, count))
+        send(scene, [("DELETE", "/t/key/log", None)])
+    values = fresh(20)
+    send(scene, appends(values), scene.bob)
+    hear(readers[1::2], values)
+
+
+@case
+def the_unsent_entries_of_many_readers_are_in_memory_once(scene):
+    node = scene.start("--stream-buffer", "4MiB", shards=1)
+
+    def memory():
+        metrics = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
+        return int(re.search(rb"^needletail_client_memory_used_bytes\S* (\d+)", metrics, re.M)[1])
+    first = following(Stream(node, LOG))
+    stopped = [following(kind(Origin(node, "127.0.0.1", is_slow=True), path=LOG)) for kind in (Stream, Socket) * 20]
+    last, before = following(Stream(node, LOG)), memory()
+    for _ in range(50):
+        hear([first, last], append(scene, 20, 1000))
+    # Each of them is a megabyte behind.
+    grown = memory() - before
+    same(grown < len(stopped) * 400_000 or grown, True)
+
+
+@case
+def over_tls_a_reader_gets_its_waiting_entries_in_one_record(scene):
+    folder = scene.home + "/tls"
+    subprocess.run([binary(), "cert", "--out", folder], check=True, capture_output=True)
+    node = scene.start("--tls-cert", folder + "/cert.pem", "--tls-key", folder + "/key.pem", shards=1)
+    secure = Origin(node, "127.0.0.1", ssl.create_default_context(cafile=folder + "/ca.pem"))
+    send(scene, [("PUT", "/t/log/log", b"[]")])
+    kinds = (Stream, LOG), (Socket, LOG), (Stream, LOG + "&event=entry")
+    readers = [following(kind(secure, path=path)) for kind, path in kinds * COPIES]
+    # The entries of one write wait together, however busy the machine is.
+    same(node.ask("POST", "/t/log/log", fresh(16), scene.alice).status, 204)
+    for reader in readers:
+        # OpenSSL returns at most one record for each read.
+        while b"Appended" not in (record := reader.socket.recv(1 << 16)):
+            same(len(record) > 0, True)
+        same(record.count(b"Appended"), 16)
+
+
+main(Scene)
