@@ -37,6 +37,13 @@ import Testing
         #expect(queue.pool.held(by: .user(1)) == 1)
     }
 
+    @Test mutating func `elements that are no longer wanted cost their payer no turn`() {
+        add(10, 20, 21, 22, 30)
+        #expect(queue.next { $0 > 20 } == 21)
+        #expect(!queue.contains(.user(1)))
+        #expect(takeAll() == [30, 22])
+    }
+
     @Test mutating func `a payer whose elements are removed loses its turn`() {
         add(10, 20, 21, 22)
         queue.remove(of: .user(1)) { _ in true }

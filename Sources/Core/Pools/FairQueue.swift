@@ -12,6 +12,8 @@ public struct FairQueue<Element> {
 
     public var isEmpty: Bool { turns.isEmpty }
 
+    public func contains(_ payer: Payer) -> Bool { queues[payer] != nil }
+
     /// False: the pool has refused the payer.
     public mutating func add(_ element: Element, amount: Int, for payer: Payer) -> Bool {
         guard pool.take(amount, for: payer) else { return false }
@@ -30,6 +32,15 @@ public struct FairQueue<Element> {
         let element = queues[payer]?.popFirst()
         if queues[payer]?.isEmpty == true { forget(payer) } else { turns.append(payer) }
         return element
+    }
+
+    /// Drops the elements that are no longer wanted on its way. They cost their payer no turn.
+    /// `isWanted` is called once for each element that leaves, and for no other.
+    public mutating func next(where isWanted: (Element) -> Bool) -> Element? {
+        while let payer = turns.first, let element = queues[payer]?.first, !isWanted(element) {
+            if queues[payer]?.count == 1 { _ = next() } else { queues[payer]?.removeFirst() }
+        }
+        return next()
     }
 
     /// Takes elements out before their turn. It looks at all of the payer's.
