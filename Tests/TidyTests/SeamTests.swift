@@ -24,6 +24,8 @@ private let allowedFolders: [String: [String]] = [
     "transport.certificates": ["Operations"],
     // Events are sent without a copy.
     "transport.driver": ["Commit", "Live"],
+    // Topics take turns on the link.
+    "transport.pacer": ["Live"],
 
     "peers.exchange": ["HTTP", "Operations", "Spread"], "peers.leaseWaiters": ["HTTP", "RESP"],
     "peers.overtakenCount": ["Outbox"],

@@ -57,6 +57,7 @@ public struct Configuration: Sendable {
     public var drainTimeoutMs = 0
     public var heartbeatMs = 0
     public var streamBufferBytes = 0
+    public var bandwidthBitsPerS: Int?
 
     // The cluster.
     /// A member to join, or a list of nodes that may name this one.

@@ -119,6 +119,14 @@ public struct Meaning: Sendable {
             { text in ValueText.bytes(text).flatMap { range.contains($0) ? $0 : nil } }, set)
     }
 
+    /// The stored value is bits a second.
+    static func bitRate(_ set: @escaping @Sendable (inout Configuration, Int) -> Void) -> Meaning {
+        let range = 1_000_000...100_000_000_000
+        return Meaning(
+            "RATE", "a rate from 1Mbit to 100Gbit, as in 100Mbit or 2.5Gbit",
+            { text in ValueText.bits(text).flatMap { range.contains($0) ? $0 : nil } }, set)
+    }
+
     /// The range and the stored value are milliseconds.
     static func duration(
         _ range: ClosedRange<Int>, _ set: @escaping @Sendable (inout Configuration, Int) -> Void

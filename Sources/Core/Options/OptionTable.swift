@@ -197,6 +197,11 @@ extension Option {
             doc: "The send buffer limit for a slow subscriber; it always fits one event. When it "
                 + "is full, the subscriber gets only the latest state of each key."),
         Option(
+            "bandwidth", .node, .bitRate { $0.bandwidthBitsPerS = $1 }, default: .none,
+            doc: "The speed of the machine's link. The node sends its clients a little less, and "
+                + "lets short replies and quiet topics go first. Traffic between nodes is not "
+                + "limited."),
+        Option(
             "drain-timeout", .node, .duration(0...3_600_000) { $0.drainTimeoutMs = $1 },
             default: .value("10s"),
             doc: "How long requests may take to finish after SIGTERM or SIGINT. With more than "

@@ -16,7 +16,10 @@ enum ValueText {
         ("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("", 1000),
     ]
 
-    /// Further decimals would add less than a millisecond in every unit above.
+    /// Links are sold in powers of 1000. `Mbps` is left out, because `tc` reads it as megabytes.
+    private static let bitUnits = ["kbit": 1000, "mbit": 1_000_000, "gbit": 1_000_000_000]
+
+    /// Further decimals would add less than a millisecond or a bit in every unit above.
     private static let fractionDigitsMax = 9
 
     static func whole(_ text: some StringProtocol) -> Int? {
@@ -38,6 +41,17 @@ enum ValueText {
     static func milliseconds(_ text: String) -> Int? {
         let (number, unit) = parted(text)
         guard let scale = timeUnits.first(where: { $0.name == unit })?.ms else { return nil }
+        return decimal(number, times: scale)
+    }
+
+    /// Bits a second, with or without `/s`.
+    static func bits(_ text: String) -> Int? {
+        let (number, unit) = parted(text)
+        let name = unit.hasSuffix("/s") ? unit.dropLast(2) : unit
+        return bitUnits[name.lowercased()].flatMap { decimal(number, times: $0) }
+    }
+
+    private static func decimal(_ number: Substring, times scale: Int) -> Int? {
         let pieces = number.split(separator: ".", omittingEmptySubsequences: false)
         guard pieces.count <= 2, let first = pieces.first, let units = whole(first) else {
             return nil

@@ -22,6 +22,8 @@ public enum PoolName: String, CaseIterable, Sendable {
 
     /// Messages whose publishers wait for a busy topic.
     case waitingMessages = "waiting_messages"
+    /// The link, with `--bandwidth`.
+    case bandwidth
 
     case hookQueue = "hook_queue"
     case pusherWebhooks = "pusher_webhooks"

@@ -114,6 +114,7 @@ public struct MetricsText {
             "Time from a change until a shard's last subscriber is sent it.", snapshot.pushes,
             sumNs: snapshot.sum(\.pushNs))
         addHooksAndFiles(snapshot)
+        addBandwidth(snapshot)
         if let lagMs = snapshot.outboxLagMs {
             begin(
                 "needletail_outbox_lag_seconds", "gauge",
@@ -122,6 +123,16 @@ public struct MetricsText {
         }
         if let cluster = snapshot.cluster { add(cluster) }
         if isOpenMetrics { text += "# EOF\n" }
+    }
+
+    private mutating func addBandwidth(_ snapshot: NodeSnapshot) {
+        guard let bandwidth = snapshot.bandwidth else { return }
+        counter(
+            "needletail_bandwidth_sent_bytes",
+            "Bytes sent to clients, with the headers of TCP and TLS.", bandwidth.sentBytes)
+        gauge(
+            "needletail_bandwidth_limit_bytes", "Bytes a second that --bandwidth stands for.",
+            bandwidth.bytesPerS)
     }
 
     private mutating func addHooksAndFiles(_ snapshot: NodeSnapshot) {

@@ -37,6 +37,8 @@ public struct NodeSnapshot {
     /// The size of each shard's pool.
     public var blockPoolBytes = 0
     public var connectionsMax = 0
+    /// With the headers of TCP and TLS. nil: the node has no `--bandwidth`.
+    public var bandwidth: (sentBytes: UInt64, bytesPerS: Int)?
     /// In seconds since 1970. nil: the node has no certificate.
     public var certificateEndsS: Int64?
     public var hooks = HookMetrics()

@@ -34,6 +34,10 @@ public struct OperationsJSON {
         text += ",\"accepted\":\(sum(\.connectionsAccepted))"
         text += ",\"refused\":\(sum(\.connectionsRefused)),\"limit\":\(snapshot.connectionsMax)}"
         text += ",\"received_bytes\":\(sum(\.receivedBytes)),\"sent_bytes\":\(sum(\.sentBytes))"
+        if let bandwidth = snapshot.bandwidth {
+            text += ",\"bandwidth\":{\"sent_bytes\":\(bandwidth.sentBytes)"
+            text += ",\"limit_bytes\":\(bandwidth.bytesPerS)}"
+        }
         text += ",\"logins\":{\"accepted\":\(sum(\.loginsAccepted))"
         text += ",\"refused\":\(sum(\.loginsRefused)),\"throttled\":\(sum(\.loginsThrottled))"
         text += ",\"turned_away\":\(sum(\.loginsTurnedAway))}"

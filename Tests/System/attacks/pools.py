@@ -521,6 +521,18 @@ def a_flood_to_many_listeners(s):
     same(s.alice.ask("POST", "/quiet/publish/k", {"value": "m"}, s.alice.token).status, 202)
 
 
+def download(client):
+    client.say(request("GET", "/t/key/long") * 50)
+
+
+@fills("bandwidth", "--bandwidth", "4Mbit")
+def downloads_on_many_connections(s):
+    s.put("/t/key/long", LONG_VALUE)
+    mallory = Client(s)
+    s.fill(lambda: download(mallory), 300, batch=300)
+    same(s.alice.ask("GET", "/t/key/long").json["value"], LONG_VALUE)
+
+
 @contextmanager
 def slow_receiver():
     """It takes a moment for each post, so a backlog lasts for minutes."""
@@ -572,6 +584,10 @@ def uploads_within_the_quota(s):
 def overrun(s, step, problem):
     """Each step is that of a new client."""
     until(lambda: refusal_of(lambda: step(Client(s))), "nobody is refused", pause=0, seconds=120)
+    wait_for_problem(s, problem)
+
+
+def wait_for_problem(s, problem):
     until(lambda: any(name == problem and s.pool in message for name, message in s.problems()),
           f"no problem {problem} names {s.pool}", s.node, pause=0.05)
 
@@ -596,10 +612,19 @@ def a_crowd_that_fills_another_pool_is_a_problem(home):
         overrun(s, subscribe, "pool_full")
 
 
+@case
+def a_crowd_that_fills_the_link_is_a_problem(home):
+    with start(home, "bandwidth", "--bandwidth", "1Mbit") as s:
+        s.put("/t/key/long", LONG_VALUE)
+        for _ in range(60):
+            download(Client(s))
+        wait_for_problem(s, "pool_full")
+
+
 #: The settings of docs/guides/production.md.
 PRODUCTION = ("--table-read", "granted", "--table-write", "granted", "--quota-bytes", "16MiB", "--rate", "100/s,200",
               "--max-memory", "300MiB", "--cors-origin", "https://app.example.com", "--push-contact", "mailto:ops@example.com",
-              "--tls-only")
+              "--bandwidth", "100Mbit", "--tls-only")
 
 
 @case(measures="only")

@@ -209,6 +209,7 @@ extension Shard {
         else {
             return replyError(line, shape, .forbidden, "Only nodes of the cluster may request this")
         }
+        endPacing(line)
         guard files.hasStarted, !files.hasFailed else {
             return replyError(line, shape, .notFound, "This node has no files")
         }

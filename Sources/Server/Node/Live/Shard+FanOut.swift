@@ -105,14 +105,22 @@ extension Shard {
     /// Delivers waiting events, as many as one turn allows.
     @inline(never)
     mutating func fanOut() {
-        let sends = transport.driver.isBehind ? Self.sendsWhenBehind : Self.sendsPerTurn
+        let sends = sendsInTurn
         var left = sends
         sortArrivals(&left)
         var budget = max(left, sends / 4) * Self.cost(events: 1)
         while budget > 0, let queue = live.subscribers.takeTurn() {
-            budget -= advance(queue, share: budget / (live.subscribers.turnCount + 1))
+            let share = budget / (live.subscribers.turnCount + 1)
+            budget -= transport.isPaced ? pace(queue, share: share) : advance(queue, share: share)
         }
     }
+
+    private var sendsInTurn: Int {
+        transport.driver.isBehind ? Self.sendsWhenBehind : Self.sendsPerTurn
+    }
+
+    /// What the visits of one turn may cost.
+    var fanOutBudget: Int { sendsInTurn * Self.cost(events: 1) }
 
     /// The work of one visit, in sixteenths of a send.
     private static func cost(events: Int, bytes: Int = 0) -> Int {
@@ -220,11 +228,13 @@ extension Shard {
     // MARK: Rounds
 
     /// A round's events fit one send, and leave room in a stream's buffer.
-    private var roundBytesMax: Int { min(Self.batchBytesMax, settings.streamBufferBytes / 4) }
+    var roundBytesMax: Int { min(Self.batchBytesMax, settings.streamBufferBytes / 4) }
 
     /// Gives a topic its turn: at least one visit. Returns the cost.
-    private mutating func advance(_ queue: TopicQueue, share: Int) -> Int {
-        if !queue.isAbandoned, queue.isBehind(roundBytes: roundBytesMax, nowMs: turn.nowMs) {
+    mutating func advance(_ queue: TopicQueue, share: Int) -> Int {
+        let (roundBytes, backlogBytes) =
+            transport.isPaced ? pacedLimits(of: queue) : (roundBytesMax, roundBytesMax)
+        if !queue.isAbandoned, queue.isBehind(roundBytes: backlogBytes, nowMs: turn.nowMs) {
             shorten(queue)
         }
         var spent = 1
@@ -232,15 +242,17 @@ extension Shard {
             if queue.visitedCount == 0 {
                 queue.nextListener = live.subscribers.topics.firstSubscription(ofTopic: queue.topic)
             }
-            queue.fillRound(bytesMax: roundBytesMax, nowMs: turn.nowMs)
+            queue.fillRound(bytesMax: roundBytes, nowMs: turn.nowMs)
             spent = 0
         }
-        while queue.nextListener != TopicIndex.none, spent < max(1, share) {
-            let listener = queue.nextListener
-            queue.nextListener = live.subscribers.topics.subscription(after: listener)
-            spent += visit(listener, of: queue)
+        if transport.isPaced {
+            spent += visitPaced(queue, share: share)
+        } else {
+            while queue.nextListener != TopicIndex.none, spent < max(1, share) {
+                spent += visitNext(of: queue)
+            }
         }
-        if queue.nextListener == TopicIndex.none {
+        if queue.nextListener == TopicIndex.none, !transport.isPaced || queue.pacing.unpaid == nil {
             endRound(of: queue)
         } else {
             live.subscribers.giveTurn(to: queue)
@@ -264,6 +276,7 @@ extension Shard {
         }
         metrics.counters.pushNs &+= totalNs
         guard !queue.isAbandoned else { return }
+        if transport.isPaced { queue.pacing.endRound(isIdle: queue.count == 0) }
         if queue.messageBytes > 0 {
             // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
             runLater(on: number) { $0.live.subscribers.giveTurn(to: queue) }
@@ -290,8 +303,10 @@ extension Shard {
 
     // MARK: Visits
 
-    /// Gives a subscriber the round's events that it lacks. Returns the cost.
-    private mutating func visit(_ listener: UInt32, of queue: TopicQueue) -> Int {
+    /// Gives the next subscriber the round's events that it lacks. Returns the cost.
+    mutating func visitNext(of queue: TopicQueue) -> Int {
+        let listener = queue.nextListener
+        queue.nextListener = live.subscribers.topics.subscription(after: listener)
         let subscription = unsafe live.subscribers.topics.subscription(listener)
         let number = unsafe subscription.pointee.stream
         let stream = unsafe live.subscribers.slots.place(number)

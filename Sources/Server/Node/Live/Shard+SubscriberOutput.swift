@@ -497,10 +497,10 @@ extension Shard {
         _ = unsafe gatherPieces(stream, after: nil)
         let piece = unsafe live.subscribers.pieces.place(stream.pointee.firstPiece)
         let count = unsafe min(piece.pointee.end - piece.pointee.start, Self.sendBytesMax)
-        line.sendCount = count
+        guard admitSend(line, count: count) else { return false }
         unsafe stream.pointee.flags.insert(.sendingPiece)
         let start = unsafe FramePool.sentBytes(piece.pointee.frame) + Int(piece.pointee.start)
-        if unsafe transport.sendBytes(line, start, count: Int(count)) {
+        if unsafe transport.sendBytes(line, start, count: Int(line.sendCount)) {
             pieceSent(line, number)
             return true
         }

@@ -47,6 +47,19 @@ import Storage
         let hasOnlyMessages: Bool
     }
 
+    /// The topic's use of the link since it was last idle, with `--bandwidth`.
+    struct Pacing {
+        var sentBytes = 0
+        var listenerCount = 0
+        /// The last visit has left bytes that have no credit yet.
+        var unpaid: (line: UInt32, bytes: Int)? = nil
+        var isFirstRound = true
+
+        mutating func endRound(isIdle: Bool) {
+            if isIdle { self = Pacing() } else { isFirstRound = false }
+        }
+    }
+
     /// If events wait for this long, delivery is behind.
     private static let behindMs: UInt64 = 50
     /// A publisher's share of waiting messages: one round under way, and one to follow.
@@ -57,6 +70,9 @@ import Storage
     /// The topic has no subscribers left, or they have all restarted.
     var isAbandoned = false
     var nextInTurn: TopicQueue?
+    var pacing = Pacing()
+    /// What is left of its present turn on the link.
+    var turnBytes = 0
     var shares = MessageShares(shareBytes: TopicQueue.shareBytes)
     /// Set once a publisher has waited for this queue, which may outlive its topic.
     var name: FullTopics.Name?
@@ -65,7 +81,7 @@ import Storage
     private var first = 0
     private var done = 0
     private(set) var taken = 0
-    private var takenBytes = 0
+    private(set) var takenBytes = 0
     private var laterBytes = 0
     private(set) var messageBytes = 0
     private var unconflatedCount = 0
@@ -78,12 +94,22 @@ import Storage
     var batches: [Batch] = []
 
     var count: Int { events.count - first }
+    var firstOwner: RecordOwner? { count == 0 ? nil : unsafe events[first].frame.pointee.owner }
+
+    var endsWithEntry: Bool {
+        unsafe count > 0 && LogEventHead(in: FramePool.text(events[events.count - 1].frame)) != nil
+    }
 
     func append(_ event: Event) {
         events.append(event)
         laterBytes += event.bytes
         messageBytes += event.messageBytes
         unconflatedCount += 1
+    }
+
+    func spend(_ wireBytes: Int) {
+        turnBytes -= wireBytes
+        pacing.sentBytes += wireBytes
     }
 
     /// The index of the first event after `order`.

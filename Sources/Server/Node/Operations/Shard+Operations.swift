@@ -22,6 +22,7 @@ extension Shard {
         snapshot.bodyBytesMax = settings.bodyBudgetBytes
         snapshot.blockPoolBytes = settings.blockPoolBytes
         snapshot.connectionsMax = settings.connectionsMax
+        snapshot.bandwidth = unsafe state.pointee.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
         snapshot.certificateEndsS = transport.certificates?.endsS
         snapshot.hooks = hooks.currentMetrics
         snapshot.files = fileStore.metrics

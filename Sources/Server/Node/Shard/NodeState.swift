@@ -66,6 +66,7 @@ import Synchronization
     /// Set before the shards start.
     var hooks: HookExchange! = nil
     var pusherApp: PusherApp? = nil
+    var bandwidth: Bandwidth? = nil
     var problemCheck: ProblemCheck! = nil
     /// Set with `OUTBOX_URL`.
     var outboxReader: OutboxReader? = nil

@@ -74,10 +74,13 @@ import Wire
 
     static func make(_ start: ShardStart, driver: Driver) throws(SystemError) -> Shard {
         let turn = Turn(nowMs: Clock.monotonicMs())
-        let transport = try Transport.make(
+        var transport = try Transport.make(
             driver: driver, slotCount: start.slotCount,
             blockPoolBytes: start.settings.blockPoolBytes,
             certificates: start.certificates, nowMs: turn.nowMs)
+        if let bandwidth = unsafe start.state.pointee.bandwidth {
+            transport.pacer = unsafe Pacer(bandwidth, shardCount: start.state.pointee.shardCount)
+        }
         let mail = try Mail.make(start)
         let keyspace: Keyspace
         do throws(ReservationRefused) {
@@ -177,9 +180,11 @@ import Wire
             let answers = transport.dirty.count
             if hasToFanOut() { fanOut() }
             sendToSubscribersFirst(transport.dirty.count - answers)
+            if transport.isPaced { shareBandwidth() }
             publishMailboxes()
             flushDirty()
             if transport.carriers.count > 0 { flushCarriers() }
+            if transport.isPaced { chargeBandwidth() }
             endSubscriptions()
             if peers.hasQueued {
                 transport.driver.submit()

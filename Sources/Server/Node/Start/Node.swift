@@ -78,6 +78,7 @@ import Synchronization
         let registry = TableRegistry(
             seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
         unsafe state.pointee.options.begin(with: configuration, registry)
+        unsafe state.pointee.bandwidth = configuration.bandwidthBitsPerS.map(Bandwidth.init)
         unsafe state.pointee.pusherApp = PusherApp(configuration)
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.

@@ -103,6 +103,9 @@ internal import Wire
         static let operations = Flags(rawValue: 1 << 29)
         /// `--log-level` is `debug`: each request is noted, so that its refusal can be logged.
         static let logsRefusals = Flags(rawValue: 1 << 30)
+        /// `paced`: its sends count for `--bandwidth`. `awaitsBandwidth`: the next one waits for its turn.
+        static let paced = Flags(rawValue: 1 << 22)
+        static let awaitsBandwidth = Flags(rawValue: 1 << 23)
     }
 
     static let noBlock = UInt32.max

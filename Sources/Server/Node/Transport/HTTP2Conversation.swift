@@ -23,8 +23,8 @@ enum HTTP2Conversation: Conversation {
     static func rest(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
         guard shard.countMemory(of: session, on: line) else { return shard.close(line) }
-        // A send in flight has a deadline of its own, and a refused connection keeps its first one.
-        if !line.flags.isDisjoint(with: [.sendInFlight, .refused]) { return }
+        // A send has a deadline of its own, and a refused connection keeps its first one.
+        if line.isSending || line.flags.contains(.refused) { return }
         guard session.isWithinHead else {
             if session.streamCount > 0, session.heartbeatDueMs != .max {
                 let dueMs = max(session.heartbeatDueMs, shard.turn.nowMs)

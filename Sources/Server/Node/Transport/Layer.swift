@@ -169,6 +169,7 @@ extension Transport {
             unsafe layer.pointee.sendWaits = false
             let start = unsafe bytes.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
                 to: UInt8.self)
+            if line.flags.contains(.paced) { pacer.countSend(bytes.count) }
             if unsafe driver.send(line.number, start, count: bytes.count) {
                 session.outputSent()
                 if isLast { hasLeft = true }

@@ -59,6 +59,9 @@
     /// The connection has used up its share of a turn, and will probably do so again.
     var isGreedy: Bool { @inline(__always) get { unsafe slot.pointee.isGreedy } }
 
+    /// A send waits for the client, or for the link.
+    var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
+
     /// Resets the slot for a new connection with these flags.
     func open(_ flags: Connection.Flags) {
         unsafe slot.initialize(to: Connection())

@@ -91,6 +91,7 @@ extension Shard {
         let listed = line.flags.intersection([.runnable, .dirty, .corked, .awaitsFrames])
         line.open(fd < 0 ? listed : listed.union(.needsPayer))
         line.state = .open
+        if transport.isPaced, fd >= 0 { beginPacing(line, socket: hasSocket ? fd : nil) }
         line.deadlineMs = turn.nowMs + settings.idleTimeoutMs
         if isOver {
             transport.refusedCount += 1
@@ -243,6 +244,10 @@ extension Shard {
         where line.firstBlock != Connection.noBlock && !line.flags.contains(.sendInFlight):
             // The awaited reply has just arrived, so the client has had no chance to read it.
             setDeadline(line, .send, after: ShardSettings.sendStallMs)
+        case .send
+        where line.flags.intersection([.paced, .sendInFlight]) == .paced && holdsEvents(line):
+            // The events wait for the link, and not for the client.
+            setDeadline(line, .send, after: ShardSettings.sendStallMs)
         case .send:
             recordEnding(
                 line,
@@ -321,6 +326,7 @@ extension Shard {
         invariant(line.state == .closing, "slot \(line) closed by itself")
         releaseInput(line)
         releaseOutput(line)
+        endPacing(line)
         abandonPending(line)
         dropStream(line)
         if line.flags.contains(.runnable) { endWaitAfterSlowTurn(line) }

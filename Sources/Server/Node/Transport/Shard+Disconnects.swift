@@ -90,7 +90,7 @@ extension Shard {
         // The shard counts these when they run short: see `makeRoomForReplies`.
         case .replyBlocks, .pendingReplies: break
         // These empty by themselves.
-        case .prefixRequests, .waitingMessages: break
+        case .prefixRequests, .waitingMessages, .bandwidth: break
         // Stored data is never taken away.
         case .hookQueue, .pusherWebhooks, .files: break
         }
@@ -326,9 +326,10 @@ extension Shard {
         if isStuck, pool.excess == nil { name.counters.countRefusal(isUnfair: true) }
     }
 
-    /// Whether a send has waited so long for the client. A wait for the node's own reply does not count.
+    /// Whether a send has waited so long for the client or the link. A wait for the node's own reply
+    /// does not count.
     mutating func isBackedUp(_ line: Line, forMs waitMs: UInt64 = Self.backedUpMs) -> Bool {
-        line.flags.contains(.sendInFlight) && line.deadlineMeaning == .send
+        line.isSending && line.deadlineMeaning == .send
             && line.deadlineMs < turn.nowMs + ShardSettings.sendStallMs - waitMs
     }
 

@@ -179,21 +179,22 @@ extension Shard {
         }
     }
 
-    /// Sends the first block. True: the send completed at once. False: it is in flight.
+    /// Sends the first block. True: the send completed at once. False: it is in flight, or waits
+    /// for the link.
     mutating func sendBlock(_ line: Line) -> Bool {
         let block = line.firstBlock
         let hasLeft: Bool
         if Int(block) < transport.pool.capacity {
             let link = unsafe transport.pool.links[Int(block)]
             let count = link.end &- link.start
-            line.sendCount = count
+            guard admitSend(line, count: count) else { return false }
             hasLeft = unsafe transport.sendBytes(
                 line, UnsafePointer(transport.pool.bytes(of: block) + Int(link.start)),
-                count: Int(count))
+                count: Int(line.sendCount))
         } else {
             let (bytes, count) = unsafe nextBytes(ofLong: block)
-            line.sendCount = count
-            hasLeft = unsafe transport.sendBytes(line, bytes, count: Int(count))
+            guard admitSend(line, count: count) else { return false }
+            hasLeft = unsafe transport.sendBytes(line, bytes, count: Int(line.sendCount))
         }
         if hasLeft {
             dropSent(line)

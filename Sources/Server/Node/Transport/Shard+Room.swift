@@ -193,6 +193,7 @@ extension Shard {
             let line = transport.line(number)
             // A connection that has accepted no bytes for a second is stuck; others are merely slow.
             guard line.state == .open, isBackedUp(line, forMs: 1_000),
+                !line.flags.contains(.awaitsBandwidth),
                 wantsBlocks ? line.blockCount > 0 : hasLongOutput(line)
             else { continue }
             stuck[payer(of: line), default: []].append(line)
@@ -250,6 +251,7 @@ extension Shard {
             if replyMemory.isWanted { due = min(due, transport.stalledCheckMs) }
             if transport.claims.arePending { due = min(due, transport.claims.nextMs) }
             if !replyMemory.texts.isEmpty { due = min(due, replyMemory.texts.dueMs) }
+            if transport.isPaced { due = min(due, bandwidthDueMs()) }
             return due == .max ? nil : due
         }
     }

@@ -54,6 +54,9 @@ import Synchronization
     /// Connections whose short replies wait for the next ones, and until when.
     var corked: IndexQueue
     var corkDueMs: UInt64?
+    /// Set with `--bandwidth`. Hot paths ask `isPaced`, which retains nothing.
+    var pacer: Pacer! { didSet { isPaced = pacer != nil } }
+    private(set) var isPaced = false
 
     /// HTTP/2 connections with frames to send.
     var carriers: IndexQueue

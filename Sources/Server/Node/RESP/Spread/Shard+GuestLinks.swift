@@ -182,7 +182,7 @@ extension Shard {
     private mutating func pace(_ guest: GuestLink, _ passing: PassedCommands) {
         guard let flow = guest.flow else { return }
         let line = transport.line(passing.line)
-        guard line.flags.contains(.sendInFlight), line.blockCount >= ShardSettings.outputBlocksMax
+        guard line.isSending, line.blockCount >= ShardSettings.outputBlocksMax
         else {
             if flow.isPaused { resume(flow) }
             return

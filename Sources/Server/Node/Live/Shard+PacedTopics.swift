@@ -1,0 +1,91 @@
+import Keyspace
+import Pools
+
+/// With `--bandwidth`, a round goes on only as fast as its topic gets turns on the link. So the events
+/// wait in the topic's queue, where records are conflated and publishers are slowed.
+extension Shard {
+    /// A round should take about so long on the link. Events that it has taken are not conflated.
+    private static var roundMs: Int { 100 }
+
+    /// Lets a quiet topic go on at once, and any other wait. Returns the cost, as `advance` does.
+    @inline(never)
+    mutating func pace(_ queue: TopicQueue, share: Int) -> Int {
+        guard !queue.isAbandoned, let owner = queue.firstOwner else {
+            return advance(queue, share: share, wireBytes: 0).work
+        }
+        let bandwidth = transport.pacer.bandwidth
+        let quietBytes = bandwidth.quantumBytes - queue.pacing.sentBytes
+        guard quietBytes > 0, bandwidth.admitsShort(atNs: turn.startNs) else {
+            // The writer pays. A listener's own downloads must not hold up the topic.
+            transport.pacer.add(
+                queue, isQuiet: quietBytes > 0, for: .user(owner.rawValue), atNs: turn.startNs)
+            return 1
+        }
+        let used = advance(queue, share: share, wireBytes: quietBytes)
+        bandwidth.chargeShort(used.wireBytes, atNs: turn.startNs)
+        return used.work
+    }
+
+    /// Gives a topic a turn in which it may send about `wireBytes`.
+    mutating func advance(_ queue: TopicQueue, share: Int, wireBytes: Int)
+        -> (work: Int, wireBytes: Int)
+    {
+        queue.turnBytes = wireBytes
+        let work = advance(queue, share: share)
+        return (work, wireBytes - queue.turnBytes)
+    }
+
+    /// The most bytes of a round, and the most that wait behind it without conflation.
+    @inline(never)
+    func pacedLimits(of queue: TopicQueue) -> (round: Int, backlog: Int) {
+        let bytes = transport.pacer.bandwidth.bytesPerS / 1000 * Self.roundMs
+        let ofListener = max(Bandwidth.shortBytesMax, bytes / max(1, queue.pacing.listenerCount))
+        let round = min(ofListener, roundBytesMax)
+        // Conflation would save the link nothing: a log's readers would ask for the same entries.
+        return (round, queue.endsWithEntry ? settings.streamBufferBytes / 2 : round)
+    }
+
+    /// Visits subscribers while the topic's turn lasts. Returns the cost.
+    @inline(never)
+    mutating func visitPaced(_ queue: TopicQueue, share: Int) -> Int {
+        var spent = 0
+        payLastVisit(of: queue)
+        while queue.nextListener != TopicIndex.none, spent < max(1, share),
+            queue.turnBytes > 0
+        {
+            let number = unsafe live.subscribers.topics.subscription(queue.nextListener).pointee
+                .stream
+            // A stream may hold these events already, from the visit of another topic. Paying for
+            // twice as much keeps a backlog from staying.
+            queue.pacing.unpaid = (live.subscribers[number].connection, 2 * queue.takenBytes)
+            let pending = live.subscribers[number].pending
+            spent += visitNext(of: queue)
+            payLastVisit(of: queue)
+            // This stream will ask for a page. Thousands of those at once would hold up all events.
+            if live.subscribers[number].pending > pending {
+                queue.spend(Bandwidth.shortBytesMax)
+            }
+        }
+        queue.pacing.listenerCount = max(queue.pacing.listenerCount, queue.visitedCount)
+        return spent
+    }
+
+    /// Gives the subscriber credit for its events. A long event takes several turns. The
+    /// topic does not wait for a client that leaves its credit unused.
+    private mutating func payLastVisit(of queue: TopicQueue) {
+        guard let unpaid = queue.pacing.unpaid.take(), !queue.isAbandoned else { return }
+        let line = transport.line(unpaid.line)
+        guard line.state == .open, line.flags.contains(.paced),
+            case .events(let number) = line.stream
+        else { return }
+        let stream = live.subscribers[number]
+        var unsent = Int(stream.heldBytes) - transport.pacer.credit(of: line.number)
+        if stream.flags.contains(.sendingPiece) { unsent -= Int(line.sendCount) }
+        let owed = min(unpaid.bytes, unsent)
+        let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
+        let paid = transport.pacer.grant(min(owed, left), to: line.number)
+        queue.spend(Bandwidth.wireBytes(paid))
+        if line.flags.contains(.awaitsBandwidth) { makeDirty(line) }
+        if paid == left, owed > paid { queue.pacing.unpaid = (unpaid.line, owed - paid) }
+    }
+}

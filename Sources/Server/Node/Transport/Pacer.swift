@@ -1,0 +1,198 @@
+import Pools
+
+/// Decides whose bytes a shard sends next, with `--bandwidth`.
+///
+/// A line needs *credit* for each send. It gets that at once for a short send, from a topic
+/// for that topic's events, or else in its own turn. Lines and topics wait in lanes. The lanes get
+/// equal numbers of bytes, and within a lane the payers take turns.
+final class Pacer {
+    enum Sender {
+        case line(UInt32)
+        case topic(TopicQueue)
+    }
+
+    /// The first wins a tie.
+    private enum Lane: Int, CaseIterable {
+        case shortOfBackends, short, busyTopics, longOfBackends, long
+
+        init(isShort: Bool, payer: Payer) {
+            if payer == .backend {
+                self = isShort ? .shortOfBackends : .longOfBackends
+            } else {
+                self = isShort ? .short : .long
+            }
+        }
+
+        var isShort: Bool { self == .short || self == .shortOfBackends }
+    }
+
+    private struct Waiter {
+        let sender: Sender
+        /// Of a line's account.
+        var generation: UInt32 = 0
+        let sinceNs: UInt64
+        /// It is a backend's, or waits behind nothing of its own payer.
+        let isWithinShare: Bool
+    }
+
+    private struct Account {
+        var credit: Int32 = 0
+        /// The length of the send that waits, or 0.
+        var wanted: Int32 = 0
+        /// Counts the lines that have had this slot.
+        var generation: UInt32 = 0
+        var isInShortLane = false
+        var isInLongLane = false
+    }
+
+    /// A longer wait counts as a refusal of the pool.
+    private static let delayNs: UInt64 = 1_000_000_000
+
+    let bandwidth: Bandwidth
+    private let shardCount: Int
+    /// A client that does not read can save up no more than this.
+    private let creditMax: Int
+    private var accounts: [Account] = []
+    private var lanes = Lane.allCases.map { _ in FairQueue<Waiter>(.bandwidth, capacity: 0) }
+    /// What each lane has sent. One that was empty goes on from `lastServed`.
+    private var served = Lane.allCases.map { _ in 0 }
+    private var lastServed = 0
+    private var lastLane = Lane.short
+
+    /// What is left of this shard's quantum, and when it may have the next one.
+    private var budget = 0
+    private var refillNs: UInt64 = 0
+    private var hasSpentInTurn = false
+    private var unchargedBytes = 0
+
+    init(_ bandwidth: Bandwidth, shardCount: Int) {
+        self.bandwidth = bandwidth
+        self.shardCount = shardCount
+        creditMax = max(64 * 1024, 4 * bandwidth.quantumBytes)
+    }
+
+    // MARK: Lines
+
+    /// Call when a line opens, and when it closes.
+    func reset(_ line: UInt32) {
+        while accounts.count <= line { accounts.append(Account()) }
+        accounts[Int(line)] = Account(generation: accounts[Int(line)].generation &+ 1)
+    }
+
+    /// How many of `count` bytes a line may send now. nil: it waits for its turn.
+    func admit(_ count: Int, of line: UInt32, for payer: Payer, atNs nowNs: UInt64) -> Int? {
+        var account = accounts[Int(line)]
+        defer { accounts[Int(line)] = account }
+        account.wanted = 0
+        if account.credit > 0 {
+            let allowed = min(count, max(Int(account.credit), Bandwidth.shortBytesMax))
+            account.credit = max(0, account.credit - Int32(allowed))
+            return allowed
+        }
+        let isShort = count <= Bandwidth.shortBytesMax
+        if isShort, bandwidth.admitsShort(atNs: nowNs) {
+            bandwidth.chargeShort(Bandwidth.wireBytes(count), atNs: nowNs)
+            return count
+        }
+        account.wanted = Int32(count)
+        if isShort ? account.isInShortLane : account.isInLongLane { return nil }
+        if isShort { account.isInShortLane = true } else { account.isInLongLane = true }
+        add(.line(line), to: Lane(isShort: isShort, payer: payer), for: payer, atNs: nowNs)
+        return nil
+    }
+
+    func credit(of line: UInt32) -> Int { Int(accounts[Int(line)].credit) }
+
+    /// Lets a line send up to so many more bytes. Returns how many.
+    @discardableResult
+    func grant(_ bytes: Int, to line: UInt32) -> Int {
+        let added = max(0, min(bytes, creditMax - credit(of: line)))
+        accounts[Int(line)].credit += Int32(added)
+        return added
+    }
+
+    // MARK: Waiting
+
+    func add(_ topic: TopicQueue, isQuiet: Bool, for payer: Payer, atNs nowNs: UInt64) {
+        add(.topic(topic), to: isQuiet ? .short : .busyTopics, for: payer, atNs: nowNs)
+    }
+
+    private func add(_ sender: Sender, to lane: Lane, for payer: Payer, atNs nowNs: UInt64) {
+        var waiter = Waiter(
+            sender: sender, sinceNs: nowNs,
+            isWithinShare: payer == .backend || !lanes[lane.rawValue].contains(payer))
+        if case .line(let line) = sender { waiter.generation = accounts[Int(line)].generation }
+        served[lane.rawValue] = max(served[lane.rawValue], lastServed)
+        lanes[lane.rawValue].add(paid: waiter, for: payer)
+    }
+
+    /// When `next` has more to give; nil if nobody waits.
+    var dueNs: UInt64? {
+        if lanes.allSatisfy(\.isEmpty) { return nil }
+        return budget > 0 ? 0 : refillNs
+    }
+
+    /// Who may send now, and at most how much. The caller then calls `spend`.
+    func next(atNs nowNs: UInt64) -> (sender: Sender, bytes: Int)? {
+        while let lane = nextLane, hasBudget(atNs: nowNs) {
+            guard let waiter = lanes[lane.rawValue].next(where: { leave(lane, $0) }) else {
+                continue
+            }
+            if nowNs > waiter.sinceNs + Self.delayNs {
+                PoolName.bandwidth.counters.countRefusal(isUnfair: waiter.isWithinShare)
+            }
+            (lastLane, lastServed) = (lane, served[lane.rawValue])
+            // A line waits again only in the next turn. Parts of a quantum would favour many lines.
+            var bytes = max(Bandwidth.shortBytesMax, lane.isShort ? 0 : budget)
+            if case .line(let line) = waiter.sender {
+                bytes = min(bytes, Int(accounts[Int(line)].wanted))
+            }
+            return (waiter.sender, bytes)
+        }
+        return nil
+    }
+
+    func spend(_ wireBytes: Int) {
+        budget -= wireBytes
+        served[lastLane.rawValue] += wireBytes
+        hasSpentInTurn = true
+    }
+
+    private var nextLane: Lane? {
+        served.indices.lazy.filter { !self.lanes[$0].isEmpty }.min { served[$0] < served[$1] }
+            .flatMap(Lane.init)
+    }
+
+    /// False: the waiter is a line that has closed, or has sent in another way.
+    private func leave(_ lane: Lane, _ waiter: Waiter) -> Bool {
+        guard case .line(let number) = waiter.sender, case let line = Int(number) else {
+            return true
+        }
+        guard accounts[line].generation == waiter.generation else { return false }
+        if lane.isShort {
+            accounts[line].isInShortLane = false
+        } else {
+            accounts[line].isInLongLane = false
+        }
+        return accounts[line].wanted > 0
+    }
+
+    private func hasBudget(atNs nowNs: UInt64) -> Bool {
+        if budget <= 0, !hasSpentInTurn, nowNs >= refillNs {
+            budget = bandwidth.quantumBytes + bandwidth.unusedBytes(atNs: nowNs) / shardCount
+        }
+        return budget > 0
+    }
+
+    // MARK: Counting
+
+    /// Bytes that go to a socket.
+    func countSend(_ count: Int) { unchargedBytes += Bandwidth.wireBytes(count) }
+
+    func endTurn(atNs nowNs: UInt64) {
+        guard unchargedBytes > 0 || hasSpentInTurn else { return }
+        let dueNs = bandwidth.charge(unchargedBytes, atNs: nowNs)
+        if hasSpentInTurn { refillNs = dueNs }
+        (unchargedBytes, hasSpentInTurn) = (0, false)
+    }
+}
