@@ -816,6 +816,19 @@ async def with_an_operations_listener_the_console_works_there_and_says_so_on_the
 
 
 @case
+async def the_overview_shows_how_much_of_the_link_is_used(browser, _):
+    with shop("--bandwidth", "10Mbit") as node:
+        token = admin_token(node)
+        node.put("/orders/key/long", "x" * 5_000_000, token)
+        async with as_admin(browser, node, "overview") as console:
+            await console.sees("0 Mbit/s of 10 Mbit/s", "table.room")
+            download = asyncio.create_task(asyncio.to_thread(node.ask, "GET", "/orders/key/long", None, token))
+            await console.until(r"/Link\s+[1-9]/.test(document.querySelector('table.room').innerText)")
+            await console.shoot("overview-link")
+            await download
+
+
+@case
 async def the_overview_lists_the_problems_until_they_end(browser, _):
     node = Node()
     try:

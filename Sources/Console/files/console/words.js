@@ -11,6 +11,7 @@ export const now = () => Date.now() + skewMs
 
 export const number = (value) => digits.format(value)
 export const count = (value, thing) => `${number(value)} ${thing}${value === 1 ? '' : 's'}`
+export const bitRate = (bytesPerS) => `${number(Math.round(bytesPerS / 12_500) / 10)} Mbit/s`
 export const clock = (time) => times.format(new Date(time))
 export const day = (time) => days.format(new Date(time))
 export const moment = (time) => day(time) === day(now()) ? clock(time) : `${day(time)}, ${clock(time)}`

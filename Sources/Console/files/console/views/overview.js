@@ -6,7 +6,7 @@ import { arrange, button, command, figure, h, headline, lineChart, rowHead, say,
 import { hidden, listTables, onPulse, ownMap, pulse } from '../pulse.js'
 import { ownSpace } from '../records.js'
 import { describe } from '../value.js'
-import { bytes, clock, count, duration, moment, now, number } from '../words.js'
+import { bitRate, bytes, clock, count, duration, moment, now, number } from '../words.js'
 import { addressOf } from './keys.js'
 import { sums, usageChart } from './usage.js'
 
@@ -114,6 +114,19 @@ function peakOf(steps, stepMs) {
   return stepMs > 1000 ? `${peak}, as an average of ${duration(stepMs)}` : peak
 }
 
+/** Makes a function that gives the bytes a second since its last call. */
+function linkMeter() {
+  let last, rate = 0
+  return (metrics) => {
+    // A balancer may have chosen another node.
+    if (last?.node_id === metrics.node_id && metrics.timestamp > last.timestamp) {
+      rate = Math.max(0, 1000 * (metrics.bandwidth.sent_bytes - last.bandwidth.sent_bytes) / (metrics.timestamp - last.timestamp))
+    }
+    last = metrics
+    return rate
+  }
+}
+
 function showNode(place, { signal }) {
   const head = headline(), room = h('tbody'), last = h('p.dim')
   const changes = justChanged(signal), limits = section('Capacity', h('table.room', room), last)
@@ -129,6 +142,7 @@ function showNode(place, { signal }) {
     ofAllNodes = pulse.nodes.length > 1 ? (await get('/admin/problems')).problems : []
   })
 
+  const linkUse = linkMeter()
   onPulse(signal, () => {
     const { metrics, isHidden } = pulse
     limits.hidden = isHidden
@@ -144,6 +158,7 @@ function showNode(place, { signal }) {
     room.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
       meter('Buffers', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
       meter('Connections', metrics.connections.open, metrics.connections.limit, number))
+    if (metrics.bandwidth) room.append(meter('Link', linkUse(metrics), metrics.bandwidth.limit_bytes, bitRate))
     const { taken, bytes: size } = metrics.snapshots
     say(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
   })
