@@ -18,6 +18,8 @@ CLIENT_CPUS=${CLIENT_CPUS:-1}
 NEEDLETAIL=${NEEDLETAIL:-.build/release/needletail}
 BENCH=${BENCH:-$NEEDLETAIL-bench}
 ready_seconds_max=${ready_seconds_max:-30}
+# Where Needletail and nginx listen.
+listen_host=127.0.0.1
 # With a single CPU both sides share it, and the figures say little; but they are made.
 if (($(nproc) < 2)); then SERVER_CPUS=0 CLIENT_CPUS=0; fi
 export NEEDLETAIL_BENCH_SECRET=${NEEDLETAIL_BENCH_SECRET:-canonical-workload}
@@ -230,7 +232,7 @@ start_needletail() {
     shift
     [[ ${1:-} == --group ]] && { limits=(--group "$2"); shift 2; }
     [[ ${dir[$name]:-} ]] || { dir[$name]=$temp/data.$name; mkdir -p "${dir[$name]}"; }
-    start "$name" --ready is_ready "${limits[@]}" "$NEEDLETAIL" "127.0.0.1:${port[$name]}" \
+    start "$name" --ready is_ready "${limits[@]}" "$NEEDLETAIL" "$listen_host:${port[$name]}" \
         --dir "${dir[$name]}" --log-level warn "$@"
 }
 
@@ -272,7 +274,7 @@ http {
     uwsgi_temp_path $temp/$name-uwsgi;
     scgi_temp_path $temp/$name-scgi;
     server {
-        listen 127.0.0.1:${port[$name]} backlog=4096;
+        listen $listen_host:${port[$name]} backlog=4096;
         $1
     }
 }
