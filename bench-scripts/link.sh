@@ -3,7 +3,7 @@
 #
 # The link is a veth pair between two network namespaces, with a token bucket on the server's side. The namespaces
 # have no names, so runs can't collide, and the kernel removes them with their last process. It needs root, and
-# takes about seven minutes.
+# takes about eight minutes.
 #
 #   bench-scripts/link.sh
 #   SERVERS=paced FLOOD_SECONDS=5 bench-scripts/link.sh busy busy-tls
@@ -138,7 +138,8 @@ generate() {
     local priority=()
     if [[ $2 == busy ]]; then
         priority=(nice -n 10)
-        [[ ! ${realtime[*]} ]] || priority=(chrt -f 4)
+        # The kernel pauses all real-time work for 50 ms when that fills a CPU.
+        [[ ! ${realtime[*]} ]] || priority=(nice -n -20)
     else
         [[ ! ${realtime[*]} ]] || priority=(chrt -f 6)
     fi
@@ -188,7 +189,9 @@ broadcast() {
 flood() {
     local listeners=$((LISTENERS / 5)) tls=() reads=() topic=() read_path=
     [[ $1 != busy-tls.* ]] || tls=(--tls)
-    local others=("${tls[@]}" --rate 100 --arrivals even --connections 4 --warmup 1s --duration "$FLOOD_SECONDS")
+    # Without a pipeline, requests would pile up in the generator as soon as a reply takes 40 ms.
+    local others=(--rate 100 --arrivals even --connections 4 --pipeline 64)
+    others+=("${tls[@]}" --warmup 1s --duration "$FLOOD_SECONDS")
     if [[ $2 == nchan ]]; then
         read_path=/health
         topic=(--subscribe-path '/sub/other-{key}' --publish-path '/pub/other-{key}')
