@@ -29,8 +29,8 @@ class Scene(ExitStack):
         # Tokens outlive a restart.
         return self.node if self.admin else self.log_in()
 
-    def start_three(self):
-        self.nodes = [Member(number, [binary(), "--engine", engine(), "--ttl", "3000"], self.home) for number in (1, 2, 3)]
+    def start_three(self, *options):
+        self.nodes = [Member(number, [binary(), "--engine", engine(), "--ttl", "3000", *options], self.home) for number in (1, 2, 3)]
         for node in self.nodes:
             self.callback(node.kill)
             node.start(None if node is self.nodes[0] else self.nodes[0]).wait_ready()

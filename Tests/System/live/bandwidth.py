@@ -1,0 +1,211 @@
+#!/usr/bin/env python3
+"""--bandwidth: the queue forms inside the node, short things pass it, and nothing in it is lost.
+
+Where something must pass a queue, that queue lasts far longer than a client of the tests waits. bench-scripts/link.sh has the times.
+"""
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+sys.path[0] += "/.."
+from attacks.http2_talk import DATA, head, preface
+from harness import until
+from harness.http1 import Connection, Origin, request
+from harness.listeners import Socket, Stream
+from harness.run import case, main, same
+from live.scene import Scene, listening
+
+SLOWEST = ("--bandwidth", "1Mbit")
+
+
+def text(length):
+    """No part of it is like another."""
+    return "".join(f"{number:07} " for number in range(length // 8))
+
+
+def metrics(scene, node=None):
+    return (node or scene.node).ask("GET", "/metrics", token=scene.admin).json
+
+
+def at_least(found, least):
+    same(min(found, least), least)
+
+
+def at_most(found, most):
+    same(max(found, most), most)
+
+
+def listeners(scene, key, count):
+    path = f"/t/subscribe/{key}"
+    scene.put(f"/t/key/{key}", "first")
+    all_ = [Socket(scene.node, path=path) if number % 2 else Stream(scene.node, path) for number in range(count)]
+    for listener in all_:
+        same(value(listener), "first")
+    return all_
+
+
+def value(listener):
+    event = listener.event()
+    return event["value"]["value"] if "value" in event else event
+
+
+def publish(scene, key, message):
+    until(lambda: scene.status("POST", f"/t/publish/{key}", message) == 202, "the message is not accepted")
+
+
+def put_long(scene, content):
+    """It does not wait for the reply's body, which has the value."""
+    with closing(Connection(scene.node)) as connection:
+        connection.send(request("PUT", "/t/key/long", {"value": content}, scene.alice))
+        same(connection.head().status, 201)
+
+
+def downloads(origin, count):
+    all_ = [Connection(origin) for _ in range(count)]
+    for connection in all_:
+        connection.send(request("GET", "/t/key/long"))
+    return all_
+
+
+def all_shards_together_keep_the_rate(scene, length, count, *options):
+    node, content = scene.start("--bandwidth", "16Mbit", *options), text(length)
+    scene.put("/t/key/k", content)
+
+    def read(connection):
+        return all(connection.ask("GET", "/t/key/k").json["value"] == content for _ in range(count))
+    before = metrics(scene)
+    with ThreadPoolExecutor(6) as pool:
+        same(all(pool.map(read, [Connection(node) for _ in range(6)])), True)
+    after = metrics(scene)
+    same(after["bandwidth"]["limit_bytes"], 2_000_000)
+    at_least(after["bandwidth"]["sent_bytes"], 6 * count * length)
+    at_least((after["timestamp"] - before["timestamp"]) * 2000, 6 * count * length)
+
+
+case(lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1), name="long replies keep the rate")
+case(lambda scene: all_shards_together_keep_the_rate(scene, 300_000, 1, "--io", "epoll"), name="long replies keep the rate on epoll")
+case(lambda scene: all_shards_together_keep_the_rate(scene, 3000, 100), name="short replies keep the rate")
+
+
+@case
+def short_replies_and_quiet_topics_pass_the_downloads_and_the_busy_topic_of_their_own_client(scene):
+    node = scene.start(*SLOWEST)
+    quiet, crowd = listeners(scene, "quiet", 2), listeners(scene, "busy", 100)
+    put_long(scene, text(1_000_000))
+    crowd += downloads(node, 100)
+    publish(scene, "busy", text(60_000))
+    for number in range(20):
+        scene.put("/t/key/quiet", number)
+        same([value(listener) for listener in quiet], [number] * 2)
+        same(node.ask("GET", "/t/key/quiet").json["value"], number)
+    for connection in crowd:
+        connection.close()
+    node.drain()
+
+
+@case
+def a_short_reply_passes_the_downloads_on_its_own_http2_connection(scene):
+    node = scene.start(*SLOWEST)
+    put_long(scene, text(1_000_000))
+    scene.put("/t/key/short", "here")
+    link, passed = Connection(node), 0
+    link.send(preface() + b"".join(head(2 * n + 1, b"GET", b"/t/key/long") for n in range(50)))
+    # The heads of the downloads are short too.
+    while frame(link)[0] != DATA:
+        pass
+    link.send(head(101, b"GET", b"/t/key/short"))
+    while b"here" not in (payload := frame(link)[1]):
+        passed += len(payload)
+    at_most(passed, 1_000_000)
+
+
+def frame(link):
+    front = link.take(9)
+    return front[3], link.take(int.from_bytes(front[:3], "big"))
+
+
+def a_publisher_waits_for_the_link(scene, length):
+    scene.start("--bandwidth", "8Mbit", shards=1)
+    crowd = listeners(scene, "busy", 8)
+    messages = [f"{number} {text(length)}" for number in range(160_000 // length)]
+    for message in messages:
+        publish(scene, "busy", message)
+    at_least(metrics(scene)["bandwidth"]["sent_bytes"], len(crowd) * 50_000)
+    for listener in crowd:
+        same([value(listener) for _ in messages], messages)
+
+
+for size in 1000, 20_000:
+    case(lambda scene, size=size: a_publisher_waits_for_the_link(scene, size),
+         name=f"a publisher waits for the link, and all its messages of {size} bytes arrive")
+
+
+@case
+def no_publisher_waits_for_a_listener_that_does_not_read(scene):
+    node = scene.start("--bandwidth", "8Mbit")
+    stuck = Stream(Origin(node, "127.0.0.2", is_slow=True), "/t/subscribe/busy")
+    listening(node, "/t/subscribers/busy")
+    for _ in range(100):
+        publish(scene, "busy", text(20_000))
+    same(node.ask("GET", "/t/subscribers/busy").json, {"count": 1})
+    stuck.close()
+
+
+@case
+def a_busy_record_is_conflated(scene):
+    node = scene.start(*SLOWEST)
+    crowd, writer, pad = listeners(scene, "busy", 8), Connection(node), text(1000)
+    writer.send(b"".join(request("PUT", "/t/key/busy", {"value": [number, pad]}, scene.alice) for number in range(200)))
+    for listener in crowd:
+        at_most(len(list(iter(lambda: value(listener), [199, pad]))), 100)
+
+
+@case
+def a_busy_log_reaches_each_reader_whole(scene):
+    node = scene.start("--bandwidth", "16Mbit")
+    entries, writer = [f"{number} {text(400)}" for number in range(400)], Connection(node)
+    writer.expect(201, "POST", "/t/append/log", {"value": "first"}, scene.alice)
+    readers = [Stream(node, "/t/subscribe/log") for _ in range(8)]
+    for reader in readers:
+        same(reader.event()["event"], "following")
+    writer.send(b"".join(request("POST", "/t/append/log", {"value": entry}, scene.alice) for entry in entries))
+    for reader in readers:
+        same([reader.event().get("value") for _ in entries], entries)
+
+
+@case
+def a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
+    node, content = scene.start("--bandwidth", "4Mbit", "--test-routes", "--heartbeat", "1h"), text(30_000)
+    put_long(scene, content)
+    streams, replies = [Stream(node, "/t/subscribe/long") for _ in range(12)], downloads(node, 12)
+    heads = [connection.head() for connection in replies]
+    node.advance_clock(40)
+    same({value(stream) for stream in streams}, {content})
+    for connection, answer in zip(replies, heads):
+        same(content.encode() in connection.take(int(answer.headers["content-length"])), True)
+
+
+@case
+def a_drain_sends_the_messages_that_wait_for_the_link(scene):
+    node = scene.start(*SLOWEST, "--drain-timeout", "10s")
+    crowd, messages = listeners(scene, "busy", 8), [f"{number} {text(2000)}" for number in range(20)]
+    for message in messages:
+        publish(scene, "busy", message)
+    node.process.terminate()
+    for listener in crowd:
+        same([value(listener) for _ in messages], messages)
+
+
+@case(mode="cluster")
+def files_go_to_other_nodes_at_full_speed(scene):
+    first, *others = scene.start_three(*SLOWEST)
+    same(first.ask("PUT", "/file/alice/film", bytes(30 << 20), scene.alice).status, 201)
+
+    def has_it(node):
+        files = metrics(scene, node)["files"]
+        return files["stored_bytes"] >= 30 << 20 and not files["missing"]
+    until(lambda: all(map(has_it, others)), "the file does not arrive", pause=0.1)
+    at_most(metrics(scene, first)["bandwidth"]["sent_bytes"], 1 << 20)
+
+
+main(Scene)
