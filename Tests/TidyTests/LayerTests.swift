@@ -6,7 +6,7 @@ private let protocolFolders: Set = ["HTTP", "RESP", "WebSocket", "FTP", "Pusher"
 /// list may only shrink.** Instead of adding to it, move the caller up or the callee down.
 private let allowedCalls = """
     acceptLogRequest(_:_:) acceptRedisGuest(_:_:) addDurableEvents(_:_:_:_:)
-    adoptForRedis(replacing:) announceChanges() answerAskedRead(_:from:) answerAskedReads(_:from:)
+    adoptForRedis(replacing:) announceChanges() answerAskedReads(_:from:)
     answerSaves() answerSnapshotWaiters() beginFTP(_:) continueCommands()
     deliverPublished(_:_:isSharded:) deliverToChannel(_:in:by:) end(_:_:_:_:) endFTP(_:because:)
     endReply(on:) endSubscriptions() forgetTracked() forgetWaiting(_:) ftpLoginAnswered(_:_:)

@@ -7,138 +7,261 @@ import Keyspace
 import Machine
 import Wire
 
-/// A view of the mailbox message in which another shard forwarded a plain read.
+/// A plain read that another shard has forwarded. It refers to the message in the mailbox.
 @safe struct AskedRead {
-    let message: UnsafeRawBufferPointer
-    let head: Message.Read
-    var record: FetchedRecord?
-
-    init(_ message: UnsafeRawBufferPointer) {
-        unsafe self.message = unsafe message
-        head = unsafe message.load(as: Message.Read.self)
-    }
-
-    var key: Key {
-        let name = unsafe UnsafeRawBufferPointer(
-            rebasing: message[MemoryLayout<Message.Read>.size...])
-        return unsafe Key(head.table, name, hash: head.hash)
-    }
+    var head: UnsafePointer<Message.Reads>
+    var name: UnsafeRawBufferPointer
+    var hash: UInt64
+    var ticket: UInt64
+    var record: FetchedRecord
 }
 
-/// The fast path for GETs of keys that another shard owns. The key's shard sends back the complete
-/// reply, so the connection's shard only copies it to the output.
+/// Plain reads on a node with several shards. A pipeline's reads for one shard travel in one message.
+/// The key's shard sends the complete replies back together, so the connection's shard only copies
+/// them to the output.
 ///
-/// In all other cases (no such key, a value that is not JSON, a record that is not on disk yet) the
-/// key's shard takes the general path, which gives the same reply.
+/// Each read has a ticket of its own. So in all other cases (no such key, a locked key, a long value,
+/// a record that is not on disk yet) that read alone takes the general path, which gives the same reply.
 extension Shard {
-    /// Forwards a read to the key's shard. False: the general path has to take the request.
-    mutating func askRead(
-        _ line: Line, _ name: UnsafeRawBufferPointer, _ table: TableNumber, hash: UInt64,
-        of target: Int, _ section: HTTPHeadMemo.Section
-    ) -> Bool {
-        let headBytes = MemoryLayout<Message.Read>.size
+    // MARK: On the connection's shard
+
+    /// Answers or forwards the first `count` of `aheadReads`, which have the same header fields.
+    /// Returns how many it has served. It stops at a read that must wait, or needs the general path.
+    @inline(always)
+    mutating func answerOrAsk(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
+    ) -> Int {
+        let reads = unsafe http.aheadReads
+        let remote = unsafe findShards(bytes, count: count, table: table)
+        let caller = unsafe remote == 0 ? nil : forwardedCaller(line, reads.pointee.section)
+        var served = 0
+        while served < count {
+            let read = unsafe reads + served
+            if unsafe read.pointee.shard == number {
+                let key = unsafe Key(table, read.pointee.name(in: bytes), hash: read.pointee.hash)
+                guard
+                    let record = unsafe store.keyspace.get(
+                        key, near: read.pointee.record, at: turn.wallMs),
+                    let size = plainSize(record),
+                    let place = unsafe reservePlainReply(line, size, isFirst: served == 0)
+                else { break }
+                unsafe writePlainReply(record, size, to: place)
+                metrics.counters.answers2xx &+= 1
+            } else {
+                guard let caller, let ticket = awaitAnswerIfRoom(line, caller.shape) else { break }
+                unsafe read.pointee.ticket = ticket
+            }
+            served &+= 1
+        }
+        if let caller {
+            let head = Message.Reads(table: table, payer: replyMemory.payer, asker: caller.asker)
+            unsafe askReads(remote & Self.firstBits(served), bytes, head)
+        }
+        return served
+    }
+
+    /// Finds the shards of `aheadReads`, and prefetches the records of this one. Returns a bit for each
+    /// read of another shard's key.
+    @inline(always)
+    private mutating func findShards(
+        _ bytes: UnsafePointer<UInt8>, count: Int, table: TableNumber
+    ) -> UInt32 {
+        let reads = unsafe http.aheadReads
+        let offset = store.tables[table].slotOffset
+        let shards = unsafe state.pointee.shardCount
+        // This also spares the loop the checks of its division.
+        invariant(shards > 1, "reads are forwarded without other shards")
+        var local: UInt32 = 0
+        for place in 0..<count {
+            let read = unsafe reads + place
+            let name = unsafe read.pointee.name(in: bytes)
+            let slot = unsafe Slot.of(name, offset: offset)
+            let shard = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
+            unsafe read.pointee.shard = shard
+            guard shard == number else { continue }
+            local |= 1 &<< UInt32(truncatingIfNeeded: place)
+            let hash = unsafe store.keyspace.hashing.hash(table, name)
+            unsafe read.pointee.hash = hash
+            store.keyspace.prepare(hash)
+        }
+        var rest = local
+        while rest != 0 {
+            let read = unsafe reads + rest.trailingZeroBitCount
+            rest &= rest &- 1
+            unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
+        }
+        return ~local & Self.firstBits(count)
+    }
+
+    @inline(always)
+    private static func firstBits(_ count: Int) -> UInt32 {
+        (1 &<< UInt32(truncatingIfNeeded: count)) &- 1
+    }
+
+    /// What the general path needs to know, should a forwarded read take it. nil: the identity is
+    /// not cached.
+    @inline(always)
+    private mutating func forwardedCaller(
+        _ line: Line, _ section: HTTPHeadMemo.Section
+    ) -> (asker: Asker, shape: ReplyShape)? {
         // Reading a record without an owner needs a permission, even in an open table.
         guard
             var asker = http.callers.asker(
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
-        else { return false }
+        else { return nil }
         if http.callers.hasLocalHead(section), isOwnUser(line) { asker = asker.adding(.ownerless) }
-        guard mail.pending.hasFreeForRequest,
-            mayAwaitMore(line),
-            let place = unsafe mailbox(to: target).reserve(headBytes &+ name.count)
-        else { return false }
         // The record may turn out to be long enough for compression.
         let accepted = unsafe http.heads.field(.acceptEncoding, of: section)
-        let ticket = unsafe awaitAnswer(
-            line, accepted.map { unsafe ReplyShape(accepting: $0) } ?? [])
-        unsafe place.storeBytes(
-            of: Message.Read(
-                table: table, hash: hash, ticket: ticket, payer: replyMemory.payer, asker: asker),
-            as: Message.Read.self)
-        unsafe (place + headBytes).copyMemory(
-            from: name.baseAddress.unsafelyUnwrapped, byteCount: name.count)
-        return true
+        let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0) } ?? []
+        return (asker, shape)
     }
+
+    /// The place for the connection's next reply, which the caller must fill; nil: there is no room.
+    @inline(always)
+    private mutating func reservePlainReply(
+        _ line: Line, _ size: PlainSize, isFirst: Bool
+    ) -> UnsafeMutableRawPointer? {
+        if line.flags.contains(.defersReplies) {
+            return unsafe reserveDeferred(line, count: size.count, room: size.total)
+        }
+        // `serve` has checked the room for the first reply, so only that one may add a block.
+        var output = isFirst ? writer(line) : restOfLastBlock(line)
+        guard output.hasRoom(size.total) else { return nil }
+        let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
+        commitToLastBlock(line, output)
+        return unsafe place
+    }
+
+    /// Sends one message to each shard that has keys of the `aheadReads` whose bits are set.
+    @inline(never)
+    private mutating func askReads(
+        _ chosen: UInt32, _ bytes: UnsafePointer<UInt8>, _ head: Message.Reads
+    ) {
+        let reads = unsafe http.aheadReads
+        // Less than `Message.requestBytesMax`, for which `serve` has found room in every mailbox.
+        let partBytes = PlainRead.aheadMax &* (MessageParts.headBytes &+ Key.bytesMax)
+        var unsent = chosen
+        while unsent != 0 {
+            let target = unsafe reads[unsent.trailingZeroBitCount].shard
+            let box = mailbox(to: target)
+            guard var message = box.begin(head, partBytes: partBytes) else {
+                return invariant(false, "reads were served without room in a mailbox")
+            }
+            var rest = unsent
+            unsent = 0
+            while rest != 0 {
+                let place = rest.trailingZeroBitCount
+                rest &= rest &- 1
+                let read = unsafe reads + place
+                guard unsafe read.pointee.shard == target else {
+                    unsent |= 1 &<< UInt32(truncatingIfNeeded: place)
+                    continue
+                }
+                let count = unsafe read.pointee.keyCount
+                unsafe message.addPart(ticket: read.pointee.ticket, count: count)
+                    .copyMemory(from: bytes + read.pointee.key, byteCount: count)
+            }
+            box.trim(to: message.count)
+        }
+    }
+
+    @inline(never)
+    mutating func receiveReadAnswer(_ message: UnsafeRawBufferPointer) {
+        var replies = unsafe MessageParts(of: message, after: MemoryLayout<Message.Kind>.size)
+        var count: UInt64 = 0
+        while let reply = unsafe replies.next() {
+            count &+= 1
+            unsafe deliver(reply.ticket, whole: reply.bytes)
+        }
+        metrics.counters.answers2xx &+= count
+        // Each reply counts as a message, and `readMailboxes` has counted one.
+        metrics.counters.messages &+= count &- 1
+    }
+
+    // MARK: On the key's shard
 
     /// Answers the first `count` of `askedReads`. All of their records are prefetched before the
     /// first one is needed.
+    @inline(never)
     mutating func answerAskedReads(_ count: Int, from shard: Int) {
-        guard count > 0 else { return }
         let asked = unsafe mail.askedReads
-        if isLoading {
-            for place in 0..<count { unsafe receive(asked[place].message, from: shard) }
-            return
-        }
-        for place in 0..<count { unsafe store.keyspace.prepare(asked[place].head.hash) }
         for place in 0..<count {
             let read = unsafe asked + place
-            unsafe read.pointee.record = store.keyspace.fetch(read.pointee.head.hash)
+            unsafe read.pointee.record = store.keyspace.fetch(read.pointee.hash)
         }
-        // Prefetched records are valid until the keyspace changes.
+        // Prefetched records are valid until the keyspace changes, as it may on the general path.
         var isNear = true
-        for place in 0..<count {
-            let read = unsafe asked + place
-            if !isNear { unsafe read.pointee.record = nil }
-            if unsafe !answerAskedRead(read.pointee, from: shard) { isNear = false }
+        var next = 0
+        while next < count {
+            let end = answerTogether(next..<count, isNear: isNear, to: shard)
+            if end == next {
+                unsafe answerAsWork(asked[next], to: shard)
+                isNear = false
+            }
+            next = max(end, next &+ 1)
         }
     }
 
-    /// False: the read took the general path, so the keyspace may have changed.
-    @discardableResult
-    mutating func answerAskedRead(_ read: AskedRead, from shard: Int) -> Bool {
-        if hasLocks, mustWait(read.head.hash) {
-            let lockSet = KeyLocks.LockSet(keys: [read.head.hash])
-            unsafe queueBehindLock(read.message, lockSet, from: shard)
-            return true
-        }
-        let key = read.key
-        let found =
-            if let near = read.record {
-                store.keyspace.get(key, near: near, at: turn.wallMs)
-            } else {
-                store.keyspace.get(key, at: turn.wallMs)
-            }
-        let headBytes = MemoryLayout<Message.ReadAnswer>.size
+    /// Answers the first of these `askedReads` in one message, as far as they are plain and fit.
+    /// Returns the place of the first one that is left.
+    @inline(always)
+    private mutating func answerTogether(_ places: Range<Int>, isNear: Bool, to shard: Int) -> Int {
+        let asked = unsafe mail.askedReads
+        var next = places.lowerBound
+        let table = unsafe asked[next].head.pointee.table
         // The table may have stopped being public since the read was forwarded.
-        if let record = found, store.rules(of: key.table).read == .open,
-            !(store.agreesOnLogs && hasDivertedWrites), let size = plainSize(record),
-            unsafe mail.backlogs[shard].isEmpty,
-            let place = unsafe mailbox(to: shard).reserve(headBytes &+ size.total)
-        {
-            unsafe place.storeBytes(
-                of: Message.ReadAnswer(
-                    count: UInt32(truncatingIfNeeded: size.count), ticket: read.head.ticket),
-                as: Message.ReadAnswer.self)
-            unsafe writePlainReply(record, size, to: place + headBytes)
-            mailbox(to: shard).trim(to: headBytes &+ size.count)
-            return true
+        guard store.rules(of: table).read == .open, !(store.agreesOnLogs && hasDivertedWrites),
+            unsafe mail.backlogs[shard].isEmpty
+        else { return next }
+        let mayWait = hasLocks
+        // It has no room until the first reply is known, so that no message is empty.
+        var message = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
+        while next < places.upperBound, unsafe asked[next].head.pointee.table == table {
+            let read = unsafe asked + next
+            let hash = unsafe read.pointee.hash
+            if mayWait, mustWait(hash) { break }
+            if !isNear { unsafe read.pointee.record = store.keyspace.fetch(hash) }
+            let key = unsafe Key(table, read.pointee.name, hash: hash)
+            guard
+                let record = unsafe store.keyspace.get(
+                    key, near: read.pointee.record, at: turn.wallMs),
+                let size = plainSize(record)
+            else { break }
+            if !message.hasRoom(MessageParts.headBytes &+ size.total) {
+                // The longest plain reply is a block.
+                guard message.count == 0,
+                    let begun = mailbox(to: shard).begin(
+                        Message.Kind.readAnswer,
+                        partBytes: MessageParts.headBytes &+ BlockPool.blockBytes)
+                else { break }
+                message = begun
+            }
+            let place = unsafe message.addPart(ticket: read.pointee.ticket, count: size.count)
+            unsafe writePlainReply(record, size, to: place)
+            next &+= 1
         }
-        var work = unsafe TableWork(
-            kind: .get, table: read.head.table, hash: read.head.hash, key: key.bytes)
-        work.asker = read.head.asker
-        replyMemory.payer = read.head.payer
+        if message.count > 0 { mailbox(to: shard).trim(to: message.count) }
+        return next
+    }
+
+    /// Takes the general path.
+    @inline(never)
+    private mutating func answerAsWork(_ read: AskedRead, to shard: Int) {
+        let head = unsafe read.head.pointee
+        var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
+        work.asker = head.asker
+        replyMemory.payer = head.payer
+        if hasLocks, mustWait(read.hash) {
+            return waitForLock(work, ticket: read.ticket, from: shard)
+        }
         let outcome = runWork(work)
         if outcome.mustWait {
-            waitForRoom(work, ticket: read.head.ticket, from: shard)
+            waitForRoom(work, ticket: read.ticket, from: shard)
         } else if outcome.status.isTrouble {
-            let refusal = explain(outcome, of: work, to: shard, ticket: read.head.ticket)
-            postAnswer(refusal, to: shard, ticket: read.head.ticket)
+            let refusal = explain(outcome, of: work, to: shard, ticket: read.ticket)
+            postAnswer(refusal, to: shard, ticket: read.ticket)
         } else {
-            postAnswer(outcome, to: shard, ticket: read.head.ticket)
-        }
-        return false
-    }
-
-    mutating func receiveReadAnswer(_ message: UnsafeRawBufferPointer) {
-        let head = unsafe message.load(as: Message.ReadAnswer.self)
-        let start = MemoryLayout<Message.ReadAnswer>.size
-        let reply = unsafe UnsafeRawBufferPointer(
-            rebasing: message[start..<start &+ Int(head.count)])
-        metrics.counters.answers2xx &+= 1
-        deliver(head.ticket) { shard, line, _ in
-            // Adds a block if the last one is full.
-            _ = shard.writer(line)
-            if unsafe !shard.append(line, reply) { shard.close(line) }
+            postAnswer(outcome, to: shard, ticket: read.ticket)
         }
     }
 }

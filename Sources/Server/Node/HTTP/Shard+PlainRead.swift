@@ -55,48 +55,30 @@ extension Shard {
             return 0
         }
         let isPublic = store.tables[table].rules.read == .open
+        guard isAlone else {
+            guard isPublic else { return 0 }
+            return unsafe answerAcrossShards(line, bytes, count: count, keyAt: keyAt)
+        }
         let requestsMax = line.turnRequests
         var shown = ShownOwner()
 
         var writer = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
         var used = 0
         var served: Int32 = 0
-        // How many of the served reads have their replies in the writer.
-        var written = 0
         let reads = unsafe http.aheadReads
         answering: while keyAt > 0, served < requestsMax {
             // Prefetch the records of the whole pipeline before the first one is needed.
             let asked = unsafe parseAhead(
                 line, bytes, from: used, count: count, keyAt: &keyAt, into: reads, table: table,
-                served: served, requestsMax: requestsMax, isPublic: isPublic, isAlone: isAlone)
+                served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
                 let read = unsafe reads + place
-                if unsafe isAlone || read.pointee.shard == number {
-                    unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
-                }
+                unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
             }
             for place in 0..<asked {
                 let read = unsafe reads + place
-                let name = unsafe UnsafeRawBufferPointer(
-                    start: bytes + read.pointee.key, count: read.pointee.keyCount)
-                if !isAlone, unsafe read.pointee.shard != number {
-                    // This read's reply must follow the replies written so far, so commit those
-                    // first.
-                    if written > 0 {
-                        commit(line, writer)
-                        metrics.counters.answers2xx &+= UInt64(written)
-                        written = 0
-                    }
-                    guard
-                        unsafe askRead(
-                            line, name, table, hash: read.pointee.hash, of: read.pointee.shard,
-                            read.pointee.section)
-                    else { break answering }
-                    unsafe used = read.pointee.end
-                    served &+= 1
-                    continue
-                }
+                let name = unsafe read.pointee.name(in: bytes)
                 let key = unsafe Key(table, name, hash: read.pointee.hash)
                 guard
                     let record = unsafe store.keyspace.get(
@@ -109,38 +91,56 @@ extension Shard {
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
-                if written == 0 {
-                    guard isAlone || hasPlainRoom(line) else { break answering }
-                    writer = self.writer(line)
-                }
+                if served == 0 { writer = self.writer(line) }
                 guard writer.hasRoom(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))
                 unsafe used = read.pointee.end
                 served &+= 1
-                written &+= 1
             }
         }
         guard served > 0 else { return 0 }
-        line.turnRequests &-= served
+        noteServed(line, served)
+        metrics.counters.answers2xx &+= UInt64(served)
+        commit(line, writer)
+        return used
+    }
+
+    /// The same for an open table on a node with several shards. It serves `PlainRead.aheadMax` reads
+    /// at most, so that `serve` checks the room in the mailboxes again.
+    @inline(never)
+    private mutating func answerAcrossShards(
+        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, keyAt: Int
+    ) -> Int {
+        var keyAt = keyAt
+        let table = http.plainTable.number
+        let reads = unsafe http.aheadReads
+        let asked = unsafe parseAhead(
+            line, bytes, from: 0, count: count, keyAt: &keyAt, into: reads, table: table,
+            served: 0, requestsMax: line.turnRequests, isAlone: false)
+        let served = unsafe answerOrAsk(line, bytes, count: asked, table: table)
+        guard served > 0 else { return 0 }
+        noteServed(line, Int32(truncatingIfNeeded: served))
+        return unsafe reads[served &- 1].end
+    }
+
+    @inline(always)
+    private func noteServed(_ line: Line, _ count: Int32) {
+        line.turnRequests &-= count
         // The head is complete, so its deadline ends. The next head gets its own.
         if line.deadlineMeaning == .head {
             line.deadlineMeaning = .idle
         }
-        if written > 0 {
-            metrics.counters.answers2xx &+= UInt64(written)
-            commit(line, writer)
-        }
-        return used
     }
 
-    /// Parses the next reads of a pipeline into `reads`, prefetches their records, and returns how
-    /// many they are. `keyAt` is where the key of the next request begins; 0 if it is no plain read.
-    @inline(__always)
+    /// Parses the next reads of a pipeline into `reads`, and returns how many they are. A single shard
+    /// also prefetches their records. `keyAt` is where the key of the next request begins; 0 if it is
+    /// no plain read.
+    @inline(always)
     private mutating func parseAhead(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int, keyAt: inout Int,
         into reads: UnsafeMutablePointer<PlainRead>, table: TableNumber, served: Int32,
-        requestsMax: Int32, isPublic: Bool, isAlone: Bool
+        requestsMax: Int32, isAlone: Bool
     ) -> Int {
         var asked = 0
         var at = start
@@ -151,25 +151,22 @@ extension Shard {
                     raw.bytes, keyPlace: keyAt, connection: line.number, limits: settings.limits
                 ),
                 keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
-                isPublic || isAlone
+                // Reads that travel together have one sender.
+                unsafe isAlone || asked == 0 || section == reads.pointee.section
             else { break }
             let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyAt..<keyEnd])
-            let hash = unsafe store.keyspace.hashing.hash(table, name)
             // Field by field, because copying the whole struct would be a call.
             let read = unsafe reads + asked
             unsafe read.pointee.key = at &+ keyAt
             unsafe read.pointee.keyCount = keyEnd &- keyAt
             unsafe read.pointee.end = at &+ headEnd
-            unsafe read.pointee.hash = hash
             unsafe read.pointee.section = section
             asked &+= 1
             if isAlone {
+                let hash = unsafe store.keyspace.hashing.hash(table, name)
+                unsafe read.pointee.hash = hash
                 // `fetchAhead` has already prefetched the first request of the turn.
                 if asked > 1 { store.keyspace.prepare(hash) }
-            } else {
-                let target = unsafe store.shard(of: name, in: table)
-                unsafe read.pointee.shard = target
-                if target == number { store.keyspace.prepare(hash) }
             }
             at &+= headEnd
             keyAt = unsafe http.plainTable.keyPlace(in: bytes + at, count: count &- at)
@@ -196,13 +193,6 @@ extension Shard {
             shown = ShownOwner(section: section, owner: owner.rawValue)
         }
         return true
-    }
-
-    /// Whether there is room for another reply. Replies behind a pending one are kept up to a
-    /// limit, and the last commit may have filled the block.
-    private mutating func hasPlainRoom(_ line: Line) -> Bool {
-        hasReplyRoom(line)
-            && line.deferredBytes < ShardSettings.deferredBytesMax
     }
 
     /// The size of a plain reply.
@@ -237,7 +227,7 @@ extension Shard {
 
     /// Writes the reply that `plainSize` has just measured. There must be room for `size.total`
     /// bytes.
-    @unsafe @inline(__always)
+    @unsafe @inline(always)
     mutating func writePlainReply(
         _ record: Record, _ size: PlainSize, to answer: UnsafeMutableRawPointer
     ) {
@@ -280,4 +270,11 @@ struct PlainRead: BitwiseCopyable {
     var record: FetchedRecord
     /// The shard that owns the key. Set only on a node with several shards.
     var shard: Int
+    /// Set only for a key of another shard, which has no `hash` and no `record` here.
+    var ticket: UInt64
+
+    @inline(always)
+    func name(in input: UnsafePointer<UInt8>) -> UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(start: input + key, count: keyCount)
+    }
 }

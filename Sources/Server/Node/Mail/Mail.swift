@@ -12,6 +12,7 @@ import Pools
     /// The slot of the deferred reply that is being written; `none` means the connection's last
     /// slot.
     var deferringPlace = PendingReplies.none
+    /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
     let askedReads: UnsafeMutablePointer<AskedRead>
     /// The text of the last `Outcome` that names a refused key.
     var sentence = ScratchBuffer()
@@ -41,7 +42,7 @@ import Pools
     private init(pending: consuming PendingReplies, shards: Int) {
         self.pending = pending
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
-        unsafe askedReads = .allocate(capacity: PlainRead.aheadMax)
+        unsafe askedReads = .allocate(capacity: 2 * PlainRead.aheadMax)
         unsafe backlogs = unsafe Array(repeating: [], count: shards)
     }
 }

@@ -5,7 +5,7 @@ import Pools
 /// The messages between shards. Each begins with its kind; the rest is plain data, written in
 /// place in the mailbox.
 enum Message {
-    enum Kind: UInt32 {
+    enum Kind: UInt32, BitwiseCopyable {
         case connection = 1
         case work
         case answer
@@ -66,22 +66,13 @@ enum Message {
         var valueMemory: UnsafeMutableRawPointer?
     }
 
-    /// A GET of a key in an open table, without fields that change the reply. The key
-    /// follows.
-    struct Read {
+    /// GETs of keys in an open table, without fields that change the reply. The keys follow as
+    /// `MessageParts`. The parts of a `.readAnswer` are whole HTTP replies, from the status line on.
+    struct Reads: BitwiseCopyable {
         var kind = Kind.read
         var table: TableNumber
-        var hash: UInt64
-        var ticket: UInt64
         var payer: Payer
         var asker: Asker
-    }
-
-    /// The whole HTTP reply to a `Read`, from its status line on.
-    struct ReadAnswer {
-        var kind = Kind.readAnswer
-        var count: UInt32
-        var ticket: UInt64
     }
 
     @safe struct Answer {

@@ -27,7 +27,8 @@ import Wire
     var pausesLine = false
     /// The shard on which the client is blocked (as in BLPOP), plus one; 0: it is not blocked.
     var waitsOn: UInt8 = 0
-    /// The complete reply, while it waits for its turn.
+    /// The complete reply, while it waits for its turn. In a slot that is not ready: replies of this
+    /// shard that come just before the awaited one.
     var bytes: UnsafeMutablePointer<UInt8>?
     var count: Int
     var capacity: Int
@@ -89,7 +90,8 @@ import Wire
     private static let placesPerRequest = 2
     /// Buffers up to this size stay with their slot for reuse. The worst case, with every slot in
     /// use at once, is 32 MiB a shard.
-    private static let keptBytesMax = 2048
+    static let keptBytesMax = 2048
+    private static let keptBytesMin = 512
     /// For work whose answer nobody waits for: no slot has this ticket.
     static let noTicket = UInt64.max
 
@@ -140,8 +142,9 @@ import Wire
     var hasFreeForRequest: Bool { hasFree(Self.keptForTransactions + Self.placesPerRequest) }
 
     /// Whether `count` slots can be taken.
-    func hasFree(_ count: Int) -> Bool { freeCount + Self.capacity - untouched >= count }
+    func hasFree(_ count: Int) -> Bool { freeCount &+ Self.capacity &- untouched >= count }
 
+    @inline(always)
     mutating func take(for connection: UInt32, _ shape: ReplyShape) -> UInt32 {
         invariant(hasFree, "no free slot for a reply")
         let place: UInt32
@@ -164,7 +167,22 @@ import Wire
         return place
     }
 
+    @inline(always)
     mutating func give(_ place: UInt32) {
+        let entry = unsafe places + Int(place)
+        if unsafe entry.pointee.isCounted || entry.pointee.parts != nil
+            || entry.pointee.capacity > Self.keptBytesMax
+        {
+            releaseMemory(place)
+        }
+        unsafe entry.pointee.count = 0
+        unsafe entry.pointee.serial = 0
+        unsafe free[freeCount] = place
+        freeCount &+= 1
+    }
+
+    @inline(never)
+    private mutating func releaseMemory(_ place: UInt32) {
         let entry = unsafe places + Int(place)
         if unsafe entry.pointee.isCounted {
             unsafe entry.pointee.isCounted = false
@@ -181,10 +199,6 @@ import Wire
             unsafe entry.pointee.bytes = nil
             unsafe entry.pointee.capacity = 0
         }
-        unsafe entry.pointee.count = 0
-        unsafe entry.pointee.serial = 0
-        unsafe free[freeCount] = place
-        freeCount += 1
     }
 
     func recipient(_ place: UInt32) -> Recipient { unsafe places[Int(place)].recipient }
@@ -240,22 +254,34 @@ import Wire
     }
 
     /// Adds bytes to a reply that waits for its turn.
-    func append(_ place: UInt32, _ bytes: UnsafeRawBufferPointer) {
+    mutating func append(_ place: UInt32, _ bytes: UnsafeRawBufferPointer) {
+        guard let start = bytes.baseAddress, bytes.count > 0 else { return }
+        unsafe extend(place, by: bytes.count, room: bytes.count)
+            .copyMemory(from: start, byteCount: bytes.count)
+    }
+
+    /// Adds `count` bytes to a slot, and returns their place. The caller may touch `room` bytes there.
+    @inline(always)
+    mutating func extend(_ place: UInt32, by count: Int, room: Int) -> UnsafeMutableRawPointer {
         let entry = unsafe places + Int(place)
-        let needed = unsafe entry.pointee.count + bytes.count
-        if unsafe needed > entry.pointee.capacity {
-            let capacity = unsafe max(needed, 2 * entry.pointee.capacity, 512)
-            let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
-            if let old = unsafe entry.pointee.bytes {
-                unsafe larger.update(from: old, count: entry.pointee.count)
-                unsafe old.deallocate()
-            }
-            unsafe entry.pointee.bytes = unsafe larger
-            unsafe entry.pointee.capacity = capacity
+        let used = unsafe entry.pointee.count
+        if unsafe used &+ room > entry.pointee.capacity { grow(place, to: used &+ room) }
+        unsafe entry.pointee.count = used &+ count
+        return unsafe UnsafeMutableRawPointer(entry.pointee.bytes.unsafelyUnwrapped + used)
+    }
+
+    @inline(never)
+    private mutating func grow(_ place: UInt32, to needed: Int) {
+        let entry = unsafe places + Int(place)
+        // The buffers that stay have two sizes, so that they soon stop growing.
+        let least = needed <= Self.keptBytesMin ? Self.keptBytesMin : Self.keptBytesMax
+        let capacity = unsafe max(needed, 2 * entry.pointee.capacity, least)
+        let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
+        if let old = unsafe entry.pointee.bytes {
+            unsafe larger.update(from: old, count: entry.pointee.count)
+            unsafe old.deallocate()
         }
-        guard let start = bytes.baseAddress else { return }
-        let target = unsafe UnsafeMutableRawPointer(entry.pointee.bytes.unsafelyUnwrapped)
-        unsafe (target + entry.pointee.count).copyMemory(from: start, byteCount: bytes.count)
-        unsafe entry.pointee.count = needed
+        unsafe entry.pointee.bytes = unsafe larger
+        unsafe entry.pointee.capacity = capacity
     }
 }

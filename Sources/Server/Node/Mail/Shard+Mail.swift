@@ -48,13 +48,14 @@ extension Shard {
         mailbox(to: target).hasRoom(messageBytes(work))
     }
 
-    /// Keeps work on a key of this shard until no transaction locks the key.
-    mutating func waitForLock(_ work: TableWork, ticket: UInt64) {
+    /// Keeps work on a key of this shard until no transaction locks the key. `shard` is nil for a
+    /// client of this shard.
+    mutating func waitForLock(_ work: TableWork, ticket: UInt64, from shard: Int? = nil) {
         let size = messageBytes(work)
         let message = UnsafeMutableRawBufferPointer.allocate(byteCount: size, alignment: 8)
         unsafe write(work, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
         let lockSet = KeyLocks.LockSet(keys: [work.hash])
-        unsafe queueBehindLock(UnsafeRawBufferPointer(message), lockSet, from: number)
+        unsafe queueBehindLock(UnsafeRawBufferPointer(message), lockSet, from: shard ?? number)
         unsafe message.deallocate()
     }
 
@@ -351,28 +352,57 @@ extension Shard {
             var (count, endNs) = (Int32(0), UInt64(0))
             if !reader.isEmpty { takeNewRules() }
             while let message = unsafe reader.next() {
-                metrics.counters.messages &+= 1
                 if unsafe message.load(as: Message.Kind.self) == .read {
-                    unsafe (mail.askedReads + asked).initialize(to: AskedRead(message))
-                    asked &+= 1
+                    asked = unsafe addAskedReads(message, after: asked)
                     if asked < PlainRead.aheadMax { continue }
                     answerAskedReads(asked, from: from)
                     asked = 0
                     continue
                 }
-                answerAskedReads(asked, from: from)
+                metrics.counters.messages &+= 1
+                if asked > 0 { answerAskedReads(asked, from: from) }
                 asked = 0
                 unsafe receive(message, from: from)
                 if isLoopOver(&count, &endNs) { break }
             }
-            answerAskedReads(asked, from: from)
+            if asked > 0 { answerAskedReads(asked, from: from) }
             reader.consume()
         }
     }
 
-    mutating func receive(_ message: UnsafeRawBufferPointer, from shard: Int) {
+    /// Adds a message's reads to `askedReads`, and returns their new number. Each counts as a message.
+    @inline(never)
+    private mutating func addAskedReads(_ message: UnsafeRawBufferPointer, after earlier: Int)
+        -> Int
+    {
+        if isLoading { updateTables() }
+        let head = unsafe message.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
+            to: Message.Reads.self)
+        var keys = unsafe MessageParts(of: message, after: MemoryLayout<Message.Reads>.size)
+        var count = earlier
+        while let key = unsafe keys.next() {
+            let hash = unsafe store.keyspace.hashing.hash(head.pointee.table, key.bytes)
+            let read = unsafe mail.askedReads + count
+            unsafe read.pointee.head = head
+            unsafe read.pointee.name = key.bytes
+            unsafe read.pointee.hash = hash
+            unsafe read.pointee.ticket = key.ticket
+            store.keyspace.prepare(hash)
+            count &+= 1
+        }
+        metrics.counters.messages &+= UInt64(truncatingIfNeeded: count &- earlier)
+        return count
+    }
+
+    /// The sender of a message may know already that the node has loaded, or a table's new name.
+    @inline(always)
+    private mutating func updateTables() {
         if isLoading { takeLoaded() }
         if store.registry.hasRenamed(since: store.tables) { store.registry.update(&store.tables) }
+    }
+
+    mutating func receive(_ message: UnsafeRawBufferPointer, from shard: Int) {
+        updateTables()
         switch unsafe message.load(as: Message.Kind.self) {
         case .connection:
             let connection = unsafe message.load(as: Message.Connection.self)
@@ -404,7 +434,7 @@ extension Shard {
         case .commandReply: unsafe receiveReply(message, from: shard)
         case .lock: unsafe receiveLockRequest(message, from: shard)
         case .release: unsafe releaseLocks(message.load(as: Message.Release.self).transaction)
-        case .read: unsafe answerAskedRead(AskedRead(message), from: shard)
+        case .read: invariant(false, "plain reads have arrived outside a mailbox")
         case .readAnswer: unsafe receiveReadAnswer(message)
         case .invalidated: unsafe receiveInvalidated(message)
         case .strong: unsafe receiveStrong(message)

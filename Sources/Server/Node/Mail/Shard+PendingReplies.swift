@@ -9,9 +9,18 @@ extension Shard {
     /// must be room for a reply. With `pauses`, later requests wait for it.
     @inline(__always)
     mutating func awaitAnswer(_ line: Line, _ shape: ReplyShape, pauses: Bool = false) -> UInt64 {
-        let ticket = mail.pending.ticket(appendPlace(line, shape))
+        let ticket = mail.pending.ticket(awaitedPlace(line, shape))
         if pauses { pause(line, until: ticket) }
         return ticket
+    }
+
+    /// Like `awaitAnswer`, for a loop that serves many requests. nil: the request has to wait.
+    @inline(always)
+    mutating func awaitAnswerIfRoom(_ line: Line, _ shape: ReplyShape) -> UInt64? {
+        if let place = takeOverLastPlace(line, shape) { return mail.pending.ticket(place) }
+        guard mayAppendPlace(line) else { return nil }
+        let place = appendPlace(line, shape)
+        return mail.pending.ticket(place)
     }
 
     /// Serves none of the connection's later requests until the ticket's reply is delivered. They
@@ -78,7 +87,7 @@ extension Shard {
         if unsafe entry.pointee.pausesLine { endPause(ticket) }
         unsafe entry.pointee.isReady = true
         let isFirst = line.firstPending == place
-        guard isFirst, maySendReady(line) else {
+        guard isFirst, unsafe entry.pointee.count == 0, maySendReady(line) else {
             mail.deferringPlace = place
             unsafe render(&self, line, entry.pointee.shape)
             mail.deferringPlace = PendingReplies.none
@@ -88,7 +97,7 @@ extension Shard {
         }
 
         let shape = unsafe entry.pointee.shape
-        removeFirstPlace(line)
+        removeFirstPlace(line, place)
         line.flags.remove(.defersReplies)
         render(&self, line, shape)
         if line.firstPending != PendingReplies.none {
@@ -105,6 +114,46 @@ extension Shard {
         }
     }
 
+    /// Delivers a reply that another shard has written. Usually it is next in order and fits the last
+    /// block, and then it needs only a copy.
+    @inline(always)
+    mutating func deliver(_ ticket: UInt64, whole reply: UnsafeRawBufferPointer) {
+        guard let place = mail.pending.place(of: ticket) else { return }
+        let entry = unsafe mail.pending.places + Int(place)
+        let index = unsafe entry.pointee.connection
+        guard index != Connection.noBlock, case let line = transport.line(index),
+            line.firstPending == place, unsafe entry.pointee.count == 0,
+            unsafe !entry.pointee.pausesLine, unsafe copyToLastBlock(line, reply)
+        else { return unsafe deliverByAppending(ticket, reply) }
+        removeFirstPlace(line, place)
+        sendFollowing(line)
+        if line.input.count > 0 { makeRunnable(line) }
+    }
+
+    @inline(never)
+    private mutating func deliverByAppending(_ ticket: UInt64, _ reply: UnsafeRawBufferPointer) {
+        deliver(ticket) { shard, line, _ in
+            if unsafe !shard.append(line, reply, isNeeded: true) { shard.close(line) }
+        }
+    }
+
+    /// Goes on after the first slot has left. What needs more than a copy is left to `sendReady`.
+    @inline(always)
+    private mutating func sendFollowing(_ line: Line) {
+        while case let place = line.firstPending, place != PendingReplies.none {
+            let entry = unsafe mail.pending.places + Int(place)
+            guard unsafe entry.pointee.count > 0 || entry.pointee.isReady else { return }
+            let bytes = unsafe UnsafeRawBufferPointer(
+                start: entry.pointee.bytes, count: entry.pointee.count)
+            guard unsafe entry.pointee.parts == nil, unsafe copyToLastBlock(line, bytes) else {
+                return sendReady(line)
+            }
+            guard unsafe entry.pointee.isReady else { return emptyFirstPlace(line, place) }
+            removeFirstPlace(line, place)
+        }
+        line.flags.remove(.defersReplies)
+    }
+
     /// Whether ready replies may move to the connection's output. If the client reads slowly, they
     /// wait in their slots.
     private mutating func maySendReady(_ line: Line) -> Bool {
@@ -118,7 +167,8 @@ extension Shard {
             line.firstPending != PendingReplies.none
         {
             let place = line.firstPending
-            guard unsafe mail.pending.places[Int(place)].isReady else { return }
+            let isReady = unsafe mail.pending.places[Int(place)].isReady
+            guard unsafe isReady || mail.pending.places[Int(place)].count > 0 else { return }
             guard maySendReady(line) else {
                 // This is called again when the connection's output has been sent. If it has none,
                 // the next turn has to continue.
@@ -129,7 +179,7 @@ extension Shard {
             }
             line.flags.remove(.defersReplies)
             if !sendDeferred(line, place) { close(line) }
-            removeFirstPlace(line)
+            if isReady { removeFirstPlace(line, place) } else { emptyFirstPlace(line, place) }
             if line.firstPending != PendingReplies.none {
                 line.flags.insert(.defersReplies)
             }
@@ -137,6 +187,7 @@ extension Shard {
     }
 
     /// Keeps a reply, or a part of one, that must wait for earlier ones.
+    @inline(never)
     mutating func deferReply(_ line: Line, _ bytes: UnsafeRawBufferPointer) {
         let place = deferredPlace(line)
         if unsafe mail.pending.places[Int(place)].parts == nil {
@@ -155,6 +206,21 @@ extension Shard {
         weigh(line, place, min(part.range.count, ReplyMemory.copiedBytesMax))
     }
 
+    /// The place for a whole reply of `count` bytes that must wait for earlier ones. The caller fills
+    /// it, and may touch `room` bytes. nil: the request has to wait.
+    @inline(always)
+    mutating func reserveDeferred(_ line: Line, count: Int, room: Int) -> UnsafeMutableRawPointer? {
+        guard line.deferredBytes < ShardSettings.deferredBytesMax else { return nil }
+        var place = line.lastPending
+        if !hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax &- room) {
+            guard mayAppendPlace(line) else { return nil }
+            place = appendLocalPlace(line)
+        }
+        weigh(line, place, count)
+        return unsafe mail.pending.extend(place, by: count, room: room)
+    }
+
+    @inline(always)
     private mutating func weigh(_ line: Line, _ place: UInt32, _ bytes: Int) {
         let weight = UInt32(truncatingIfNeeded: bytes)
         let places = unsafe mail.pending.places
@@ -171,9 +237,7 @@ extension Shard {
             if unsafe mail.pending.places[Int(place)].isReady == false
                 || mail.pending.places[Int(place)].isRemote
             {
-                place = appendPlace(line, [])
-                unsafe mail.pending.places[Int(place)].isReady = true
-                unsafe mail.pending.places[Int(place)].isRemote = false
+                place = appendLocalPlace(line)
             }
         }
         return place
@@ -213,6 +277,50 @@ extension Shard {
         return index == Connection.noBlock ? nil : index
     }
 
+    @inline(never)
+    private mutating func awaitedPlace(_ line: Line, _ shape: ReplyShape) -> UInt32 {
+        if let place = takeOverLastPlace(line, shape) { return place }
+        return appendPlace(line, shape)
+    }
+
+    /// If the last slot has short replies of this shard, it awaits the next answer too. They are
+    /// still sent as soon as it is their turn.
+    @inline(always)
+    private mutating func takeOverLastPlace(_ line: Line, _ shape: ReplyShape) -> UInt32? {
+        let place = line.lastPending
+        guard place != PendingReplies.none,
+            hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax)
+        else { return nil }
+        let entry = unsafe mail.pending.places + Int(place)
+        unsafe entry.pointee.shape = shape
+        unsafe entry.pointee.isReady = false
+        unsafe entry.pointee.isRemote = true
+        line.flags.insert(.defersReplies)
+        return place
+    }
+
+    @inline(always)
+    private mutating func hasOnlyLocalBytes(_ place: UInt32, atMost count: Int) -> Bool {
+        let entry = unsafe mail.pending.places + Int(place)
+        return unsafe !entry.pointee.isRemote && entry.pointee.parts == nil
+            && entry.pointee.count <= count
+    }
+
+    @inline(always)
+    private mutating func mayAppendPlace(_ line: Line) -> Bool {
+        mail.pending.hasFreeForRequest && mayAwaitMore(line)
+    }
+
+    @inline(always)
+    private mutating func appendLocalPlace(_ line: Line) -> UInt32 {
+        let place = appendPlace(line, [])
+        let entry = unsafe mail.pending.places + Int(place)
+        unsafe entry.pointee.isReady = true
+        unsafe entry.pointee.isRemote = false
+        return place
+    }
+
+    @inline(always)
     private mutating func appendPlace(_ line: Line, _ shape: ReplyShape) -> UInt32 {
         let place = mail.pending.take(for: line.number, shape)
         if line.pendingCount >= ShardSettings.uncountedAnswers {
@@ -230,8 +338,17 @@ extension Shard {
         return place
     }
 
-    private mutating func removeFirstPlace(_ line: Line) {
-        let place = line.firstPending
+    /// The replies that came before the first slot's answer have moved to the output.
+    @inline(always)
+    private mutating func emptyFirstPlace(_ line: Line, _ place: UInt32) {
+        let entry = unsafe mail.pending.places + Int(place)
+        unsafe line.deferredBytes &-= entry.pointee.weight
+        unsafe entry.pointee.weight = 0
+        unsafe entry.pointee.count = 0
+    }
+
+    @inline(always)
+    private mutating func removeFirstPlace(_ line: Line, _ place: UInt32) {
         let entry = unsafe mail.pending.places + Int(place)
         line.firstPending = unsafe entry.pointee.next
         if unsafe entry.pointee.next == PendingReplies.none {

@@ -368,6 +368,9 @@ extension Shard {
             countError(unsafe Array(bytes), of: command, line)
         }
         let isMuted = unsafe mail.pending.places[Int(place)].isMuted
+        if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
+            return unsafe deliver(ticket, whole: bytes)
+        }
         deliver(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals) {
                 unsafe shard.logRefusal(line, ticket, reply: bytes)

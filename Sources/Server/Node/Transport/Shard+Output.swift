@@ -82,7 +82,8 @@ extension Shard {
         return restOfLastBlock(line)
     }
 
-    private mutating func restOfLastBlock(_ line: Line) -> ByteWriter {
+    @inline(always)
+    mutating func restOfLastBlock(_ line: Line) -> ByteWriter {
         let last = line.lastBlock
         let end = unsafe Int(transport.pool.links[Int(last)].end)
         return unsafe ByteWriter(
@@ -95,6 +96,29 @@ extension Shard {
         if line.flags.contains(.defersReplies) {
             return unsafe deferReply(line, UnsafeRawBufferPointer(writer.written))
         }
+        commitToLastBlock(line, writer)
+    }
+
+    /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
+    @inline(always)
+    mutating func copyToLastBlock(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
+        guard bytes.count > 0, line.blockCount < ShardSettings.outputBlocksMax,
+            lastBlockHasRoom(line, for: bytes.count) || addFirstBlock(line, for: bytes.count)
+        else { return false }
+        var writer = restOfLastBlock(line)
+        unsafe writer.write(bytes)
+        commitToLastBlock(line, writer)
+        return true
+    }
+
+    /// Begins the output of a connection that has none, if a reply of this size is sure to fit.
+    private mutating func addFirstBlock(_ line: Line, for bytes: Int) -> Bool {
+        line.lastBlock == Connection.noBlock && bytes <= ShardSettings.replyRoomBytes
+            && addBlock(line)
+    }
+
+    @inline(always)
+    mutating func commitToLastBlock(_ line: Line, _ writer: ByteWriter) {
         let link = unsafe transport.pool.links + Int(line.lastBlock)
         unsafe link.pointee.end &+= UInt32(truncatingIfNeeded: writer.count)
         makeDirty(line)
