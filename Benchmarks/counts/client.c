@@ -15,6 +15,8 @@
 // `getown` reads one key of `/v1/kv` with such a value.
 // `respget` and `respset` do the same as a Redis client does. `hset` overwrites one of 100 fields of
 // one hash. `evalsha` runs a script that reads a record with `redis.call`.
+// `append` adds such a value to one log, and `publish` sends it to one listener.
+// RECORDS in the environment replaces the 100,000. It is a multiple of 50.
 
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -32,7 +34,6 @@ enum {
     connections_max = 1024,
     depth_max = 256,
     request_bytes_max = 4096,
-    records = 100000,
     value_bytes = 348,
     fields = 100,
     load_depth = 50,
@@ -46,6 +47,9 @@ static char *batch, *replies, *expected;
 static size_t batch_bytes, reply_bytes;
 static long connections, depth;
 static int speaks_resp;
+static unsigned records = 100000;
+/// The event stream of `publish`.
+static int listener = -1;
 
 /// One request; its key's digits, where it has one, stand at `key_place`.
 struct request {
@@ -344,6 +348,41 @@ static struct request about_an_own_key(long port) {
     return request;
 }
 
+/// A POST of a value, always to the same path.
+static struct request post_to(const char *path, long port) {
+    struct request request = {0};
+    char value[value_bytes + 16];
+    write_value(value);
+    request.bytes = (size_t)snprintf(request.text, sizeof request.text,
+        "POST %s HTTP/1.1\r\nHost: 127.0.0.1:%ld\r\nAuthorization: Bearer %s\r\n"
+        "Content-Type: application/json\r\nContent-Length: %zu\r\n\r\n{\"value\":%s}",
+        path, port, getenv("TOKEN"), value_bytes + strlen("{\"value\":}"), value);
+    return request;
+}
+
+/// Reads the event stream until so many lines have ended with `last`.
+static void receive_lines(long count, char last) {
+    static char text[1 << 16];
+    for (char before = 0; count > 0;) {
+        ssize_t received = recv(listener, text, sizeof text, 0);
+        if (received <= 0) fail("the event stream has ended");
+        for (ssize_t i = 0; i < received; i++) {
+            if (text[i] == '\n' && before == last) count--;
+            before = text[i];
+        }
+    }
+}
+
+/// Subscribes to a topic, and returns the request that publishes to it.
+static struct request message_to_a_listener(long port) {
+    static const char subscribe[] = "GET /counts/subscribe/topic HTTP/1.1\r\nHost: t\r\n\r\n";
+    listener = open_connection(port);
+    send_all(listener, subscribe, sizeof subscribe - 1);
+    // An empty comment says that the stream is live.
+    receive_lines(1, ':');
+    return post_to("/counts/publish/topic", port);
+}
+
 static void run_rounds(long rounds) {
     for (long round = 0; round < rounds; round++) {
         for (long i = 0; i < connections; i++) {
@@ -360,6 +399,7 @@ static void run_rounds(long rounds) {
                 fail("a reply is not like the first: %.60s … %.60s", replies, last);
             }
         }
+        if (listener >= 0) receive_lines(connections * depth, '}');
     }
 }
 
@@ -374,7 +414,7 @@ int main(int count, char **arguments) {
         return 0;
     }
     if (count != 8) {
-        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|respget|respset|hset|evalsha\n"
+        fputs("usage: client PORT PATH|get|getauth|getruled|getown|put|append|publish|respget|respset|hset|evalsha\n"
               "              CONNECTIONS DEPTH WARM_ROUNDS ROUNDS DUMP\n"
               "       client PORT token\n", stderr);
         return 64;
@@ -388,6 +428,7 @@ int main(int count, char **arguments) {
         fail("CONNECTIONS is at most %d, DEPTH at most %d", connections_max, depth_max);
     }
     alarm(seconds_max);
+    if (getenv("RECORDS")) records = (unsigned)strtoul(getenv("RECORDS"), NULL, 10);
     // Another sequence for each shape: a version of two digits would make a reply longer.
     dice += (unsigned long long)depth;
 
@@ -401,6 +442,8 @@ int main(int count, char **arguments) {
     else if (!strcmp(what, "getauth") || is_ruled) asked = about_a_key("GET", port, 1, 0);
     else if (!strcmp(what, "getown")) asked = about_an_own_key(port);
     else if (!strcmp(what, "put")) asked = about_a_key("PUT", port, 1, 1);
+    else if (!strcmp(what, "append")) asked = post_to("/counts/append/log", port);
+    else if (!strcmp(what, "publish")) asked = message_to_a_listener(port);
     else if (*what != '/') {
         speaks_resp = 1;
         if (!strcmp(what, "hset")) asked = command_on_a_field(sockets[0]);
@@ -419,6 +462,7 @@ int main(int count, char **arguments) {
     if (is_ruled) set_read_rule(port, "owner");
     send_all(sockets[0], batch, asked.bytes);
     learn_reply(sockets[0]);
+    if (listener >= 0) receive_lines(1, '}');
     replies = malloc(reply_bytes * (size_t)depth);
     if (!replies) fail("no memory");
 
