@@ -7,12 +7,14 @@ import subprocess
 import sys
 
 sys.path[0] += "/.."
+from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Socket, Stream
 from harness.run import binary, case, main, same
 from live.scene import Scene
 
 LOG = "/t/subscribe/log?from=end"
+WHOLE = "/t/subscribe/log?from=start"
 #: Of three equal readers, at least one gets the bytes that were made for another.
 COPIES = 3
 numbers = itertools.count()
@@ -68,6 +70,16 @@ def subscribed(node):
     return following(socket)
 
 
+def memory(scene):
+    metrics = scene.node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
+    return int(re.search(rb"^needletail_client_memory_used_bytes\S* (\d+)", metrics, re.M)[1])
+
+
+def stalled(node, path=WHOLE, token=None):
+    """Readers whose pages stay in the node until the test reads them."""
+    return [kind(Origin(node, "127.0.0.1", is_slow=True), path=path, token=token) for kind in (Stream, Socket)]
+
+
 def each_kind_gets_its_own_ids(scene, shards):
     node = scene.start(shards=shards)
     send(scene, appends([0]) + appends([0], "second") + appends([0], "third") + [("PUT", "/t/key/record", {"value": 0})])
@@ -119,7 +131,7 @@ def readers_that_are_slow_or_late_go_on_from_their_own_offsets(scene):
         some = fresh(10, 1000) + fresh(int(lap % 10 == 9), 3000) + fresh(10, 1000)
         send(scene, appends(some))
         if lap % 7 == 0:
-            behind.append(Stream(node, "/t/subscribe/log?from=start"))
+            behind.append(Stream(node, WHOLE))
         hear(fast, some)
         values += some
     hear(behind, values)
@@ -157,18 +169,104 @@ def a_reader_at_the_same_offset_gets_no_entry_that_it_may_not_read(scene):
 @case
 def the_unsent_entries_of_many_readers_are_in_memory_once(scene):
     node = scene.start("--stream-buffer", "4MiB", shards=1)
-
-    def memory():
-        metrics = node.ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body
-        return int(re.search(rb"^needletail_client_memory_used_bytes\S* (\d+)", metrics, re.M)[1])
     first = following(Stream(node, LOG))
     stopped = [following(kind(Origin(node, "127.0.0.1", is_slow=True), path=LOG)) for kind in (Stream, Socket) * 20]
-    last, before = following(Stream(node, LOG)), memory()
+    last, before = following(Stream(node, LOG)), memory(scene)
     for _ in range(50):
         hear([first, last], append(scene, 20, 1000))
     # Each of them is a megabyte behind.
-    grown = memory() - before
+    grown = memory(scene) - before
     same(grown < len(stopped) * 400_000 or grown, True)
+
+
+@case
+def each_kind_of_reader_gets_pages_with_its_own_ids(scene):
+    node = scene.start()
+    send(scene, appends([0]) + appends([0], "second"))
+    kinds = (Stream, LOG + "&event=entry"), (Stream, LOG), (Socket, LOG)
+    alike = [following(kind(node, path=path)) for kind, path in kinds * COPIES]
+    both = following(Stream(node, "/t/subscribe?key=log&key=second"), 2)
+    sockets = [subscribed(node) for _ in range(COPIES)]
+    for values in fresh(1, 2000), fresh(300), fresh(20, 5000) + fresh(2, 20_000) + fresh(20):
+        same(node.ask("POST", "/t/log/log", values, scene.alice).status, 204)
+        # The first reader has a form, so its bytes are made for it alone.
+        heard = [entries(reader, len(values)) for reader in alike]
+        same([entry["value"] for entry in heard[0]], values)
+        same(heard, [heard[0]] * len(alike))
+        same({entry["id"].count("~") for entry in entries(both, len(values))}, {2})
+        for socket in sockets:
+            got = entries(socket, len(values))
+            same([entry["value"] for entry in got], values)
+            same("~" in got[-1]["id"], False)
+
+
+@case
+def pages_of_readers_at_nearby_offsets_are_in_memory_once_and_then_gone(scene):
+    node = scene.start(shards=1)
+    values = append(scene, 400, 1000)
+    offsets = [entry["offset"] for entry in entries(Stream(node, WHOLE), len(values))]
+    before = memory(scene)
+    pairs = [stalled(node, f"/t/subscribe/log?from={offset}") for offset in offsets[:40]]
+    hear([Stream(node, WHOLE)], values)
+    grown = memory(scene) - before
+    same(64_000 < grown < 2 * len(pairs) * 25_000 or grown, True)
+    for place, pair in enumerate(pairs):
+        hear(pair, values[place + 1:])
+        for reader in pair:
+            reader.close()
+    until(lambda: memory(scene) - before < 30_000, "pages stay in memory")
+
+
+@case
+def unsent_pages_bring_back_no_entry_that_is_gone(scene):
+    node = scene.start(shards=1)
+    redis, path, holders = scene.redis(), "/default/subscribe/log?from=start", []
+
+    def fill():
+        redis.pipeline(*(("XADD", "log", number + 1, "text", value) for number, value in enumerate(fresh(400, 1000))))
+
+    def check():
+        holders.extend(stalled(node, path, scene.admin))
+        values = [{"text": fields[1]} for _, fields in redis("XRANGE", "log", "-", "+")]
+        hear([kind(node, path=path, token=scene.admin) for kind in (Stream, Socket)], values)
+    fill()
+    check()
+    same(redis("XDEL", "log", *range(10, 401, 10)), 40)
+    check()
+    same(redis("XTRIM", "log", "MAXLEN", 260), 100)
+    check()
+    same(redis("DEL", "log"), 1)
+    fill()
+    check()
+
+
+@case
+def unsent_pages_do_not_reach_a_reader_that_may_not_read_them(scene):
+    node = scene.start(shards=1)
+    scene.rules("t", read="owner")
+    readers = [following(Stream(node, LOG, token)) for token in (scene.alice, scene.bob)]
+    holders = [following(reader) for reader in stalled(node, LOG, scene.alice)]
+    values = append(scene, 300, 2000)
+    hear(readers[:1], values)
+    Stream(node, WHOLE, scene.bob, status=403)
+    hear(holders, values)
+    send(scene, [("DELETE", "/t/key/log", None)])
+    values = fresh(20, 2000)
+    send(scene, appends(values), scene.bob)
+    hear(readers[1:], values)
+
+
+@case
+def a_reader_that_loses_its_right_gets_no_further_pages(scene):
+    node = scene.start(shards=1)
+    values = append(scene, 1000, 1000)
+    owner, other = (stalled(node, WHOLE, token)[1] for token in (scene.alice, scene.bob))
+    hear([owner, other], values[:1])
+    scene.rules("t", read="owner")
+    hear([owner], values[1:100])
+    # The owner's unsent pages now follow those of the other reader, which gets only what it had.
+    same(any(other.receive() == 1008 for _ in range(400)), True)
+    hear([owner], values[100:])
 
 
 @case

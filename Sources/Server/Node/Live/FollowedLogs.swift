@@ -121,5 +121,7 @@ extension Message.Ask {
         /// What the stream adds to each event.
         var idBytes = 0
         var cursor: UInt64 = 0
+        /// If set, the page may begin with an `EntryRun`. It does not travel to other nodes.
+        var framing: EntryRun.Framing? = nil
     }
 }

@@ -18,6 +18,7 @@ struct Live: ~Copyable {
     var waitingMessages: WaitingMessages
     /// Set while one of those is published.
     var resumesMessage = false
+    var runs = RecentRuns()
     var forms = StreamForms()
     var feeds: Feeds? = nil
     var shedding: Shedding? = nil

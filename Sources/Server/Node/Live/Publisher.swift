@@ -105,6 +105,8 @@ import Wire
         var sourceChange: Unmanaged<SourceChange>? = nil
         /// Where the reader of a log stands after this page; nil if the key holds no log.
         var logEnd: LogOffset? = nil
+        /// If not 0, the first entry is an `EntryRun`, and the stream sends so many of its last bytes.
+        var runBytes: UInt16 = 0
         var entryCount: UInt32 = 0
         var lastKeyCount: UInt32 = 0
         /// The shard's last change when the page was made.
@@ -176,6 +178,12 @@ import Wire
             seq: head.seq, keyCount: UInt32(key.count), textCount: UInt32(LogEventHead.byteCount),
             long: event.retained)
         unsafe add(key, entry) { logHead.write(into: &$0) }
+    }
+
+    /// Begins the page with the bytes of an `EntryRun`.
+    mutating func add(run: SharedBytes, from start: Int, of topic: Topic) {
+        head.runBytes = UInt16(run.count - start)
+        unsafe add(topic.bytes, text: [], run)
     }
 
     /// Adds an entry of another node's page.

@@ -63,6 +63,12 @@ extension Shard {
             }
         }
         cursor.holesLeft = LogCursor.holesPerStep
+        if let framing = wish.framing, page.head.entryCount == 0,
+            addRun(framing, of: log, topic, &cursor, &page)
+        {
+            (page.head.logEnd, page.head.isLast) = (cursor.offset, false)
+            return .done
+        }
         var idBytes = 0
         while cursor.state == .ready {
             page.head.logEnd = max(floor, cursor.offset)

@@ -138,7 +138,8 @@ extension Shard {
                 if live.subscribers.queue.count > Self.queuedEventsMax { sends = max(sends, 1) }
                 guard sends > 0 else { return live.subscribers.queue.putBack(item) }
                 let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
-                let isSmall = unsafe head.pointee.heldBytes <= Self.smallPageBytesMax
+                let bytes = unsafe head.pointee.heldBytes + Int(head.pointee.runBytes)
+                let isSmall = bytes <= Self.smallPageBytesMax
                 var cost = isSmall ? 1 : Self.pageSends
                 if unsafe head.pointee.sourceChange == nil {
                     if isSmall, freePages > 0, unsafe transport.isStream(head.pointee.connection) {

@@ -194,7 +194,20 @@ extension Shard {
             from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
             isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
             isAfterReset: place?.resetAt != nil && place?.resetAt == place?.from.offset,
-            idBytes: idRoom(number), cursor: logs?.cursor ?? 0)
+            idBytes: idRoom(number), cursor: logs?.cursor ?? 0,
+            framing: framing(of: topic, isNamed: !isOfKey, for: stream))
+    }
+
+    /// nil: the stream has a form, or its ids tell of other topics too.
+    private mutating func framing(of topic: Topic, isNamed: Bool, for stream: Subscriber)
+        -> EntryRun.Framing?
+    {
+        let hasIDs = isNamed && !stream.mayGrow
+        guard !stream.flags.contains(.hasForm), !hasIDs || stream.subscriptionCount == 1 else {
+            return nil
+        }
+        return unsafe EntryRun.Framing(
+            format: stream.format, logName: hasIDs ? logName(topic.table, topic.bytes) : nil)
     }
 
     /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
@@ -233,6 +246,13 @@ extension Shard {
         guard let end = head.logEnd else { return false }
         let isNamed = !head.isOfKey
         var left = head.entryCount
+        if head.runBytes > 0, let long = unsafe entries.next()?.long {
+            left -= 1
+            let run = unsafe SharedBytes.at(long)
+            let frame = unsafe live.subscribers.frames.make(of: run)
+            unsafe add(frame, UInt32(run.count - Int(head.runBytes)), UInt32(run.count), to: number)
+            unsafe live.subscribers.frames.release(frame)
+        }
         while let entry = entries.next() {
             left -= 1
             let withID = unsafe stream.pointee.pending == 0 && left == 0

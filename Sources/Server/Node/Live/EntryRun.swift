@@ -1,0 +1,121 @@
+import Buffers
+import HTTPAPI
+import Keyspace
+import Storage
+import Wire
+
+/// Describes consecutive entries of a log that are framed as streams send them. It is the `source`
+/// of those bytes, which the pages of many readers share.
+final class EntryRun {
+    /// What a stream puts around each entry.
+    struct Framing: Equatable, BitwiseCopyable {
+        /// Enough for an id, and the head and tail of a chunk or message.
+        static let bytesMax = LogPlaces.bytesPerLog + 32
+
+        let format: Subscriber.Format
+        /// The log's name in the ids. nil: the entries have no ids.
+        let logName: UInt32?
+
+        /// Writes the same bytes as `Shard.sendEvent`. The text has `count` bytes.
+        func write(_ text: LogEventText, count: Int, into writer: inout ByteWriter) {
+            // The head needs the id's length.
+            let start = writer.count
+            writeID(text.logHead.after, into: &writer)
+            let length = writer.count - start + count
+            writer.rewind(to: start)
+            switch format {
+            case .webSocket: WebSocketFrame.head(.text, length, into: &writer)
+            case .chunked: HTTPChunkWriter.head(length + EventStream.dataOverhead, into: &writer)
+            case .bare: break
+            }
+            writeID(text.logHead.after, into: &writer)
+            if format == .webSocket {
+                let brace = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(0), count: 1)
+                text.write(into: &writer)
+                // The id has opened the object already.
+                if logName != nil { unsafe brace[0] = UInt8(ascii: ",") }
+                return
+            }
+            writer.write("data: ")
+            text.write(into: &writer)
+            writer.write("\n\n")
+            if format == .chunked { HTTPChunkWriter.tail(into: &writer) }
+        }
+
+        private func writeID(_ offset: LogOffset, into writer: inout ByteWriter) {
+            guard let logName else { return }
+            if format == .webSocket { writer.write("{\"id\":\"") } else { writer.write("id: ") }
+            LogPlaces.write(logName, offset, into: &writer)
+            if format == .webSocket { writer.write("\"") } else { writer.write("\n") }
+        }
+    }
+
+    /// What decides the bytes, besides the entries.
+    struct Name: Equatable {
+        let hash: UInt64
+        let table: TableNumber
+        let isJSON: Bool
+        let framing: Framing
+    }
+
+    struct Mark {
+        let offset: LogOffset
+        /// The length of the entry in the log, and its place in the run's bytes.
+        let entryBytes: Int
+        let start: Int
+    }
+
+    let marks: [Mark]
+    private let clientMemory: ClientMemory
+    private var heldBytes: Int { marks.capacity * MemoryLayout<Mark>.stride }
+
+    init(_ marks: [Mark], countedIn clientMemory: ClientMemory) {
+        self.marks = marks
+        self.clientMemory = clientMemory
+        clientMemory.holdBuffer(heldBytes)
+    }
+
+    deinit { clientMemory.releaseBuffer(heldBytes) }
+}
+
+/// Finds the runs of a shard's logs that some reader still has to send. It keeps none alive.
+struct RecentRuns {
+    private struct Known {
+        let name: EntryRun.Name
+        let offsets: ClosedRange<LogOffset>
+        /// Of a short run: the log's end when it was made.
+        let logEnd: LogOffset?
+        weak var bytes: SharedBytes?
+    }
+
+    /// Each request for a page searches them all.
+    private static let countMax = 128
+    /// Once its log has grown, a shorter run is not worth a send of its own.
+    private static let shortBytesMax = 8 * 1024
+
+    private var runs: [Known] = []
+
+    /// The newest run that may have the entry at `offset`.
+    func find(_ name: EntryRun.Name, _ offset: LogOffset, logEnd: LogOffset) -> SharedBytes? {
+        for index in runs.indices.reversed()
+        where runs[index].name == name && runs[index].offsets.contains(offset) {
+            if runs[index].logEnd ?? logEnd == logEnd, let bytes = runs[index].bytes {
+                return bytes
+            }
+        }
+        return nil
+    }
+
+    mutating func add(
+        _ bytes: SharedBytes, _ name: EntryRun.Name, _ offsets: ClosedRange<LogOffset>,
+        logEnd: LogOffset
+    ) {
+        if runs.count == Self.countMax {
+            runs.removeAll { $0.bytes == nil }
+            runs.removeFirst(max(0, runs.count - Self.countMax / 4 * 3))
+        }
+        let isShort = bytes.count <= Self.shortBytesMax
+        runs.append(
+            Known(name: name, offsets: offsets, logEnd: isShort ? logEnd : nil, bytes: bytes))
+    }
+}

@@ -1,0 +1,104 @@
+import Buffers
+import Keyspace
+import Storage
+import Wire
+
+/// Lets the pages of a log's readers share their bytes.
+///
+/// Each reader still walks over its entries in the log, and takes a run only if that has exactly
+/// these entries. So no trim or deletion has to tell the runs. A reader may begin in the middle of
+/// a run, and so joins the readers that are a little behind it.
+extension Shard {
+    /// A reader that needs less than this part of a run gets a copy, and does not keep all of it.
+    private static let copiedRunPart = 8
+
+    /// Begins a page with a run, if the next entry fits one. True: the page must end after it.
+    mutating func addRun(
+        _ framing: EntryRun.Framing, of log: Log, _ topic: Topic, _ cursor: inout LogCursor,
+        _ page: inout EventPage
+    ) -> Bool {
+        let name = EntryRun.Name(
+            hash: topic.hash, table: topic.table, isJSON: log.holdsJSON, framing: framing)
+        var ahead = cursor
+        guard let first = nextInRun(&ahead, of: log, framing) else { return false }
+        if let known = live.runs.find(name, first.offset, logEnd: log.end),
+            let start = pass(known, from: first.offset, &cursor)
+        {
+            let count = known.count - start
+            if count < known.count / Self.copiedRunPart {
+                let rest = SharedBytes(count, countedIn: clientMemory) {
+                    unsafe $0.write(UnsafeRawBufferPointer(rebasing: known.bytes[start...]))
+                }
+                withExtendedLifetime(known) {}
+                page.add(run: rest, from: 0, of: topic)
+            } else {
+                page.add(run: known, from: start, of: topic)
+            }
+        } else {
+            guard let made = makeRun(name, of: log, topic, &cursor) else { return false }
+            live.runs.add(made, name, first.offset...cursor.offset, logEnd: log.end)
+            page.add(run: made, from: 0, of: topic)
+        }
+        ahead = cursor
+        return nextInRun(&ahead, of: log, framing) != nil
+    }
+
+    /// If entries have no ids, the log's last one is in no run: it carries the stream's position.
+    private mutating func nextInRun(
+        _ cursor: inout LogCursor, of log: Log, _ framing: EntryRun.Framing
+    ) -> LogEntry? {
+        guard let entry = store.next(&cursor) else { return nil }
+        return framing.logName == nil && entry.offset == log.end ? nil : entry
+    }
+
+    /// Moves the cursor to the run's end, and returns where the entry at `offset` begins in its
+    /// bytes. nil: the log has other entries now.
+    private mutating func pass(
+        _ bytes: SharedBytes, from offset: LogOffset, _ cursor: inout LogCursor
+    ) -> Int? {
+        guard let run = bytes.source as? EntryRun,
+            let first = run.marks.firstIndex(where: { $0.offset == offset })
+        else { return nil }
+        var ahead = cursor
+        for mark in run.marks[first...] {
+            guard let entry = store.next(&ahead), entry.offset == mark.offset,
+                unsafe entry.bytes.count == mark.entryBytes
+            else { return nil }
+        }
+        cursor = ahead
+        return run.marks[first].start
+    }
+
+    /// Frames as many entries as fit one send. nil: the first is long, and so is shared by itself.
+    private mutating func makeRun(
+        _ name: EntryRun.Name, of log: Log, _ topic: Topic, _ cursor: inout LogCursor
+    ) -> SharedBytes? {
+        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: Self.batchBytesMax) {
+            room -> SharedBytes? in
+            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
+            var marks: [EntryRun.Mark] = []
+            var ahead = cursor
+            while let entry = nextInRun(&ahead, of: log, name.framing) {
+                let entryBytes = unsafe entry.bytes.count
+                guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
+                let text = unsafe LogEventText(
+                    LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
+                    key: topic.bytes, entry: entry, isJSON: name.isJSON)
+                let count = text.byteCount
+                guard writer.count + count + EntryRun.Framing.bytesMax <= room.count else { break }
+                marks.append(
+                    EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
+                )
+                name.framing.write(text, count: count, into: &writer)
+                cursor = ahead
+            }
+            guard !marks.isEmpty else { return nil }
+            let framed = unsafe UnsafeRawBufferPointer(start: room.baseAddress, count: writer.count)
+            let bytes = SharedBytes(framed.count, countedIn: clientMemory) {
+                unsafe $0.write(framed)
+            }
+            bytes.source = EntryRun(marks, countedIn: clientMemory)
+            return bytes
+        }
+    }
+}
