@@ -66,16 +66,14 @@ final class EntryRun {
     }
 
     let marks: [Mark]
-    private let clientMemory: ClientMemory
-    private var heldBytes: Int { marks.capacity * MemoryLayout<Mark>.stride }
+    private let held: HeldBytes
 
-    init(_ marks: [Mark], countedIn clientMemory: ClientMemory) {
+    /// nil: there is no memory for the marks.
+    init?(_ marks: [Mark], heldBy held: HeldBytes) {
+        guard held.grow(by: marks.capacity * MemoryLayout<Mark>.stride) else { return nil }
         self.marks = marks
-        self.clientMemory = clientMemory
-        clientMemory.holdBuffer(heldBytes)
+        self.held = held
     }
-
-    deinit { clientMemory.releaseBuffer(heldBytes) }
 }
 
 /// Finds the runs of a shard's logs that some reader still has to send. It keeps none alive.

@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Pools
 import Storage
 import Wire
 
@@ -24,12 +25,11 @@ extension Shard {
         if let known = live.runs.find(name, first.offset, logEnd: log.end),
             let start = pass(known, from: first.offset, &cursor)
         {
-            let count = known.count - start
-            if count < known.count / Self.copiedRunPart {
-                let rest = SharedBytes(count, countedIn: clientMemory) {
-                    unsafe $0.write(UnsafeRawBufferPointer(rebasing: known.bytes[start...]))
-                }
-                withExtendedLifetime(known) {}
+            defer { withExtendedLifetime(known) {} }
+            if known.count - start < known.count / Self.copiedRunPart,
+                let rest = unsafe sharedCopy(
+                    UnsafeRawBufferPointer(rebasing: known.bytes[start...]))
+            {
                 page.add(run: rest, from: 0, of: topic)
             } else {
                 page.add(run: known, from: start, of: topic)
@@ -69,7 +69,8 @@ extension Shard {
         return run.marks[first].start
     }
 
-    /// Frames as many entries as fit one send. nil: the first is long, and so is shared by itself.
+    /// Frames as many entries as fit one send. nil: memory is short, or the first entry is long, and
+    /// so is shared by itself.
     private mutating func makeRun(
         _ name: EntryRun.Name, of log: Log, _ topic: Topic, _ cursor: inout LogCursor
     ) -> SharedBytes? {
@@ -77,7 +78,7 @@ extension Shard {
             room -> SharedBytes? in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
             var marks: [EntryRun.Mark] = []
-            var ahead = cursor
+            var (ahead, end) = (cursor, cursor)
             while let entry = nextInRun(&ahead, of: log, name.framing) {
                 let entryBytes = unsafe entry.bytes.count
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
@@ -90,15 +91,22 @@ extension Shard {
                     EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)
                 )
                 name.framing.write(text, count: count, into: &writer)
-                cursor = ahead
+                end = ahead
             }
             guard !marks.isEmpty else { return nil }
             let framed = unsafe UnsafeRawBufferPointer(start: room.baseAddress, count: writer.count)
-            let bytes = SharedBytes(framed.count, countedIn: clientMemory) {
-                unsafe $0.write(framed)
-            }
-            bytes.source = EntryRun(marks, countedIn: clientMemory)
+            let held = HeldBytes(countedIn: clientMemory, for: replyMemory.payer)
+            guard let run = EntryRun(marks, heldBy: held), let bytes = unsafe sharedCopy(framed)
+            else { return nil }
+            bytes.source = run
+            cursor = end
             return bytes
+        }
+    }
+
+    private mutating func sharedCopy(_ bytes: UnsafeRawBufferPointer) -> SharedBytes? {
+        SharedBytes.make(bytes.count, countedIn: clientMemory, for: replyMemory.payer) {
+            unsafe $0.write(bytes)
         }
     }
 }
