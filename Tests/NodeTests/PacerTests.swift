@@ -63,6 +63,20 @@ import Testing
         #expect((20...30).contains(parts[0]) && parts.reduce(0, +) < 98)
     }
 
+    @Test func `clients that have saved their credit can't spend it all at once`() {
+        let pacer = Pacer(bandwidth, shardCount: 1)
+        for line in UInt32(0)..<100 {
+            pacer.reset(line)
+            pacer.grant(65536, to: line)
+        }
+        pacer.endTurn(atNs: 0)
+        for line in UInt32(0)..<100 {
+            pacer.countSend(pacer.admit(32768, of: line, for: .user(1), atNs: 0) ?? 0)
+        }
+        pacer.endTurn(atNs: 0)
+        #expect((32768..<200_000).contains(bandwidth.sentBytes))
+    }
+
     @Test func `the next line in a slot inherits no turn and no credit`() {
         let pacer = Pacer(bandwidth, shardCount: 1)
         pacer.reset(0)

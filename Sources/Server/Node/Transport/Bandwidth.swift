@@ -49,8 +49,12 @@ final class Bandwidth: Sendable {
 
     /// What the link would miss if nobody sent more now.
     func unusedBytes(atNs nowNs: UInt64) -> Int {
-        let busyNs = max(idleAtNs.load(ordering: .relaxed), nowNs) - nowNs
-        return Int(Double(Self.aheadNs - min(busyNs, Self.aheadNs)) / nsPerByte)
+        max(0, Int(Double(Self.aheadNs) / nsPerByte) - backlogBytes(atNs: nowNs))
+    }
+
+    /// What the link has yet to send.
+    func backlogBytes(atNs nowNs: UInt64) -> Int {
+        Int(Double(max(idleAtNs.load(ordering: .relaxed), nowNs) - nowNs) / nsPerByte)
     }
 
     /// Whether a short send may leave at once. The caller then calls `chargeShort` too.

@@ -37,6 +37,8 @@ final class Pacer {
 
     private struct Account {
         var credit: Int32 = 0
+        /// The turn since which it has had credit.
+        var creditTurn: UInt32 = 0
         /// The length of the send that waits, or 0.
         var wanted: Int32 = 0
         /// Counts the lines that have had this slot.
@@ -47,6 +49,7 @@ final class Pacer {
 
     /// A longer wait counts as a refusal of the pool.
     private static let delayNs: UInt64 = 1_000_000_000
+    private static let overdraftQuanta = 8
 
     let bandwidth: Bandwidth
     private let shardCount: Int
@@ -63,6 +66,7 @@ final class Pacer {
     private var budget = 0
     private var refillNs: UInt64 = 0
     private var hasSpentInTurn = false
+    private var turn: UInt32 = 0
     private var unchargedBytes = 0
 
     init(_ bandwidth: Bandwidth, shardCount: Int) {
@@ -84,6 +88,10 @@ final class Pacer {
         var account = accounts[Int(line)]
         defer { accounts[Int(line)] = account }
         account.wanted = 0
+        // Many clients that have paused may read again at the same moment.
+        if account.credit > 0, account.creditTurn != turn, isOverdrawn(atNs: nowNs) {
+            account.credit = 0
+        }
         if account.credit > 0 {
             let allowed = min(count, max(Int(account.credit), Bandwidth.shortBytesMax))
             account.credit = max(0, account.credit - Int32(allowed))
@@ -101,12 +109,20 @@ final class Pacer {
         return nil
     }
 
+    /// Whether more is on its way than the shards' turns and the short sends can explain.
+    private func isOverdrawn(atNs nowNs: UInt64) -> Bool {
+        let quanta = shardCount + Self.overdraftQuanta
+        return bandwidth.backlogBytes(atNs: nowNs) + unchargedBytes > quanta
+            * bandwidth.quantumBytes
+    }
+
     func credit(of line: UInt32) -> Int { Int(accounts[Int(line)].credit) }
 
     /// Lets a line send up to so many more bytes. Returns how many.
     @discardableResult
     func grant(_ bytes: Int, to line: UInt32) -> Int {
         let added = max(0, min(bytes, creditMax - credit(of: line)))
+        if credit(of: line) == 0 { accounts[Int(line)].creditTurn = turn }
         accounts[Int(line)].credit += Int32(added)
         return added
     }
@@ -190,6 +206,7 @@ final class Pacer {
     func countSend(_ count: Int) { unchargedBytes += Bandwidth.wireBytes(count) }
 
     func endTurn(atNs nowNs: UInt64) {
+        turn &+= 1
         guard unchargedBytes > 0 || hasSpentInTurn else { return }
         let dueNs = bandwidth.charge(unchargedBytes, atNs: nowNs)
         if hasSpentInTurn { refillNs = dueNs }
