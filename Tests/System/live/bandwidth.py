@@ -11,7 +11,7 @@ sys.path[0] += "/.."
 from attacks.http2_talk import DATA, head, preface
 from harness import until
 from harness.http1 import Connection, Origin, request
-from harness.listeners import Socket, Stream
+from harness.listeners import Socket, Stream, granted
 from harness.run import case, main, same
 from live.scene import Scene, listening
 
@@ -49,8 +49,8 @@ def value(listener):
     return event["value"]["value"] if "value" in event else event
 
 
-def publish(scene, key, message):
-    until(lambda: scene.status("POST", f"/t/publish/{key}", message) == 202, "the message is not accepted")
+def publish(scene, key, message, token=None):
+    until(lambda: scene.status("POST", f"/t/publish/{key}", message, token) == 202, "the message is not accepted")
 
 
 def put_long(scene, content):
@@ -194,6 +194,43 @@ def a_drain_sends_the_messages_that_wait_for_the_link(scene):
     node.process.terminate()
     for listener in crowd:
         same([value(listener) for _ in messages], messages)
+
+
+def busy_topics(scene, tokens):
+    """One for each token. Each stays busy after a short first round."""
+    crowd = []
+    for number, token in enumerate(tokens):
+        crowd += [Stream(scene.node, f"/t/subscribe/busy{number}") for _ in range(10)]
+        listening(scene.node, f"/t/subscribers/busy{number}", 10)
+        with closing(Connection(scene.node)) as writer:
+            writer.send(b"".join(request("POST", f"/t/publish/busy{number}", {"value": text(size)}, token) for size in (1000, 60_000)))
+            same([writer.read().status, writer.read().status], [202, 202])
+    return crowd
+
+
+def passes_most_of_the_busy_topics(scene, tokens, token, sizes):
+    """With equal turns, the link would carry 30 times the messages' bytes before they have arrived."""
+    few = [Stream(scene.node, "/t/subscribe/few") for _ in range(5)]
+    crowd, writer = busy_topics(scene, tokens), Connection(scene.node)
+    before = metrics(scene)["bandwidth"]["sent_bytes"]
+    writer.send(b"".join(request("POST", "/t/publish/few", {"value": text(size)}, token) for size in sizes))
+    same([len(value(listener)) for listener in few for _ in sizes], sizes * len(few))
+    at_most(metrics(scene)["bandwidth"]["sent_bytes"] - before, 15 * len(few) * sum(sizes))
+    for listener in crowd:
+        listener.close()
+
+
+@case
+def a_lone_event_passes_the_busy_topics_of_its_own_writer(scene):
+    scene.start("--bandwidth", "4Mbit", shards=1)
+    passes_most_of_the_busy_topics(scene, [scene.alice] * 30, scene.alice, [40_000])
+
+
+@case
+def a_busy_topic_of_a_backend_passes_those_of_users(scene):
+    scene.start("--bandwidth", "4Mbit", shards=1)
+    users = [granted(f"user{number}", write=["t/*"]) for number in range(30)]
+    passes_most_of_the_busy_topics(scene, users, granted("shop", needletail="backend", write=["t/*"]), [1000, 40_000])
 
 
 @case(mode="cluster")

@@ -3,6 +3,7 @@ import Cluster
 import HTTPAPI
 import Identity
 import Keyspace
+import Machine
 import Monitoring
 import Pools
 import Storage
@@ -64,6 +65,9 @@ extension Shard {
             guard live.waitingMessages.queues[name] == nil,
                 unsafe messageDelay(work, by: owner, valueBytes: work.value.count) == nil
             else { return .later }
+        }
+        if transport.isPaced, work.asker.isPrivileged {
+            _ = unsafe state.pointee.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
         let id = store.owners.identifier(of: owner.rawValue)
         let message = unsafe TopicMessage(

@@ -1,5 +1,7 @@
 import Keyspace
+import Machine
 import Pools
+import Storage
 
 /// With `--bandwidth`, a round goes on only as fast as its topic gets turns on the link. So the events
 /// wait in the topic's queue, where records are conflated and publishers are slowed.
@@ -16,14 +18,26 @@ extension Shard {
         let bandwidth = transport.pacer.bandwidth
         let quietBytes = bandwidth.quantumBytes - queue.pacing.sentBytes
         guard quietBytes > 0, bandwidth.admitsShort(atNs: turn.startNs) else {
-            // The writer pays. A listener's own downloads must not hold up the topic.
-            transport.pacer.add(
-                queue, isQuiet: quietBytes > 0, for: .user(owner.rawValue), atNs: turn.startNs)
+            var kind: Pacer.Kind = queue.pacing.isFirstRound ? .firstRound : .busyTopic
+            if quietBytes > 0 { kind = .short }
+            let payer = payer(ofEventsBy: owner)
+            transport.pacer.add(.topic(queue), as: kind, for: payer, atNs: turn.startNs)
             return 1
         }
         let used = advance(queue, share: share, wireBytes: quietBytes)
         bandwidth.chargeShort(used.wireBytes, atNs: turn.startNs)
         return used.work
+    }
+
+    /// The writer pays. A listener's own downloads must not hold up the topic.
+    private mutating func payer(ofEventsBy owner: Principal) -> Payer {
+        if owner == .system || owner.isHidden || store.limits.quota?.isBackend(owner) == true {
+            return .backend
+        }
+        let isBackend = unsafe state.pointee.publishingBackends.withLock {
+            $0.contains(owner.rawValue)
+        }
+        return isBackend ? .backend : .user(owner.rawValue)
     }
 
     /// Gives a topic a turn in which it may send about `wireBytes`.

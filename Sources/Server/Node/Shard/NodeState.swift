@@ -67,6 +67,8 @@ import Synchronization
     var hooks: HookExchange! = nil
     var pusherApp: PusherApp? = nil
     var bandwidth: Bandwidth? = nil
+    /// With `bandwidth`: the numbers of owners who have published a message as a backend.
+    let publishingBackends = Guarded(Set<UInt32>())
     var problemCheck: ProblemCheck! = nil
     /// Set with `OUTBOX_URL`.
     var outboxReader: OutboxReader? = nil

@@ -12,18 +12,28 @@ final class Pacer {
     }
 
     /// The first wins a tie.
-    private enum Lane: Int, CaseIterable {
-        case shortOfBackends, short, busyTopics, longOfBackends, long
+    enum Kind: Int, CaseIterable {
+        /// Short sends, and quiet topics.
+        case short
+        /// A topic that was idle before this round.
+        case firstRound
+        case busyTopic
+        case long
+    }
 
-        init(isShort: Bool, payer: Payer) {
-            if payer == .backend {
-                self = isShort ? .shortOfBackends : .longOfBackends
-            } else {
-                self = isShort ? .short : .long
-            }
+    /// Each kind has a lane for backends, and one for all others.
+    private struct Lane {
+        static let count = 2 * Kind.allCases.count
+
+        let index: Int
+
+        init(index: Int) { self.index = index }
+
+        init(_ kind: Kind, _ payer: Payer) {
+            index = 2 * kind.rawValue + (payer == .backend ? 0 : 1)
         }
 
-        var isShort: Bool { self == .short || self == .shortOfBackends }
+        var isShort: Bool { index / 2 == Kind.short.rawValue }
     }
 
     private struct Waiter {
@@ -56,11 +66,11 @@ final class Pacer {
     /// A client that does not read can save up no more than this.
     private let creditMax: Int
     private var accounts: [Account] = []
-    private var lanes = Lane.allCases.map { _ in FairQueue<Waiter>(.bandwidth, capacity: 0) }
+    private var lanes = (0..<Lane.count).map { _ in FairQueue<Waiter>(.bandwidth, capacity: 0) }
     /// What each lane has sent. One that was empty goes on from `lastServed`.
-    private var served = Lane.allCases.map { _ in 0 }
+    private var served = (0..<Lane.count).map { _ in 0 }
     private var lastServed = 0
-    private var lastLane = Lane.short
+    private var lastLane = Lane(index: 0)
 
     /// What is left of this shard's quantum, and when it may have the next one.
     private var budget = 0
@@ -105,7 +115,7 @@ final class Pacer {
         account.wanted = Int32(count)
         if isShort ? account.isInShortLane : account.isInLongLane { return nil }
         if isShort { account.isInShortLane = true } else { account.isInLongLane = true }
-        add(.line(line), to: Lane(isShort: isShort, payer: payer), for: payer, atNs: nowNs)
+        add(.line(line), as: isShort ? .short : .long, for: payer, atNs: nowNs)
         return nil
     }
 
@@ -129,17 +139,14 @@ final class Pacer {
 
     // MARK: Waiting
 
-    func add(_ topic: TopicQueue, isQuiet: Bool, for payer: Payer, atNs nowNs: UInt64) {
-        add(.topic(topic), to: isQuiet ? .short : .busyTopics, for: payer, atNs: nowNs)
-    }
-
-    private func add(_ sender: Sender, to lane: Lane, for payer: Payer, atNs nowNs: UInt64) {
+    func add(_ sender: Sender, as kind: Kind, for payer: Payer, atNs nowNs: UInt64) {
+        let lane = Lane(kind, payer)
         var waiter = Waiter(
             sender: sender, sinceNs: nowNs,
-            isWithinShare: payer == .backend || !lanes[lane.rawValue].contains(payer))
+            isWithinShare: payer == .backend || !lanes[lane.index].contains(payer))
         if case .line(let line) = sender { waiter.generation = accounts[Int(line)].generation }
-        served[lane.rawValue] = max(served[lane.rawValue], lastServed)
-        lanes[lane.rawValue].add(paid: waiter, for: payer)
+        served[lane.index] = max(served[lane.index], lastServed)
+        lanes[lane.index].add(paid: waiter, for: payer)
     }
 
     /// When `next` has more to give; nil if nobody waits.
@@ -151,13 +158,13 @@ final class Pacer {
     /// Who may send now, and at most how much. The caller then calls `spend`.
     func next(atNs nowNs: UInt64) -> (sender: Sender, bytes: Int)? {
         while let lane = nextLane, hasBudget(atNs: nowNs) {
-            guard let waiter = lanes[lane.rawValue].next(where: { leave(lane, $0) }) else {
+            guard let waiter = lanes[lane.index].next(where: { leave(lane, $0) }) else {
                 continue
             }
             if nowNs > waiter.sinceNs + Self.delayNs {
                 PoolName.bandwidth.counters.countRefusal(isUnfair: waiter.isWithinShare)
             }
-            (lastLane, lastServed) = (lane, served[lane.rawValue])
+            (lastLane, lastServed) = (lane, served[lane.index])
             // A line waits again only in the next turn. Parts of a quantum would favour many lines.
             var bytes = max(Bandwidth.shortBytesMax, lane.isShort ? 0 : budget)
             if case .line(let line) = waiter.sender {
@@ -170,13 +177,13 @@ final class Pacer {
 
     func spend(_ wireBytes: Int) {
         budget -= wireBytes
-        served[lastLane.rawValue] += wireBytes
+        served[lastLane.index] += wireBytes
         hasSpentInTurn = true
     }
 
     private var nextLane: Lane? {
         served.indices.lazy.filter { !self.lanes[$0].isEmpty }.min { served[$0] < served[$1] }
-            .flatMap(Lane.init)
+            .map(Lane.init(index:))
     }
 
     /// False: the waiter is a line that has closed, or has sent in another way.
