@@ -233,6 +233,20 @@ def a_busy_topic_of_a_backend_passes_those_of_users(scene):
     passes_most_of_the_busy_topics(scene, users, granted("shop", needletail="backend", write=["t/*"]), [1000, 40_000])
 
 
+@case
+def a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
+    node, keys = scene.start("--bandwidth", "4Mbit", "--stream-buffer", "32KiB"), [f"k{number}" for number in range(20)]
+    socket = Socket(node)
+    same(socket("subscribe", table="t", keys=keys), 200)
+    for key in keys:
+        listening(node, f"/t/subscribers/{key}")
+    with ThreadPoolExecutor(1) as pool:
+        events = pool.submit(lambda: [socket.event()["event"] for _ in keys])
+        for key in keys:
+            publish(scene, key, text(60_000))
+        same(set(events.result()), {"Published"})
+
+
 @case(mode="cluster")
 def files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)

@@ -18,6 +18,8 @@ struct Live: ~Copyable {
     var waitingMessages: WaitingMessages
     /// Set while one of those is published.
     var resumesMessage = false
+    /// While a stream gets the events of all its topics: how much of their messages waits for the link.
+    var advancedBytes = 0
     var runs = RecentRuns()
     var forms = StreamForms()
     var feeds: Feeds? = nil

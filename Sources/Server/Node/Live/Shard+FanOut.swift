@@ -413,6 +413,7 @@ extension Shard {
             }
             let topic = live.subscribers.topics.topicNumber(of: listener)
             guard let queue = live.subscribers.queues[topic] else { continue }
+            if transport.isPaced { live.advancedBytes += queue.messageBytes }
             // A busy topic must not fill the stream's buffer before the other topics' events.
             queue.conflate(beyond: settings.streamBufferBytes / 2, &live.subscribers.frames)
             if last.isAfter(queue.seen) { queue.seen = last }
@@ -432,6 +433,7 @@ extension Shard {
                 ? $0.rank < $1.rank : $1.event.order.isAfter($0.event.order)
         }
         for one in due { deliver(one.event, to: one.listener) }
+        live.advancedBytes = 0
         return due.count
     }
 

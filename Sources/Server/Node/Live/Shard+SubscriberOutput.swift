@@ -86,7 +86,7 @@ extension Shard {
             unsafe stream.pointee.subscriptionCount > 1 || stream.pointee.isTranslated
             || takesNoStreams
         let buffers = isBurst ? Self.burstBuffers : Self.messageBuffers
-        let bytesMax = min(buffers * settings.streamBufferBytes, 1 << 30)
+        let bytesMax = min(buffers * settings.streamBufferBytes + live.advancedBytes, 1 << 30)
         guard unsafe Int(stream.pointee.heldBytes) + count <= bytesMax,
             live.subscribers.pieces.count < Subscribers.piecesMax / 4
         else { return false }
