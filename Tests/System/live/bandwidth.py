@@ -13,7 +13,7 @@ from harness import until
 from harness.http1 import Connection, Origin, request
 from harness.listeners import Socket, Stream, granted
 from harness.run import case, main, same
-from live.scene import Scene, listening
+from live.scene import Scene, listening, texts
 
 SLOWEST = ("--bandwidth", "1Mbit")
 
@@ -245,6 +245,19 @@ def a_stream_of_many_topics_does_not_lag_for_what_waits_for_the_link(scene):
         for key in keys:
             publish(scene, key, text(60_000))
         same(set(events.result()), {"Published"})
+
+
+@case
+def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
+    scene.start("--bandwidth", "4Mbit", shards=1)
+    for command, channel in ("SUBSCRIBE", "t/busy"), ("PSUBSCRIBE", "t/*"):
+        with closing(scene.redis()) as redis:
+            redis(command, "__topic__:" + channel)
+            before, message = metrics(scene)["bandwidth"]["sent_bytes"], text(20_000)
+            for _ in range(8):
+                publish(scene, "busy", message)
+            at_least(metrics(scene)["bandwidth"]["sent_bytes"] - before, 50_000)
+            same({texts(redis.reply())[-1] for _ in range(8)}, {f'"{message}"'})
 
 
 @case(mode="cluster")

@@ -20,6 +20,7 @@ struct Live: ~Copyable {
     var resumesMessage = false
     /// While a stream gets the events of all its topics: how much of their messages waits for the link.
     var advancedBytes = 0
+    var slowedUntilNs: [SlowedPublisher: UInt64] = [:]
     var runs = RecentRuns()
     var forms = StreamForms()
     var feeds: Feeds? = nil

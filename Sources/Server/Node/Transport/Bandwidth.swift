@@ -66,7 +66,8 @@ final class Bandwidth: Sendable {
         _ = fill(shortIdleAtNs, with: 2 * wireBytes, atNs: nowNs)
     }
 
-    private func ns(of bytes: Int) -> UInt64 { UInt64(Double(bytes) * nsPerByte) }
+    /// How long so many bytes take.
+    func ns(of bytes: Int) -> UInt64 { UInt64(Double(bytes) * nsPerByte) }
 
     /// Returns when the bucket will be empty.
     private func fill(_ bucket: borrowing Atomic<UInt64>, with bytes: Int, atNs nowNs: UInt64)

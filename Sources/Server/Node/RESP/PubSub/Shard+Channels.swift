@@ -268,6 +268,7 @@ extension Shard {
 
     mutating func deliver(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
+        visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Asker) -> Bool
     ) -> Int {
         guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
@@ -283,6 +284,7 @@ extension Shard {
             else {
                 continue
             }
+            visit(transport.line(index), false)
             push(to: transport.line(index)) { out in
                 out.push(3)
                 out.bulk("message")
@@ -307,6 +309,7 @@ extension Shard {
                 else {
                     continue
                 }
+                visit(transport.line(index), true)
                 push(to: transport.line(index)) { out in
                     out.push(4)
                     out.bulk("pmessage")

@@ -124,11 +124,23 @@ extension Shard {
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         unsafe (start + message.key).withUnsafeBytes { channel in
             let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])
+            var (waiting, hasPattern) = (0, false)
+            func countWaiting(_ line: Line, isPattern: Bool) {
+                guard line.flags.intersection([.paced, .sendInFlight]) == .paced,
+                    line.blockCount >= ShardSettings.streamBlocksMax
+                else { return }
+                (waiting, hasPattern) = (waiting + 1, hasPattern || isPattern)
+            }
             unsafe message.value.withUnsafeBytes { value in
-                _ = unsafe deliver(channel, value) {
+                _ = unsafe deliver(channel, value, visit: countWaiting) {
                     unsafe $0.store.reading(table, $1).covers(key, of: owner)
                 }
             }
+            guard waiting > 0 else { return }
+            let hash = unsafe store.keyspace.hashing.hash(table, key)
+            slowPublisher(
+                owner, of: hasPattern ? .prefix(table, []) : .key(hash: hash),
+                forBytes: waiting * Bandwidth.wireBytes(channel.count + message.value.count))
         }
     }
 }

@@ -1,0 +1,39 @@
+import Keyspace
+
+struct SlowedPublisher: Hashable {
+    let publisher: Principal
+    let topic: FullTopics.Name
+}
+
+/// Redis' subscribers have no rounds, so their messages wait for the link in their own output. The
+/// publisher then pauses for a time. If it waited for the subscriber, that one's downloads could stop it.
+extension Shard {
+    /// A subscriber keeps up as long as it gets this part of the link.
+    private static var subscribersPart: Int { 8 }
+    /// Publishers on other nodes do not pause, and must not add up for ever.
+    private static var pauseNsMax: UInt64 { 10_000_000_000 }
+
+    /// Makes a topic full for a publisher, whose `bytes` wait for the link.
+    @inline(never)
+    mutating func slowPublisher(
+        _ publisher: Principal, of topic: FullTopics.Name, forBytes bytes: Int
+    ) {
+        let slowed = SlowedPublisher(publisher: publisher, topic: topic)
+        let known = live.slowedUntilNs[slowed]
+        let pauseNs = transport.pacer.bandwidth.ns(of: Self.subscribersPart * bytes)
+        live.slowedUntilNs[slowed] = min(
+            (known ?? turn.startNs) + pauseNs, turn.startNs + Self.pauseNsMax)
+        guard known == nil else { return }
+        unsafe state.pointee.fullTopics.apply(.init(publisher: publisher, isFull: true), to: topic)
+        resumeInTime(slowed)
+    }
+
+    private mutating func resumeInTime(_ slowed: SlowedPublisher) {
+        if let untilNs = live.slowedUntilNs[slowed], untilNs > turn.startNs {
+            return after(ms: 1 + (untilNs - turn.startNs) / 1_000_000) { $0.resumeInTime(slowed) }
+        }
+        live.slowedUntilNs[slowed] = nil
+        unsafe state.pointee.fullTopics.apply(
+            .init(publisher: slowed.publisher, isFull: false), to: slowed.topic)
+    }
+}
