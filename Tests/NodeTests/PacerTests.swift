@@ -11,7 +11,7 @@ import Testing
         var sendBytes = 65536
     }
 
-    private let bandwidth = Bandwidth(bitsPerS: 100_000_000)
+    private let bandwidth = Bandwidth(bitsPerS: 100_000_000, drainMs: 0)
 
     /// Each client's percentage of the link during a second. Each shard has a turn every `turnUs`.
     private func percentages(_ clients: [Client], turnUs: [UInt64] = [100]) -> [Double] {

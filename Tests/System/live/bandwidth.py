@@ -186,14 +186,17 @@ def a_client_that_waits_for_the_link_is_not_taken_for_a_slow_one(scene):
 
 
 @case
-def a_drain_sends_the_messages_that_wait_for_the_link(scene):
+def a_drain_sends_the_messages_that_the_link_has_time_for_and_reports_the_others(scene):
     node = scene.start(*SLOWEST, "--drain-timeout", "10s")
-    crowd, messages = listeners(scene, "busy", 8), [f"{number} {text(2000)}" for number in range(20)]
-    for message in messages:
-        publish(scene, "busy", message)
+    crowd, whole = listeners(scene, "busy", 60), 0
+    for _ in range(20):
+        publish(scene, "busy", text(2000))
     node.process.terminate()
     for listener in crowd:
-        same([value(listener) for _ in messages], messages)
+        events = list(iter(listener.event, {"event": "bye"}))
+        same(sum(event.get("skipped", 1) for event in events), 20)
+        whole += events[-1]["event"] == "Published"
+    at_least(whole, 10)
 
 
 def busy_topics(scene, tokens):

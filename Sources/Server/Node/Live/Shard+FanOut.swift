@@ -397,6 +397,7 @@ extension Shard {
         guard !live.subscribers.queues.isEmpty, case .events(let number) = line.stream else {
             return
         }
+        guard !transport.isPaced || reserveLinkForWaiting(of: number) else { return }
         _ = deliverAll(to: number, through: live.subscribers.order)
     }
 

@@ -84,6 +84,30 @@ extension Shard {
         return spent
     }
 
+    /// Before a drain ends a stream. False: the link can't send its waiting events in time, and it
+    /// has got `lagged` for the messages. Records and entries follow when it resumes.
+    @inline(never)
+    mutating func reserveLinkForWaiting(of number: UInt32) -> Bool {
+        let stream = live.subscribers[number]
+        var (bytes, messages) = (Int(stream.heldBytes), Set<UInt32>())
+        var listener = stream.firstSubscription
+        while listener != TopicIndex.none {
+            let topic = live.subscribers.topics.topicNumber(of: listener)
+            listener = unsafe live.subscribers.topics.subscription(listener).pointee.nextOfStream
+            guard let queue = live.subscribers.queues[topic] else { continue }
+            for event in queue.events[queue.index(after: stream.served)...]
+            where unsafe mayReceive(live.subscribers.slots.place(number), event.frame) {
+                bytes += event.bytes
+                if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
+            }
+        }
+        if transport.pacer.bandwidth.reserveInDrain(bytes, atNs: turn.startNs) { return true }
+        guard !messages.isEmpty else { return false }
+        live.subscribers[number].skipped &+= UInt32(messages.count)
+        reportLag(number)
+        return false
+    }
+
     /// Gives the subscriber credit for its events. A long event takes several turns. The
     /// topic does not wait for a client that leaves its credit unused.
     private mutating func payLastVisit(of queue: TopicQueue) {

@@ -78,7 +78,11 @@ import Synchronization
         let registry = TableRegistry(
             seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
         unsafe state.pointee.options.begin(with: configuration, registry)
-        unsafe state.pointee.bandwidth = configuration.bandwidthBitsPerS.map(Bandwidth.init)
+        unsafe state.pointee.bandwidth = configuration.bandwidthBitsPerS.map {
+            Bandwidth(
+                bitsPerS: $0,
+                drainMs: min(UInt64(configuration.drainTimeoutMs), Self.finishingMsMax))
+        }
         unsafe state.pointee.pusherApp = PusherApp(configuration)
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.

@@ -26,8 +26,12 @@ final class Bandwidth: Sendable {
     private let idleAtNs = Atomic<UInt64>(0)
     private let shortIdleAtNs = Atomic<UInt64>(0)
     private let sent = Atomic<UInt64>(0)
+    private let drainNs: UInt64
+    private let drainedAtNs = Atomic<UInt64>(0)
 
-    init(bitsPerS: Int) {
+    /// `drainMs` is how long a drain waits for streams that it has ended.
+    init(bitsPerS: Int, drainMs: UInt64) {
+        drainNs = drainMs * 1_000_000
         bytesPerS = bitsPerS / 8
         nsPerByte = 1e9 / (Double(bytesPerS) * Self.usedPercent / 100)
         quantumBytes = max(Self.shortBytesMax, Int(1e6 / nsPerByte))
@@ -64,6 +68,14 @@ final class Bandwidth: Sendable {
 
     func chargeShort(_ wireBytes: Int, atNs nowNs: UInt64) {
         _ = fill(shortIdleAtNs, with: 2 * wireBytes, atNs: nowNs)
+    }
+
+    /// Whether a stream's last events fit into half of a drain, behind those of other streams.
+    func reserveInDrain(_ bytes: Int, atNs nowNs: UInt64) -> Bool {
+        let startNs = drainedAtNs.max(nowNs, ordering: .relaxed).newValue
+        guard startNs + ns(of: bytes) <= nowNs + drainNs / 2 else { return false }
+        drainedAtNs.add(ns(of: bytes), ordering: .relaxed)
+        return true
     }
 
     /// How long so many bytes take.
