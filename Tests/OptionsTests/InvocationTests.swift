@@ -256,7 +256,8 @@ private func complaint(_ arguments: [String], _ environment: [String: String] = 
         #expect(try configuration([]).bandwidthBitsPerS == nil)
         #expect(try configuration(["--bandwidth", "100Mbit"]).bandwidthBitsPerS == 100_000_000)
         #expect(try configuration(["--bandwidth", "2.5gbit/s"]).bandwidthBitsPerS == 2_500_000_000)
-        for text in ["100", "100MB", "100M", "100Mbps", "999kbit", "101Gbit", "Mbit"] {
+        #expect(try configuration(["--bandwidth", "100Mbps"]).bandwidthBitsPerS == 100_000_000)
+        for text in ["100", "100MB", "100M", "100MBps", "999kbit", "101Gbit", "Mbit"] {
             #expect(complaint(["--bandwidth", text])?.contains("as in 100Mbit") == true)
         }
     }

@@ -16,7 +16,7 @@ enum ValueText {
         ("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000), ("", 1000),
     ]
 
-    /// Links are sold in powers of 1000. `Mbps` is left out, because `tc` reads it as megabytes.
+    /// Links are sold in powers of 1000.
     private static let bitUnits = ["kbit": 1000, "mbit": 1_000_000, "gbit": 1_000_000_000]
 
     /// Further decimals would add less than a millisecond or a bit in every unit above.
@@ -44,10 +44,11 @@ enum ValueText {
         return decimal(number, times: scale)
     }
 
-    /// Bits a second, with or without `/s`.
+    /// Bits a second: `100Mbit`, `100Mbit/s` or `100Mbps`. `MBps` would be bytes.
     static func bits(_ text: String) -> Int? {
         let (number, unit) = parted(text)
-        let name = unit.hasSuffix("/s") ? unit.dropLast(2) : unit
+        var name = unit.hasSuffix("/s") ? unit.dropLast(2) : unit
+        if unit.hasSuffix("bps") { name = unit.dropLast(3) + "bit" }
         return bitUnits[name.lowercased()].flatMap { decimal(number, times: $0) }
     }
 
