@@ -58,6 +58,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has used four fifths of --max-memory. Delete keys, or raise it."
+      - alert: NeedletailLinkFull
+        expr: rate(needletail_bandwidth_sent_bytes_total[5m]) > 0.8 * needletail_bandwidth_limit_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The link of {{ $labels.instance }} is full, so busy topics and downloads are late."
       - alert: NeedletailConnectionsLow
         expr: sum without (shard) (needletail_connections_open) > 0.9 * needletail_connections_limit
         for: 5m

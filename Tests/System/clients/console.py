@@ -823,7 +823,7 @@ async def the_overview_shows_how_much_of_the_link_is_used(browser, _):
         async with as_admin(browser, node, "overview") as console:
             await console.sees("0 Mbit/s of 10 Mbit/s", "table.room")
             download = asyncio.create_task(asyncio.to_thread(node.ask, "GET", "/orders/key/long", None, token))
-            await console.until(r"/Link\s+[1-9]/.test(document.querySelector('table.room').innerText)")
+            await console.until(r"/Link\D+[1-9]/.test(document.querySelector('table.room').innerText)")
             await console.shoot("overview-link")
             await download
 

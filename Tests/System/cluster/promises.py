@@ -226,6 +226,8 @@ def the_alert_rules_and_the_dashboard_name_metrics_that_exist(nodes, spare):
     samples |= set(re.findall(r"^# TYPE (needletail_problem) ", metrics, re.M))
     # Only a node with TLS has this one. operations/service.py checks it.
     samples.add("needletail_certificate_expiry_time_seconds")
+    # These need --bandwidth. live/bandwidth.py checks them.
+    samples |= {"needletail_bandwidth_sent_bytes_total", "needletail_bandwidth_limit_bytes"}
     for name in ["alerts.yaml", "grafana.json"]:
         with open(os.path.join(TOP, "deploy", name)) as file:
             same(set(re.findall(r"needletail_\w+", file.read())) - samples, set())

@@ -263,6 +263,14 @@ def a_publisher_waits_for_what_goes_to_subscribers_of_redis(scene):
             same({texts(redis.reply())[-1] for _ in range(8)}, {f'"{message}"'})
 
 
+@case
+def prometheus_sees_the_link(scene):
+    lines = scene.start(*SLOWEST).ask("GET", "/metrics", None, scene.admin, ["Accept: text/plain"]).body.decode().splitlines()
+    samples = dict(line.split() for line in lines if line.startswith("needletail_bandwidth"))
+    same(samples["needletail_bandwidth_limit_bytes"], "125000")
+    at_least(int(samples["needletail_bandwidth_sent_bytes_total"]), 1)
+
+
 @case(mode="cluster")
 def files_go_to_other_nodes_at_full_speed(scene):
     first, *others = scene.start_three(*SLOWEST)

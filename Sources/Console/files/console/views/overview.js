@@ -17,6 +17,8 @@ const changesKept = 100
 const tablesFollowed = 40
 // A refusal is mentioned for this long.
 const refusalShownMs = 15 * 60_000
+// The node stays a little below --bandwidth.
+const fullLinkPart = 0.8
 const ranges = { '15 min': 15 * 60_000, '1 h': 3_600_000, '24 h': 24 * 3_600_000 }
 
 export const show = (place, context) => (context.me.isAdmin ? showNode : showSpace)(place, context)
@@ -158,7 +160,10 @@ function showNode(place, { signal }) {
     room.replaceChildren(meter('Records', metrics.keyspace_bytes, metrics.memory.limit_bytes, bytes),
       meter('Buffers', metrics.client_memory.used_bytes, metrics.client_memory.limit_bytes, bytes),
       meter('Connections', metrics.connections.open, metrics.connections.limit, number))
-    if (metrics.bandwidth) room.append(meter('Link', linkUse(metrics), metrics.bandwidth.limit_bytes, bitRate))
+    if (metrics.bandwidth) {
+      const used = linkUse(metrics), limit = metrics.bandwidth.limit_bytes
+      room.append(meter(used > fullLinkPart * limit ? h('span.bad', 'Link (full)') : 'Link', used, limit, bitRate))
+    }
     const { taken, bytes: size } = metrics.snapshots
     say(last, `The journal has ${bytes(metrics.wal_size)} on disk.${taken ? ` The last snapshot has ${bytes(size)}.` : ''}`)
   })
