@@ -71,7 +71,7 @@ extension Shard {
                 .stream
             // A stream may hold these events already, from the visit of another topic. Paying for
             // twice as much keeps a backlog from staying.
-            queue.pacing.unpaid = (live.subscribers[number].connection, 2 * queue.takenBytes)
+            queue.pacing.unpaid = (live.subscribers[number].connection, 2 * queue.roundBytes)
             let pending = live.subscribers[number].pending
             spent += visitNext(of: queue)
             payLastVisit(of: queue)

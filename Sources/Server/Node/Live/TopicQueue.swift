@@ -81,7 +81,7 @@ import Storage
     private var first = 0
     private var done = 0
     private(set) var taken = 0
-    private(set) var takenBytes = 0
+    private var takenBytes = 0
     private var laterBytes = 0
     private(set) var messageBytes = 0
     private var unconflatedCount = 0
@@ -94,6 +94,7 @@ import Storage
     var batches: [Batch] = []
 
     var count: Int { events.count - first }
+    var roundBytes: Int { takenBytes }
     var firstOwner: RecordOwner? { count == 0 ? nil : unsafe events[first].frame.pointee.owner }
 
     var endsWithEntry: Bool {
