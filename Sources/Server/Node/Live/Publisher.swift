@@ -105,7 +105,7 @@ import Wire
         var sourceChange: Unmanaged<SourceChange>? = nil
         /// Where the reader of a log stands after this page; nil if the key holds no log.
         var logEnd: LogOffset? = nil
-        /// If not 0, the first entry is an `EntryRun`, and the stream sends so many of its last bytes.
+        /// If not 0, the first entry is an `EntryRun`, and the stream sends its last `runBytes` bytes.
         var runBytes: UInt16 = 0
         var entryCount: UInt32 = 0
         var lastKeyCount: UInt32 = 0

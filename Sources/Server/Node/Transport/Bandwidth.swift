@@ -15,7 +15,7 @@ final class Bandwidth: Sendable {
     /// How far the node may be ahead of the link. A shard sleeps for whole milliseconds, and the
     /// link must not run empty meanwhile.
     private static let aheadNs: UInt64 = 2_000_000
-    /// TLS handshakes are charged, but never wait. A storm of them leaves at most so many quanta of debt.
+    /// TLS handshakes are charged, but never wait. This limits the debt after a storm of them.
     private static let debtQuantaMax = 100
     private static let burstQuanta = 2
 
@@ -78,7 +78,7 @@ final class Bandwidth: Sendable {
         return true
     }
 
-    /// How long so many bytes take.
+    /// The time that the link needs for `bytes`.
     func ns(of bytes: Int) -> UInt64 { UInt64(Double(bytes) * nsPerByte) }
 
     /// Returns when the bucket will be empty.

@@ -128,7 +128,7 @@ final class Pacer {
 
     func credit(of line: UInt32) -> Int { Int(accounts[Int(line)].credit) }
 
-    /// Lets a line send up to so many more bytes. Returns how many.
+    /// Adds `bytes` to a line's credit, up to its limit. Returns the bytes that it added.
     @discardableResult
     func grant(_ bytes: Int, to line: UInt32) -> Int {
         let added = max(0, min(bytes, creditMax - credit(of: line)))
