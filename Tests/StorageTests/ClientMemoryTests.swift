@@ -44,6 +44,17 @@ import Wire
         #expect(memory.excess?.payer == .address(1))
     }
 
+    @Test func `replies for a shard that is late with its count leave half of the reserve`() {
+        let memory = ClientMemory(bytesMax: 800, shardCount: 2)
+        while memory.take(10, for: .user(1)) {}
+        // Shard 0 makes the replies, and finds none of them on its own connections.
+        while memory.takeBuffer(10, for: .address(2)) { memory.setBuffers([:], ofShard: 0) }
+        #expect(memory.heldBytes == 750)
+        // Once shard 1 has found none either, the address holds little again.
+        memory.setBuffers([:], ofShard: 1)
+        #expect(memory.takeBuffer(10, for: .address(2)))
+    }
+
     @Test func `has room for a backend's longest value beside any number of large holders`() {
         let memory = ClientMemory(bytesMax: 800, valueBytesMax: 80)
         for user: UInt32 in 0..<20 { while memory.take(30, for: .user(user)) {} }

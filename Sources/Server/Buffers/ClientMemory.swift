@@ -35,8 +35,9 @@ import Synchronization
 
     let shared: UnsafeMutablePointer<Shared>
 
-    public init(bytesMax: Int, valueBytesMax: Int = 0) {
-        let pools = MemoryPools(bytesMax: bytesMax, valueBytesMax: valueBytesMax)
+    public init(bytesMax: Int, valueBytesMax: Int = 0, shardCount: Int = 1) {
+        let pools = MemoryPools(
+            bytesMax: bytesMax, valueBytesMax: valueBytesMax, shardCount: shardCount)
         unsafe shared = .allocate(capacity: 1)
         unsafe shared.initialize(
             to: Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowMark, pools: Guarded(pools)))

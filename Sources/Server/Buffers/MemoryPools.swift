@@ -10,10 +10,13 @@ struct MemoryPools {
     private var keptByAddresses: Pool
     /// The buffers that each shard's connections referred to at its last count.
     private var buffers: [Int: [Payer: Int]] = [:]
-    /// The buffers that were taken from the reserve since a shard last counted.
+    /// The buffers that were taken from the reserve since the last count of any shard.
     private var newBuffers: [Payer: Int] = [:]
+    /// For each shard, those that were taken since its own last count.
+    private var uncountedBuffers: [[Payer: Int]]
 
-    init(bytesMax: Int, valueBytesMax: Int) {
+    init(bytesMax: Int, valueBytesMax: Int, shardCount: Int) {
+        uncountedBuffers = Array(repeating: [:], count: shardCount)
         all = Pool(.clientMemory, capacity: bytesMax, itemMax: valueBytesMax)
         kept = Pool(.clientMemory, capacity: bytesMax / 2)
         keptByAddresses = Pool(.clientMemory, capacity: bytesMax / 4)
@@ -48,7 +51,7 @@ struct MemoryPools {
             all.name.counters.countRefusal(isUnfair: false)
             return false
         }
-        let wanted = all.held(by: payer) + bytes
+        let wanted = estimateHeld(by: payer) + bytes
         // Several large holders, each within its share, must not use up the reserve together.
         let usersHoldMost = all.count - all.held(by: .backend) > all.capacity / 2
         let leavesHalf = payer != .backend && wanted > littleBytes && usersHoldMost
@@ -61,6 +64,12 @@ struct MemoryPools {
         return isAdmitted
     }
 
+    /// One shard makes a reply, and another may hold it. While that one is late with its count, the
+    /// payer must not pass for a small holder.
+    private func estimateHeld(by payer: Payer) -> Int {
+        uncountedBuffers.reduce(all.held(by: payer)) { max($0, $1[payer] ?? 0) }
+    }
+
     var littleBytes: Int { all.capacity / 32 }
 
     /// A burst may have filled memory before any shard has counted its buffers.
@@ -71,12 +80,16 @@ struct MemoryPools {
 
     mutating func noteNewBuffer(_ bytes: Int, for payer: Payer) {
         newBuffers[payer, default: 0] += bytes
+        for shard in uncountedBuffers.indices {
+            uncountedBuffers[shard][payer, default: 0] += bytes
+        }
         all.hold(bytes, for: payer)
     }
 
     mutating func setBuffers(_ counted: [Payer: Int], ofShard shard: Int) {
         for (payer, bytes) in newBuffers { all.give(bytes, from: payer) }
         newBuffers = [:]
+        uncountedBuffers[shard] = [:]
         for (payer, bytes) in buffers[shard] ?? [:] { all.give(bytes, from: payer) }
         for (payer, bytes) in counted { all.hold(bytes, for: payer) }
         buffers[shard] = counted

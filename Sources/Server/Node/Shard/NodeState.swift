@@ -139,7 +139,8 @@ import Synchronization
         self.files = files
         checks = NodeChecks(limitBytes: limitBytes)
         unsafe loaded = .allocate(capacity: shardCount)
-        clientMemory = ClientMemory(bytesMax: clientBytesMax, valueBytesMax: valueBytesMax)
+        clientMemory = ClientMemory(
+            bytesMax: clientBytesMax, valueBytesMax: valueBytesMax, shardCount: shardCount)
         bodies = Guarded(
             Pool(
                 .requestBodies, capacity: min(bodyBytesMax, clientBytesMax), itemMax: valueBytesMax)
