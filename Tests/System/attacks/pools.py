@@ -397,8 +397,10 @@ def readers_that_trickle(s):
             use_long_values(s.alice)
 
 
-@fills("client_memory", *LITTLE_MEMORY)
+@fills("client_memory", "--client-memory", "8MiB", "--max-value", "128KiB")
 def unread_replies_of_five_addresses_in_turn(s):
+    # A share is at least the longest value. With 256 KiB, a new address's second reply is within its share, and yet must
+    # leave half of the reserve. Beside the bystander's upload it may then wait, which the node rightly reports.
     keys = store_long_values(s)
     for _ in range(5):
         client = Client(s, is_slow=True)
