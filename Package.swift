@@ -113,20 +113,21 @@ let package = Package(
             linkerSettings: [.linkedLibrary(":liblua5.1.a")]),
 
         // The server, from the lowest module up.
-        module("Sources/Platform/Machine", ["CLiburing", "CMachine"], links: [":liburing.a"]),
-        module("Sources/Core/Invariant"),
-        module("Sources/Core/Pools"),
-        module("Sources/Core/Wire", ["Invariant", "CBytes"], alwaysOptimised),
-        module("Sources/Core/Keyspace", ["Invariant", "CBytes"], alwaysOptimised),
         module(
-            "Sources/Core/Journal", ["Invariant", "Keyspace", "CBytes", "CZstd"], small,
+            "Sources/Platform/Machine", ["Safety", "CLiburing", "CMachine"], links: [":liburing.a"]),
+        module("Sources/Core/Safety"),
+        module("Sources/Core/Pools"),
+        module("Sources/Core/Wire", ["Safety", "CBytes"], alwaysOptimised),
+        module("Sources/Core/Keyspace", ["Safety", "CBytes"], alwaysOptimised),
+        module(
+            "Sources/Core/Journal", ["Safety", "Keyspace", "CBytes", "CZstd"], small,
             links: ["zstd"]),
         module(
-            "Sources/Core/Identity", ["Invariant", "COpenSSL", "Wire"], small, links: ["crypto"]),
-        module("Sources/Core/TLS", ["Invariant", "COpenSSL"], small, links: openSSL),
-        module("Sources/Core/HTTP2", ["Invariant", "CNghttp2"], links: ["nghttp2"]),
-        module("Sources/Core/Compression", ["Invariant", "CZlib", "CZstd"], links: ["z", "zstd"]),
-        module("Sources/Core/Cluster", ["Invariant", "Keyspace"], small),
+            "Sources/Core/Identity", ["Safety", "COpenSSL", "Wire"], small, links: ["crypto"]),
+        module("Sources/Core/TLS", ["Safety", "COpenSSL"], small, links: openSSL),
+        module("Sources/Core/HTTP2", ["Safety", "CNghttp2"], links: ["nghttp2"]),
+        module("Sources/Core/Compression", ["Safety", "CZlib", "CZstd"], links: ["z", "zstd"]),
+        module("Sources/Core/Cluster", ["Safety", "Keyspace"], small),
         module(
             "Sources/Server/Engine",
             ["Cluster", "Identity", "Machine", "CMachine", "Wire", "TLS", "COpenSSL"],
@@ -138,9 +139,9 @@ let package = Package(
         module(
             "Sources/Server/Storage",
             ["Buffers", "Machine", "Wire", "Keyspace", "Journal", "Identity", "Options", "Cluster"]),
-        module("Sources/Server/RedisCommands", ["Storage", "Buffers", "Invariant", "CScripts"]),
+        module("Sources/Server/RedisCommands", ["Storage", "Buffers", "Safety", "CScripts"]),
         module(
-            "Sources/Server/HTTPAPI", ["Invariant", "Wire", "Keyspace", "Identity", "Compression"]),
+            "Sources/Server/HTTPAPI", ["Safety", "Wire", "Keyspace", "Identity", "Compression"]),
         module(
             "Sources/Server/Hooks", ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"], small),
         module(

@@ -1,19 +1,20 @@
 import Testing
 
 /// Who may import whom. Arrows point one way: protocols know nothing of the store, the store
-/// nothing of protocols, and both nothing of the kernel; only the node knows all of them.
+/// nothing of protocols, and both nothing of the kernel; only the node knows all of them. Any module may
+/// import `Safety`.
 private let arrows: [String: Set<String>] = [
     "Machine": ["CLiburing", "CMachine", "Glibc", "Synchronization"],
-    "Invariant": ["Glibc"],
+    "Safety": ["Glibc"],
     "Pools": ["Synchronization"],
-    "Wire": ["Invariant", "CBytes", "Glibc"],
-    "Keyspace": ["Invariant", "CBytes", "Glibc"],
-    "Journal": ["Invariant", "Keyspace", "CBytes", "CZstd", "Glibc"],
-    "Identity": ["Invariant", "Wire", "COpenSSL", "Glibc"],
-    "TLS": ["Invariant", "COpenSSL", "Glibc"],
-    "HTTP2": ["Invariant", "CNghttp2", "Glibc"],
-    "Compression": ["Invariant", "CZlib", "CZstd", "Glibc"],
-    "Cluster": ["Invariant", "Keyspace", "Glibc"],
+    "Wire": ["CBytes", "Glibc"],
+    "Keyspace": ["CBytes", "Glibc"],
+    "Journal": ["Keyspace", "CBytes", "CZstd", "Glibc"],
+    "Identity": ["Wire", "COpenSSL", "Glibc"],
+    "TLS": ["COpenSSL", "Glibc"],
+    "HTTP2": ["CNghttp2", "Glibc"],
+    "Compression": ["CZlib", "CZstd", "Glibc"],
+    "Cluster": ["Keyspace", "Glibc"],
     "Engine": ["Cluster", "Identity", "Machine", "Wire", "TLS", "COpenSSL", "CMachine", "Glibc"],
     "Options": [],
     "NodeAccess": ["Machine", "Options", "COpenSSL", "Glibc"],
@@ -25,11 +26,11 @@ private let arrows: [String: Set<String>] = [
         "Glibc", "Synchronization",
     ],
     "RedisCommands": [
-        "Pools", "Storage", "Buffers", "Machine", "Invariant", "Wire", "Keyspace", "Journal",
+        "Pools", "Storage", "Buffers", "Machine", "Wire", "Keyspace", "Journal",
         "CScripts",
         "Glibc", "Synchronization",
     ],
-    "HTTPAPI": ["Invariant", "Wire", "Keyspace", "Identity", "Compression"],
+    "HTTPAPI": ["Wire", "Keyspace", "Identity", "Compression"],
     "Hooks": ["Pools", "HTTPAPI", "Wire", "Keyspace", "Identity"],
     "Pusher": ["Pools", "Wire", "Identity", "Options", "Cluster", "COpenSSL"],
     "Accounts": [
@@ -116,7 +117,7 @@ func imported(_ line: Substring) -> String? {
                 #expect(allowed != nil, "\(module) has no row in ArrowTests.swift")
                 // What is indented is a sample of other code.
                 for line in Tree.lines(path) where !line.hasPrefix(" ") {
-                    guard let name = imported(line), let allowed else { continue }
+                    guard let name = imported(line), name != "Safety", let allowed else { continue }
                     #expect(allowed.contains(name), "\(path): \(module) may not import \(name)")
                 }
             }

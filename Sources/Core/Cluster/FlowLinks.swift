@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Carries the packets of all flows between this node and each other one: in order and once, or not
 /// at all.

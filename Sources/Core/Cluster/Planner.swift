@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 import Keyspace
 
 /// Makes the next map from the present one and from what the members report.

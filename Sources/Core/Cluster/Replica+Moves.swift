@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 public import Keyspace
 
 /// What the host does so that groups come and go.

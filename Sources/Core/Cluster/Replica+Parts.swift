@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 import Keyspace
 
 /// Chains under a map: each member is sent only its part, and checks that the part is enough.

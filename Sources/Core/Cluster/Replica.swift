@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 public import Keyspace
 
 /// Keeps the eventual tables of one node equal to those of all others.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// A proposed change to a group of a strong table: the records that result from a few operations.
 /// It commits if it is stored as the next message of the group's subject in `S`.

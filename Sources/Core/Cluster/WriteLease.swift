@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Decides which node is the leader: the one node that may run writes that read first, such as
 /// INCR.

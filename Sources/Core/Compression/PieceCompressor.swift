@@ -1,7 +1,7 @@
 internal import CZlib
 internal import CZstd
 internal import Glibc
-import Invariant
+import Safety
 
 /// The state that a compressed reply keeps between its pieces.
 public final class CodedReply {

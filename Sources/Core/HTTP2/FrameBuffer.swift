@@ -1,6 +1,6 @@
 internal import CNghttp2
 internal import Glibc
-import Invariant
+import Safety
 
 /// The memory in which nghttp2 builds an outgoing frame. The sessions of one thread can share it.
 ///

@@ -1,6 +1,6 @@
 internal import CNghttp2
 internal import Glibc
-import Invariant
+import Safety
 
 /// One HTTP/2 request and its reply, both as HTTP/1.1 text.
 @safe public struct HTTP2Stream {

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 internal import Wire
 
 /// The permissions of a credential. A user's own token has `read` and `write`.

@@ -1,5 +1,5 @@
 internal import Glibc
-import Invariant
+import Safety
 
 /// Token buckets for any number of principals in fixed memory.
 ///

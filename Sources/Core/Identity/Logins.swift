@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Decides the outcome of logins, for `POST /auth/{user}` and `AUTH`.
 ///

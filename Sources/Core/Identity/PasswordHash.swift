@@ -1,5 +1,5 @@
 internal import COpenSSL
-import Invariant
+import Safety
 internal import Wire
 
 /// Initializes OpenSSL's providers, once. No configuration file is read: a statically linked

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 internal import Wire
 
 /// A stored API key: its metadata and its digest. The key itself is not stored.

@@ -1,5 +1,5 @@
 internal import Glibc
-import Invariant
+import Safety
 
 /// The identity and rights of a verified credential, in the compact form that a request needs.
 public struct Principal: Equatable, Sendable, BitwiseCopyable {

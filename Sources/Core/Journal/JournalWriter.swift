@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 public import Keyspace
 
 /// The writer of one shard's journal. It gathers a turn's records into a frame and tells the caller

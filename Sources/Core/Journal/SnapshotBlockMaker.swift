@@ -1,5 +1,5 @@
 import CZstd
-import Invariant
+import Safety
 import Keyspace
 
 /// Encodes rows as blocks: first into columns, then with zstd. Each worker reuses one.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 public import Keyspace
 
 /// A snapshot that is being written. Only one worker may use it at a time.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// One block's worth of a shard's records, buffered for a snapshot.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The memory for one shard's records: segments that are filled from the front and freed as a
 /// whole.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Consistency checks for tests. Their cost is linear in the number of records.
 extension Keyspace {

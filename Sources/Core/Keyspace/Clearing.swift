@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The records that a table had when it was cleared. They are invisible, and are removed a few at a time.
 struct Clearing {

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Schedules record expiries: a hierarchical timing wheel of doubly linked lists whose links are
 /// stored in the records.

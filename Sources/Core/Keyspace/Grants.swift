@@ -1,5 +1,5 @@
 internal import Glibc
-import Invariant
+import Safety
 
 /// The topics that a credential names, packed so that a check reads a few words and allocates nothing.
 ///

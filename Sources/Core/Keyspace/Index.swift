@@ -1,5 +1,5 @@
 internal import CBytes
-import Invariant
+import Safety
 
 /// Maps a key's hash to its record. It is an extendible hash table whose segments are single pages.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// What happens to a write when the memory limit is reached.
 public enum Eviction: UInt8, Sendable {

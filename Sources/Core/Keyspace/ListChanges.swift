@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// A change to part of a value: it replaces a range of bytes. In a list, the old and the new bytes
 /// are whole elements.

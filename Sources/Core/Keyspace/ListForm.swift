@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The encoding of a list in its record's value: contiguous elements in one block, with spare room
 /// at both ends.

@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// A position between two elements of a list. A scan of a long list can pause there and resume
 /// later, if the list has not changed.

@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// The records of one table in the order of their keys: a tree of 512-byte blocks that hold
 /// refs and no keys.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Bulk loading at startup, before there are any readers.
 ///

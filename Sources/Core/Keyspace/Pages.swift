@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Memory for the index and the listings: pages of 4 KiB, and blocks of 512 bytes cut from them.
 ///

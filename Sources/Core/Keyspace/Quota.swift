@@ -1,5 +1,5 @@
 import CBytes
-import Invariant
+import Safety
 
 /// The per-user limits on keys and bytes, and each user's current usage.
 ///

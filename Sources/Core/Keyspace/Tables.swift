@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The number that stands for a table in memory; 20 bits.
 public typealias TableNumber = UInt32

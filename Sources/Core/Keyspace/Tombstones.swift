@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The deleted keys whose versions are still remembered, oldest first.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// All paths that create, change and delete records.
 extension Keyspace {

@@ -1,5 +1,5 @@
 internal import COpenSSL
-import Invariant
+import Safety
 
 /// The application protocol negotiated during the TLS handshake (ALPN, RFC 7301).
 public enum TLSApplication: String, Sendable, CaseIterable {

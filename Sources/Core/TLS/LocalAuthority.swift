@@ -1,6 +1,6 @@
 internal import COpenSSL
 internal import Glibc
-import Invariant
+import Safety
 
 /// A private certificate authority, for a laptop, a test or a home network.
 ///

@@ -1,6 +1,6 @@
 internal import COpenSSL
 internal import Glibc
-import Invariant
+import Safety
 
 /// One secure connection without its socket: encrypted bytes in, plain bytes out, and back.
 ///

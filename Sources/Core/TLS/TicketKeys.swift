@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The keys that encrypt session tickets. A returning client skips most of the handshake.
 ///

@@ -1,3 +1,4 @@
+import Safety
 /// Fixed-size blocks for outgoing bytes and for partly received requests.
 ///
 /// A connection holds blocks only while it has data in flight, so an idle one holds none. Blocks

@@ -1,4 +1,5 @@
 import CMachine
+import Safety
 
 /// The report that the process prints when it crashes.
 ///
@@ -8,9 +9,8 @@ import CMachine
 public enum CrashReport {
     /// Call it first on the main thread. Threads started by `Thread` register themselves.
     public static func install(program: String, version: String) {
-        unsafe program.withCString { program in
-            unsafe version.withCString { version in unsafe crash_install(program, version) }
-        }
+        unsafe crash_install(program, version)
+        unsafe abortProcess = { crash_abort() }
         crash_disable_cores()
     }
 }

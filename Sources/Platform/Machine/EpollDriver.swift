@@ -1,5 +1,6 @@
 import CMachine
 import Glibc
+import Safety
 
 /// The driver over epoll, for kernels and containers that refuse io_uring. See `Driver` for the
 /// rules.

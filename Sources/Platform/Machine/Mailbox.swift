@@ -1,3 +1,4 @@
+public import Safety
 public import Synchronization
 
 /// Messages from one shard to one other, without a lock: a ring of bytes with one writing and one

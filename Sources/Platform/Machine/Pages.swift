@@ -1,4 +1,5 @@
 import Glibc
+import Safety
 
 /// Zeroed memory straight from the kernel, which costs nothing until it is touched.
 ///

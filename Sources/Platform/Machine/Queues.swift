@@ -1,3 +1,4 @@
+public import Safety
 /// Completions that the driver creates without the kernel, for immediate closes and immediate send
 /// failures. The number of sockets bounds its size.
 @safe struct CompletionList: ~Copyable {

@@ -1,5 +1,6 @@
 import CMachine
 import Glibc
+import Safety
 
 /// One kernel thread that runs one closure from start to end.
 ///

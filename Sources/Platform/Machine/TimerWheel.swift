@@ -1,3 +1,4 @@
+import Safety
 /// The deadlines of one shard: up to `capacity` of them, each known by a small number, usually the
 /// slot of its connection.
 ///

@@ -1,6 +1,7 @@
 import CLiburing
 import CMachine
 import Glibc
+import Safety
 
 /// The io_uring driver: multishot accept and receive into provided buffers, one system call per
 /// turn. See `Driver` for the rules, and docs/internals/decisions/0001 for why an epoll driver exists too.

@@ -1,4 +1,5 @@
 import Glibc
+import Safety
 
 /// One piece of slow work. It is the first member of a struct that the owner keeps alive until the
 /// job returns to its inbox.

@@ -1,3 +1,4 @@
+import Safety
 import Storage
 import Synchronization
 public import Identity

@@ -1,5 +1,6 @@
 public import Identity
 public import Machine
+import Safety
 
 /// Checks public-key signatures (RS256, ES256, EdDSA) on a worker. A check takes 20 to 200
 /// microseconds, and anybody can send tokens. On the shard, a few thousand checks a second would

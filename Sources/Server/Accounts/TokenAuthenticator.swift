@@ -1,3 +1,4 @@
+import Safety
 public import Storage
 public import Identity
 public import Keyspace

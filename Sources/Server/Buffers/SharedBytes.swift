@@ -1,5 +1,6 @@
 import Machine
 public import Pools
+import Safety
 public import Wire
 
 /// Bytes that are made once and sent to any number of clients, on any shard.

@@ -1,6 +1,7 @@
 internal import COpenSSL
 internal import Glibc
 internal import Machine
+import Safety
 internal import TLS
 
 /// All keys and passwords that the nodes of a cluster share, made from CLUSTER_SECRET.

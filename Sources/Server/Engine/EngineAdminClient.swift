@@ -1,6 +1,7 @@
 internal import COpenSSL
 internal import Glibc
 internal import Machine
+import Safety
 internal import Wire
 
 /// Requests about the engine's state, sent to its system account. Each blocks until its reply

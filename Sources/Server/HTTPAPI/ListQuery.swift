@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 import Keyspace
 public import Wire
 

@@ -1,5 +1,5 @@
 import Identity
-import Invariant
+import Safety
 import Keyspace
 public import Wire
 

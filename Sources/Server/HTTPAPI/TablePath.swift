@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 public import Keyspace
 import Wire
 

@@ -3,6 +3,7 @@ import Engine
 import Glibc
 public import Keyspace
 public import Machine
+import Safety
 public import Synchronization
 
 /// Ordered, non-blocking queues between the shards and the cluster thread.

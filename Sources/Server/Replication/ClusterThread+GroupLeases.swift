@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Safety
 
 /// The cluster thread's part in moving the leases of groups. See `GroupLeases`.
 extension ClusterThread {

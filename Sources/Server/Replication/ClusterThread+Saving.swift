@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Safety
 
 /// Keeps the cluster file up to date, without waiting for the disk.
 extension ClusterThread {

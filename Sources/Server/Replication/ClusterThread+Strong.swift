@@ -2,6 +2,7 @@ import Machine
 public import Cluster
 import Engine
 import Keyspace
+import Safety
 import Synchronization
 
 /// The thread's state of the log in which all members agree on strong writes.

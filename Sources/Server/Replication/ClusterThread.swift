@@ -4,6 +4,7 @@ import Glibc
 import Keyspace
 import Machine
 import Options
+import Safety
 import Synchronization
 
 /// What the cluster's thread is given before it starts.

@@ -2,6 +2,7 @@ import Cluster
 import Journal
 import Keyspace
 import Machine
+import Safety
 
 /// The journal as `Replica` sees it. Records go to the shards, and everything else into the
 /// cluster's file at the next sync.

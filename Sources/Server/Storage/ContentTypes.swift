@@ -1,6 +1,7 @@
 import Glibc
 public import Keyspace
 import Machine
+import Safety
 
 /// Maps content types to numbers, the same on every shard. Records in memory store the number. Data
 /// that leaves the process contains the text.

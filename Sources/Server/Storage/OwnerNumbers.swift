@@ -2,6 +2,7 @@ import Glibc
 public import Identity
 import Keyspace
 import Machine
+import Safety
 import Synchronization
 
 /// The users and their numbers, the same on every shard. Records in memory store the number of

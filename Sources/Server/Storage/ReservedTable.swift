@@ -1,5 +1,6 @@
 public import Keyspace
 import Machine
+import Safety
 
 /// Tables for the node's internal records. They are stored like all others, so they are journaled
 /// and recovered in the same way. Their names begin with `_`, which is forbidden for users' tables,

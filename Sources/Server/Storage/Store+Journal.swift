@@ -2,6 +2,7 @@ public import Journal
 public import Keyspace
 public import Machine
 import Options
+import Safety
 import Synchronization
 
 /// The store's side of the journal: from loading to the last sync.

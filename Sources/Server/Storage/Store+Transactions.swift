@@ -1,6 +1,7 @@
 public import Journal
 public import Keyspace
 import Machine
+import Safety
 
 /// The transaction of the records that are being journaled, and their positions.
 public struct JournalRange: BitwiseCopyable {

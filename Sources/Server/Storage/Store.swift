@@ -2,6 +2,7 @@ public import Buffers
 public import Cluster
 public import Keyspace
 public import Machine
+import Safety
 public import Synchronization
 
 /// The records of one shard, the journal that makes changes durable, and the commit point: the moment

@@ -2,7 +2,7 @@
 // (also rightly signed, or no input would ever get past the signature), `Authorization`,
 // forwarding headers, and the forms that come from settings or a store.
 
-import Invariant
+import Safety
 import Wire
 
 @testable import Identity

@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import Safety
 
 /// A program that dies in the way its argument says, for the tests of the crash report.
 

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Removes expired fields from hashes.
 ///

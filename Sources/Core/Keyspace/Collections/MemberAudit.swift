@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Consistency checks of a collection, for tests.
 extension Members {

@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// A collection in its own buffer, used to edit small collections and to build new ones.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Edits of individual members of hashes, sets and sorted sets.
 extension Keyspace {

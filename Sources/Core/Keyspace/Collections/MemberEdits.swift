@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// A sequence of edits to a collection, in the caller's memory. Commands pass this form to the
 /// keyspace, and the journal stores it.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// One member of a hash, a set or a sorted set. Its bytes are valid as long as the collection is
 /// unchanged.

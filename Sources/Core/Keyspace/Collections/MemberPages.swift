@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The pages of a large collection: 2 KiB each, numbered from 1, in one block of memory after a
 /// header.

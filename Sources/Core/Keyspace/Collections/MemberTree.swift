@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// A tree that orders a large collection's members in its pages. A tree by hash finds a member by
 /// name. A tree by score and name gives the order of a sorted set.

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// An in-place view of the members of a hash, a set or a sorted set. Valid as long as the record.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// A large collection: its members by hash, those of a sorted set also by score.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// For each topic of this shard's changes, the shards that have subscribers.
 ///

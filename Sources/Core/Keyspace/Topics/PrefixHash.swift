@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Hashes all prefixes of a key incrementally.
 ///

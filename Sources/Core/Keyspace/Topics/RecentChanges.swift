@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// This shard's recent changes, as text. Each is published once it is safe, and kept for
 /// subscribers that reconnect and ask for missed changes.

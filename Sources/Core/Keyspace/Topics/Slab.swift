@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// Numbered slots of plain data, allocated and freed in any order.
 ///

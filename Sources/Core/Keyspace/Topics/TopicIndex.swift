@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// The topics that this shard's connections subscribe to, each with its subscriptions.
 ///

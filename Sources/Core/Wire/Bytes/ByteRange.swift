@@ -1,4 +1,4 @@
-public import Invariant
+public import Safety
 
 /// The offset and length of some bytes in the buffer they were parsed from.
 ///

@@ -1,4 +1,4 @@
-public import Invariant
+public import Safety
 
 /// Appends bytes to memory that the caller owns and has reserved.
 ///

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Percent-encoding (RFC 3986 2.1), including `+` for a space in a query.
 public enum Percent {

@@ -1,4 +1,4 @@
-public import Invariant
+public import Safety
 
 /// Writes the head of a reply: the status line, `Date`, `Connection` and the content fields.
 ///

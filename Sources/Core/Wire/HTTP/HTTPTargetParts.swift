@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Walks the items of a query, `name=value` between ampersands, without copying them.
 ///

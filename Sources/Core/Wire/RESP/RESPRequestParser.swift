@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Reads commands as Redis clients send them: an array of bulk strings, or a line of words.
 ///

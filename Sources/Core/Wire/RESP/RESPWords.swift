@@ -1,4 +1,4 @@
-public import Invariant
+public import Safety
 
 /// A view of the words of one command. It does not own their memory.
 ///

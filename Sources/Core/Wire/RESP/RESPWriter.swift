@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 
 /// Appends replies to a growable, reusable buffer.
 ///

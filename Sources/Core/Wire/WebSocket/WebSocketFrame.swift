@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Writes a server's frames (RFC 6455 5.1): whole, and never masked.
 public enum WebSocketFrame {

@@ -1,4 +1,4 @@
-import Invariant
+import Safety
 
 /// Validates the opening handshake of a WebSocket connection (RFC 6455 4.2) and writes the reply.
 public enum WebSocketHandshake {

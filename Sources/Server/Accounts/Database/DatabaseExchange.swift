@@ -1,6 +1,7 @@
 import Glibc
 public import Identity
 import Machine
+import Safety
 
 /// The queues between the shards and the thread that talks to PostgreSQL.
 public final class DatabaseExchange: Sendable {

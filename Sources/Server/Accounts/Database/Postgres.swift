@@ -1,6 +1,7 @@
 import CPostgres
 import Machine
 public import Options
+import Safety
 
 /// One connection to PostgreSQL. Its calls block, so no shard makes them.
 @safe public final class Postgres {

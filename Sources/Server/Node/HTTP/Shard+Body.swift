@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Pools
+import Safety
 import Storage
 import Glibc
 import Identity

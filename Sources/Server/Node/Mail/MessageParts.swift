@@ -1,4 +1,5 @@
 import Machine
+import Safety
 import Wire
 
 /// Requests or replies that travel in one message. They follow its head, each as a ticket, a length

@@ -2,6 +2,7 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Machine
+import Safety
 import Wire
 
 /// A slot in the order of a connection's replies. It is reserved for a reply that has not arrived

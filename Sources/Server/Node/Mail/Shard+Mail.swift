@@ -1,5 +1,6 @@
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Buffers
 import Cluster

@@ -1,4 +1,5 @@
 import Machine
+import Safety
 
 /// The commands of a transaction that have reached this shard behind one of its long commands.
 ///

@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Pools
 import RedisCommands
+import Safety
 import Wire
 
 /// The state of a RESP connection, in addition to its connection slot. HTTP connections have none.

@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Wire
 

@@ -1,6 +1,7 @@
 import Glibc
 import Machine
 import Monitoring
+import Safety
 import Synchronization
 
 /// The life of a connection: given to a shard, opened, timed, ended by either side, closed.

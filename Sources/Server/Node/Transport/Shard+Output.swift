@@ -1,4 +1,5 @@
 import Monitoring
+import Safety
 import Storage
 import Buffers
 import Machine

@@ -4,6 +4,7 @@ import Identity
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Wire
 
 /// The state of a connection that has changed from HTTP to WebSocket: a few hundred bytes, and the

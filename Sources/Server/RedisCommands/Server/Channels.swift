@@ -1,5 +1,5 @@
 import Glibc
-import Invariant
+import Safety
 public import Keyspace
 import Machine
 public import Pools

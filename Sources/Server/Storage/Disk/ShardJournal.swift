@@ -3,6 +3,7 @@ public import Journal
 public import Keyspace
 import Machine
 public import Options
+import Safety
 
 /// One shard's journal and its file work: writes at the end of each turn, syncs as `--fsync` demands,
 /// new segments before they are needed, and retries when the disk refuses.

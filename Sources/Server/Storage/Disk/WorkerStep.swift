@@ -1,4 +1,5 @@
 import Machine
+import Safety
 
 /// One step of a snapshot or a dump other than writing rows, such as opening or finishing the file.
 /// Steps run on a pool of one thread, in the order in which they were submitted. Nobody waits for

@@ -6,6 +6,7 @@ import Monitoring
 import Options
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 

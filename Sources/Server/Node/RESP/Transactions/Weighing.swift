@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
