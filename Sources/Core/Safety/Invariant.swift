@@ -25,3 +25,12 @@ public func invariantBroken(
 
 /// Ends the process. The crash report replaces it before any thread starts, to show the callers.
 nonisolated(unsafe) public var abortProcess: () -> Never = { abort() }
+
+/// Stops the process unless `index` is in `0..<count`. It takes one compare.
+@inlinable @inline(always)
+public func checkIndex(_ index: Int, count: Int) {
+    if _slowPath(UInt(bitPattern: index) >= UInt(bitPattern: count)) { indexOutOfRange() }
+}
+
+@usableFromInline @inline(never)
+func indexOutOfRange() -> Never { invariantBroken("an index is out of range") }

@@ -34,40 +34,4 @@ extension RawSpan {
         let bounds = unsafe Range(uncheckedBounds: (Int(range.start), Int(range.end)))
         return unsafe extracting(unchecked: bounds)
     }
-
-    /// Whether these bytes are exactly `text`.
-    @inlinable @inline(__always)
-    public func equals(_ text: StaticString) -> Bool {
-        let count = text.utf8CodeUnitCount
-        guard byteCount == count else { return false }
-        for index in 0..<count where unsafe byte(index) != text.utf8Start[index] {
-            return false
-        }
-        return true
-    }
-
-    /// Whether these bytes are `text` when the case of ASCII letters is disregarded.
-    /// `text` itself has to be in lower case.
-    @inlinable @inline(__always)
-    public func equalsIgnoringCase(_ text: StaticString) -> Bool {
-        let count = text.utf8CodeUnitCount
-        guard byteCount == count else { return false }
-        for index in 0..<count {
-            let mine = byte(index)
-            let lower = mine &- 0x41 < 26 ? mine | 0x20 : mine
-            if unsafe lower != text.utf8Start[index] { return false }
-        }
-        return true
-    }
-
-    /// Whether these bytes begin with `text`.
-    @inlinable @inline(__always)
-    public func begins(with text: StaticString) -> Bool {
-        let count = text.utf8CodeUnitCount
-        guard byteCount >= count else { return false }
-        for index in 0..<count where unsafe byte(index) != text.utf8Start[index] {
-            return false
-        }
-        return true
-    }
 }
