@@ -1,4 +1,5 @@
 public import Identity
+import Safety
 import Wire
 
 /// The bodies of the routes for accounts: flags and secrets, and why a body is refused.

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// What a request below `/file/` asks for: its path, query, preconditions and range (RFC 9110 13, 14).

@@ -1,5 +1,6 @@
 public import Identity
 public import Keyspace
+import Safety
 public import Wire
 
 /// Where a reader begins in a log: `start`, `end`, `-20` for the last 20 entries, or an offset.

@@ -1,5 +1,6 @@
 public import Identity
 public import Keyspace
+public import Safety
 public import Wire
 
 /// What single header fields of a request mean.

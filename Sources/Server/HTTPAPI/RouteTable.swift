@@ -1,3 +1,4 @@
+public import Safety
 public import Wire
 
 /// The paths of the HTTP API, with the methods and parameters that each accepts.

@@ -1,3 +1,4 @@
+import Safety
 import Wire
 
 /// `?raw=` and `?event=`: the form of Server-Sent Events that htmx, Turbo and Datastar read.

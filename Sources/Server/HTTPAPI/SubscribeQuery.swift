@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 public import Wire
 
 /// What a request to subscribe asks for, in its path, its query and `Last-Event-ID`.

@@ -1,3 +1,5 @@
+import Safety
+
 /// Collects and checks the header fields that frame a message (RFC 9112 6), line by line.
 struct HTTPFieldRules {
     private var length: UInt64 = 0

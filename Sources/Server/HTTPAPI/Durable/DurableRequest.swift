@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 import Wire
 
 /// What the fields and the query of a Durable Streams request ask for. Section numbers are those

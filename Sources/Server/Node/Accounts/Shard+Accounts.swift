@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Glibc
 import Identity
@@ -70,7 +71,7 @@ extension Shard {
     private static var loginsAnsweredMax: Int { 128 }
 
     var signup: Signup {
-        unsafe state.pointee.options.signup(isLocalMode: settings.isLocalMode)
+        nodeState.options.signup(isLocalMode: settings.isLocalMode)
     }
 
     func isTrustedProxy(_ peer: IPAddress) -> Bool { accounts.trustedProxies.contains(peer) }
@@ -174,7 +175,7 @@ extension Shard {
             left -= 1
         }
         storeAccounts()
-        if left == 0 { unsafe state.pointee.wakers[number].wake() }
+        if left == 0 { nodeState.wakers[number].wake() }
     }
 
     /// Sends new accounts to the shards that store them. `AccountService` gets a reply when an account
@@ -199,7 +200,7 @@ extension Shard {
             $0.accountStored(serial, $1?.status ?? .serviceUnavailable)
         }
         // Streams of ended logins must end at once, even on a sleeping shard.
-        if record.table == ReservedTable.logins { unsafe state.pointee.wakeAll() }
+        if record.table == ReservedTable.logins { nodeState.wakeAll() }
     }
 
     /// The store has written an account or refused it.
@@ -222,7 +223,7 @@ extension Shard {
     /// written, and the streams that were opened with a former password end.
     mutating func announce(_ account: Account) {
         store.owners.name(account)
-        if accounts.authenticator.hasEnds { unsafe state.pointee.wakeAll() }
+        if accounts.authenticator.hasEnds { nodeState.wakeAll() }
     }
 
     /// Applies an end that `AccountService` has not decided. The records that it replaces are
@@ -230,7 +231,7 @@ extension Shard {
     mutating func applyEnd(_ end: EndedLogins.End) {
         let needless = accounts.authenticator.apply(end, nowS: turn.wallMs / 1000)
         accounts.needlessLogins += needless
-        unsafe state.pointee.wakeAll()
+        nodeState.wakeAll()
     }
 
     /// Deletes the records that a stored revocation has replaced. If a mailbox is full, the rest

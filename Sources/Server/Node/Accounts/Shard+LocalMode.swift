@@ -42,7 +42,7 @@ extension Shard {
         do throws(SystemError) {
             return try PeerUser.isOwn(transport.fd(of: line))
         } catch {
-            if unsafe !state.pointee.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
+            if !nodeState.hasWarnedOfPeerUser.exchange(true, ordering: .relaxed) {
                 log.warn(
                     "a request does not count as local, because its user is unknown",
                     ("error", "\(error)"))

@@ -94,7 +94,7 @@ extension Shard {
 
     /// Called when counts have been added to their usage record.
     private mutating func usageSaved() {
-        if accounts.usage.arrived(), acceptsNoMoreRequests { unsafe state.pointee.wakeAll() }
+        if accounts.usage.arrived(), acceptsNoMoreRequests { nodeState.wakeAll() }
     }
 
     /// Saves all counts when the shard drains. The shards wait for each other until the counts are
@@ -103,7 +103,7 @@ extension Shard {
         if !isLoading { _ = saveUsage(most: .max) }
         accounts.usageDueMs = nil
         accounts.usage.close()
-        unsafe state.pointee.wakeAll()
+        nodeState.wakeAll()
     }
 
     /// Stores when each key was last used: once an hour, and only if the key still exists.

@@ -1,6 +1,7 @@
 import Accounts
 import Identity
 import Machine
+import Safety
 import Storage
 
 /// Identifies who sends a request, and limits how many requests they may send.
@@ -41,7 +42,7 @@ import Storage
             unsafe signatures = .allocate(capacity: 1)
             unsafe signatures?.initialize(
                 to: SignatureChecks(
-                    pool: keys.worker, waker: start.state.pointee.wakers[start.number]))
+                    pool: keys.worker, waker: start.state.value.wakers[start.number]))
         } else {
             unsafe signatures = nil
         }
@@ -51,7 +52,7 @@ import Storage
         }
         let place = UnsafeMutablePointer<AccountService>.allocate(capacity: 1)
         unsafe place.initialize(
-            to: AccountService(start.accounts, waker: start.state.pointee.wakers[0], log: start.log)
+            to: AccountService(start.accounts, waker: start.state.value.wakers[0], log: start.log)
         )
         unsafe service = unsafe place
     }

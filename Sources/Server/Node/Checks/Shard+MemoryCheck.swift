@@ -18,12 +18,12 @@ extension Shard {
     /// Takes a sample if one is due. Returns when the next one is, and whether it must not wait for
     /// a request.
     mutating func checkMemory() -> (dueMs: UInt64, isUrgent: Bool) {
-        let dueMs = unsafe state.pointee.checks.nextSampleMs.load(ordering: .relaxed)
-        let memory = unsafe state.pointee.checks.memory
+        let dueMs = nodeState.checks.nextSampleMs.load(ordering: .relaxed)
+        let memory = nodeState.checks.memory
         var nextMs = turn.nowMs + MemoryCheck.periodMs
         guard store.durability.isLoaded, !isLoading else { return (nextMs, false) }
         guard turn.nowMs >= dueMs,
-            unsafe state.pointee.checks.nextSampleMs.compareExchange(
+            nodeState.checks.nextSampleMs.compareExchange(
                 expected: dueMs, desired: nextMs, ordering: .relaxed
             ).exchanged
         else { return (dueMs, memory.withLock { $0.isOverMargin }) }
@@ -38,10 +38,10 @@ extension Shard {
         memory.withLock { [check] in $0 = check }
         if trims { Memory.giveBackFreed() }
         nextMs += Self.samplingPart * (Clock.processorNs() - startNs) / 1_000_000
-        unsafe state.pointee.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
-        unsafe state.pointee.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
+        nodeState.checks.nextSampleMs.store(nextMs, ordering: .relaxed)
+        nodeState.checks.refusesForMemory.store(check.refuses, ordering: .relaxed)
         if check.refuses {
-            unsafe state.pointee.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
+            nodeState.checks.restrict(untilMs: nextMs + MemoryCheck.patienceMs)
             problems.begin(
                 .unexplainedMemory,
                 "The node cannot account for \(check.unexplainedBytes >> 20) MiB of its memory, "
@@ -55,12 +55,12 @@ extension Shard {
     /// What the accounts explain: the records, which have mappings of their own, and the heap.
     private mutating func explainedBytes() -> (records: Int, heap: Int) {
         typealias Allowance = MemoryCheck.Allowance
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         var records = 0
         var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
-        heap += unsafe state.pointee.activity.withLock { $0.byteCount }
+        heap += nodeState.activity.withLock { $0.byteCount }
         for shard in 0..<shards {
-            let counters = unsafe state.pointee.metrics[shard].counters
+            let counters = nodeState.metrics[shard].counters
             records += Int(counters.keyspaceBytes)
             heap += Int(counters.indexBytes + counters.sessionBytes)
             heap += Int(counters.connectionsOpen) * Allowance.socket
@@ -81,7 +81,7 @@ extension Shard {
     // MARK: Refusals
 
     func refusesForMemory(_ asker: Asker) -> Bool {
-        unsafe state.pointee.checks.refusesForMemory.load(ordering: .relaxed)
+        nodeState.checks.refusesForMemory.load(ordering: .relaxed)
             && !asker.hasNoUserLimits
     }
 }

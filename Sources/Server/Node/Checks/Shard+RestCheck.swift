@@ -14,10 +14,10 @@ extension Shard {
     @inline(never)
     mutating func hasRested() -> Bool {
         metrics.checks.wakeMs = nil
-        if unsafe state.pointee.checks.isRestChecked.load(ordering: .relaxed) { return true }
+        if nodeState.checks.isRestChecked.load(ordering: .relaxed) { return true }
         let own = leftovers()
         let shard = number
-        let all = unsafe state.pointee.checks.leftovers.withLock { all in
+        let all = nodeState.checks.leftovers.withLock { all in
             all[shard] = own
             return Array(all.values)
         }
@@ -30,15 +30,15 @@ extension Shard {
         if metrics.checks.restDueMs == nil || hasLongCommands {
             metrics.checks.restDueMs = nowMs + Self.restPatienceMs
         }
-        if unsafe all.count < state.pointee.shardCount || !left.isEmpty,
+        if all.count < nodeState.shardCount || !left.isEmpty,
             nowMs < metrics.checks.restDueMs ?? 0
         {
             (metrics.checks.dueMs, metrics.checks.wakeMs) = (.max, nowMs + 1)
             return false
         }
-        let isFirst = unsafe !state.pointee.checks.isRestChecked.exchange(true, ordering: .relaxed)
+        let isFirst = !nodeState.checks.isRestChecked.exchange(true, ordering: .relaxed)
         // A shard that has not looked yet may hold lasting memory.
-        if isFirst, !left.isEmpty, unsafe all.count == state.pointee.shardCount {
+        if isFirst, !left.isEmpty, all.count == nodeState.shardCount {
             log.error(
                 "not at rest",
                 ("left", left.map { "\($0.kind):\($0.count)" }.joined(separator: ",")),

@@ -25,7 +25,7 @@ extension Shard {
         metrics.checks.time.beginTurn(startNs: turn.startNs)
         if turn.nowMs >= metrics.checks.dueMs { runChecks() }
         turn.isRestricted =
-            unsafe turn.nowMs < state.pointee.checks.restrictedUntilMs.load(ordering: .relaxed)
+            turn.nowMs < nodeState.checks.restrictedUntilMs.load(ordering: .relaxed)
             || peers.isUnfit
     }
 
@@ -148,11 +148,11 @@ extension Shard {
 
     private mutating func delay(_ payer: UInt64, forMs waitMs: UInt64) {
         let nowMs = Clock.monotonicMs()
-        unsafe state.pointee.checks.waits.withLock { waits in
+        nodeState.checks.waits.withLock { waits in
             waits = waits.filter { $0.value > nowMs }
             waits[payer] = max(waits[payer] ?? 0, nowMs + waitMs)
         }
-        unsafe state.pointee.checks.restrict(untilMs: nowMs + waitMs)
+        nodeState.checks.restrict(untilMs: nowMs + waitMs)
         (turn.isRestricted, turn.isClockDue) = (true, true)
     }
 
@@ -168,7 +168,7 @@ extension Shard {
 
     mutating func wait(_ line: Line, as payer: Payer) -> Bool {
         guard !acceptsNoMoreRequests,
-            let untilMs = unsafe state.pointee.checks.waits.withLock({ $0[payer.number] }),
+            let untilMs = nodeState.checks.waits.withLock({ $0[payer.number] }),
             untilMs > turn.nowMs
         else { return false }
         guard !line.flags.contains(.runnable) else { return true }

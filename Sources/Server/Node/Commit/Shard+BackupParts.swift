@@ -2,6 +2,7 @@ import Cluster
 import Files
 import Journal
 import Machine
+import Safety
 import Storage
 
 /// One node's backup as a part of the cluster's, on that node or on the one that gathers.
@@ -184,7 +185,7 @@ extension Shard {
             let snapshotter = store.durability.snapshotter, store.durability.isReady,
             clusterRefusal == nil
         else { return refuse(flow) }
-        let waker = unsafe state.pointee.wakers[number]
+        let waker = nodeState.wakers[number]
         guard let backup = LiveBackup(snapshotter, rules: [], filesOf: label.groups, waking: waker)
         else {
             send(

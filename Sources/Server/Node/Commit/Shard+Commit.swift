@@ -116,7 +116,7 @@ extension Shard {
         DiskTrouble.report(trouble, ofShard: number)
         // See `hasDiskTrouble`.
         publishCounters()
-        unsafe state.pointee.wakeAll()
+        nodeState.wakeAll()
         switch trouble {
         case nil: log.info("disk takes writes again", ("shard", number))
         case .full:

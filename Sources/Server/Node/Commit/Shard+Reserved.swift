@@ -67,10 +67,10 @@ extension Shard {
 
     /// Applies a stored option on all shards of this node.
     mutating func enforce(_ option: SharedOption, _ value: String, at stamp: Stamp) {
-        unsafe state.pointee.options.set(option, to: value, at: stamp, store.registry)
+        nodeState.options.set(option, to: value, at: stamp, store.registry)
         store.registry.update(&store.tables)
         reviewLogRules()
-        unsafe state.pointee.wakeAll()
+        nodeState.wakeAll()
         log.info("option", ("name", option.rawValue), ("value", value))
     }
 }

@@ -42,7 +42,7 @@ extension Shard {
 
     /// Whether the journal of any shard refuses writes. A change wakes all shards.
     var hasDiskTrouble: Bool {
-        mutating get { unsafe state.pointee.metrics.contains { $0.counters.diskTrouble != 0 } }
+        mutating get { nodeState.metrics.contains { $0.counters.diskTrouble != 0 } }
     }
 
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
@@ -52,8 +52,8 @@ extension Shard {
             ordering: .relaxed)
         guard number == 0, journalBytes > 0 else { return }
         var bytes: UInt64 = 0
-        for shard in unsafe 0..<state.pointee.shardCount {
-            unsafe bytes += state.pointee.metrics[shard].counters.keyspaceBytes
+        for shard in 0..<nodeState.shardCount {
+            bytes += nodeState.metrics[shard].counters.keyspaceBytes
         }
         if bytes <= Self.drainBytesMax { store.requestSnapshot() }
     }

@@ -49,8 +49,8 @@ final class FileInbox: Sendable {
 }
 
 extension Shard {
-    var fileStore: FileStore { unsafe state.pointee.files.store }
-    var fileInbox: FileInbox { unsafe state.pointee.files.inboxes[number] }
+    var fileStore: FileStore { nodeState.files.store }
+    var fileInbox: FileInbox { nodeState.files.inboxes[number] }
 
     @inline(never)
     mutating func resumeFiles() {

@@ -69,7 +69,7 @@ extension Shard {
     ) -> UInt32 {
         let reads = unsafe http.aheadReads
         let offset = store.tables[table].slotOffset
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         // This also spares the loop the checks of its division.
         invariant(shards > 1, "reads are forwarded without other shards")
         var local: UInt32 = 0

@@ -202,10 +202,10 @@ extension Shard {
         let head = Self.countedBytes(ofHead: unsafe Int(request.pointee.head.headByteCount))
         let arrived = unsafe request.move()
         if let block = arrived.block {
-            unsafe state.pointee.releaseBody(head, of: arrived.payer)
+            nodeState.releaseBody(head, of: arrived.payer)
             return releaseInputBlock(block)
         }
-        unsafe state.pointee.releaseBody(head + arrived.bodyCapacity, of: arrived.payer)
+        nodeState.releaseBody(head + arrived.bodyCapacity, of: arrived.payer)
         unsafe free(arrived.body)
         unsafe request.deallocate()
     }

@@ -1,4 +1,5 @@
 import HTTPAPI
+import Safety
 import Wire
 
 /// Plain connections of a node that speaks only TLS.

@@ -41,7 +41,7 @@ extension Shard {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
         var keyAt = unsafe http.plainTable.keyPlace(in: bytes, count: count)
-        let isAlone = unsafe state.pointee.shardCount == 1
+        let isAlone = nodeState.shardCount == 1
         guard keyAt > 0, !acceptsNoMoreRequests, !seemsUnfit,
             line.flags.isDisjoint(
                 with: isAlone
@@ -245,7 +245,7 @@ extension Shard {
             section, credential.asker(atMs: turn.wallMs),
             endsAtMs: min(credential.endsAtMs, turn.wallMs + SectionCallers.keptMs),
             ends: accounts.authenticator.ends,
-            hasLocalHead: unsafe state.pointee.shardCount > 1 && hasLocalHead(request))
+            hasLocalHead: nodeState.shardCount > 1 && hasLocalHead(request))
     }
 }
 

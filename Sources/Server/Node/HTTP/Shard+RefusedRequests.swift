@@ -4,6 +4,7 @@ import Identity
 import Keyspace
 import Machine
 import Monitoring
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -90,7 +91,7 @@ extension Shard {
             request.field(.origin).map { unsafe Array($0.prefix { $0 != UInt8(ascii: " ") }) } ?? []
         )
         let minute = turn.nowMs / 60_000 + 1
-        if unsafe state.pointee.originWarningMinute.max(minute, ordering: .relaxed).oldValue
+        if nodeState.originWarningMinute.max(minute, ordering: .relaxed).oldValue
             < minute
         {
             log.warn(

@@ -2,6 +2,7 @@ import HTTPAPI
 import Machine
 import Monitoring
 import Replication
+import Safety
 import Storage
 import Keyspace
 import Synchronization
@@ -39,7 +40,7 @@ extension Shard {
     @inline(never)
     private mutating func replyHealthInCluster(_ line: Line, _ shape: ReplyShape) {
         let queueSize = peers.exchange.view.withLock { $0?.unstored ?? 0 }
-        let body = unsafe Array(state.pointee.facts.health(queueSize: queueSize).utf8)
+        let body = Array(nodeState.facts.health(queueSize: queueSize).utf8)
         unsafe body.withUnsafeBytes { unsafe replyJSON(line, shape, $0) }
     }
 
@@ -182,7 +183,7 @@ extension Shard {
     }
 
     private mutating func replyReady(_ line: Line, _ shape: ReplyShape) {
-        if let reason = unsafe state.pointee.problemCheck.whyNotReady {
+        if let reason = nodeState.problemCheck.whyNotReady {
             return replyError(line, shape, .serviceUnavailable, reason)
         }
         if let trouble = diskTrouble {
@@ -212,8 +213,8 @@ extension Shard {
     /// The worst disk problem of all shards.
     private var diskTrouble: DiskTrouble? {
         var worst: UInt64 = 0
-        for shard in unsafe 0..<state.pointee.shardCount {
-            unsafe worst = max(worst, state.pointee.metrics[shard].counters.diskTrouble)
+        for shard in 0..<nodeState.shardCount {
+            worst = max(worst, nodeState.metrics[shard].counters.diskTrouble)
         }
         return DiskTrouble(rawValue: worst)
     }

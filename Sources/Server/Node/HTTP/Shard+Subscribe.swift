@@ -2,6 +2,7 @@ import Accounts
 import Cluster
 import HTTPAPI
 import Replication
+import Safety
 import Storage
 import Identity
 import Keyspace

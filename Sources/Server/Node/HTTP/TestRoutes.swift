@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Options
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -73,8 +74,8 @@ extension Shard {
             return replyError(line, shape, .badRequest, "The clock cannot move that far")
         }
         Clock.advance(ms: ms)
-        unsafe state.pointee.wakeAll()
-        unsafe state.pointee.hooks.interruptSender()
+        nodeState.wakeAll()
+        nodeState.hooks.interruptSender()
         Signals.alarm()
         replyNumbers(
             line, shape, ["ahead_ms": Clock.aheadNs / 1_000_000, "now_ms": Clock.wallMs()])

@@ -43,7 +43,7 @@ struct SightCheck: GatherJob {
 /// The way of a change to its hooks. The key's shard notes it, shard 0 decides what is sent and
 /// when, the key's shard reads the value, and the sender thread posts it.
 extension Shard {
-    var hooks: HookExchange { unsafe state.pointee.hooks }
+    var hooks: HookExchange { nodeState.hooks }
 
     /// The time that each kind of hooks' work may take of a turn.
     private static var hookSliceNs: UInt64 { 200_000 }

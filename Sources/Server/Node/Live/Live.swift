@@ -1,5 +1,6 @@
 import Buffers
 import Cluster
+import Safety
 import Storage
 import Keyspace
 
@@ -30,12 +31,12 @@ struct Live: ~Copyable {
 
     init(_ start: ShardStart, _ events: borrowing ChangeEvents) {
         let memoryBytes =
-            unsafe start.state.pointee.clientMemory.bytesMax / start.state.pointee.shardCount
+            start.state.value.clientMemory.bytesMax / start.state.value.shardCount
         // All users' shares make an eighth of client memory.
         messageShares = MessageShares(shareBytes: max(memoryBytes / 64, 4 * TopicQueue.shareBytes))
         waitingMessages = WaitingMessages(bytesMax: memoryBytes / 4)
         let hashing = KeyHash(seed: start.keyspace.seed)
-        publisher = unsafe Publisher(events, shards: start.state.pointee.shardCount)
+        publisher = Publisher(events, shards: start.state.value.shardCount)
         subscribers = Subscribers(
             hashing: hashing, origin: start.eventOrigin, streamsMax: start.slotCount,
             seed: start.keyspace.seed &+ UInt64(start.number))

@@ -1,6 +1,7 @@
 import Accounts
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 
 /// Ends streams whose credential is no longer valid. An expiry is announced 30 seconds ahead. A

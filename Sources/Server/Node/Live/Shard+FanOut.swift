@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -214,7 +215,7 @@ extension Shard {
     private mutating func countMessages(
         _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue
     ) {
-        let fullTopics = unsafe state.pointee.fullTopics
+        let fullTopics = nodeState.fullTopics
         for change in queue.shares.add(bytes, of: publisher) {
             let name = queue.name ?? FullTopics.Name(live.subscribers.topic(of: queue))
             queue.name = name

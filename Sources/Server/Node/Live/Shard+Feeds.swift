@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import Keyspace
+import Safety
 import Storage
 import Wire
 

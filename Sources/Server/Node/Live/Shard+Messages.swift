@@ -24,7 +24,7 @@ extension Shard {
     mutating func messageDelay(_ work: TableWork, by owner: RecordOwner, valueBytes: Int)
         -> MessageDelay?
     {
-        let fullTopics = unsafe state.pointee.fullTopics
+        let fullTopics = nodeState.fullTopics
         let publisher = work.asker == .pusherClient ? MessageShares.pusherClients : owner
         if fullTopics.cover(work, of: publisher) { return .ownFlood }
         let payer = WaitingMessages.payer(work.asker)
@@ -67,7 +67,7 @@ extension Shard {
             else { return .later }
         }
         if transport.isPaced, work.asker.isPrivileged {
-            _ = unsafe state.pointee.publishingBackends.withLock { $0.insert(owner.rawValue) }
+            _ = nodeState.publishingBackends.withLock { $0.insert(owner.rawValue) }
         }
         let id = store.owners.identifier(of: owner.rawValue)
         let message = unsafe TopicMessage(

@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Storage
 
 /// With `--bandwidth`, a round goes on only as fast as its topic gets turns on the link. So the events
@@ -34,7 +35,7 @@ extension Shard {
         if owner == .system || owner.isHidden || store.limits.quota?.isBackend(owner) == true {
             return .backend
         }
-        let isBackend = unsafe state.pointee.publishingBackends.withLock {
+        let isBackend = nodeState.publishingBackends.withLock {
             $0.contains(owner.rawValue)
         }
         return isBackend ? .backend : .user(owner.rawValue)

@@ -2,6 +2,7 @@ import Accounts
 import Buffers
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 

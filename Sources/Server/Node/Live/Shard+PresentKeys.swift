@@ -23,7 +23,7 @@ extension Shard {
 
     /// Whether a client is present at a key now, on any living node. The linger does not count.
     mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe state.pointee.presentKeys.contains(store.keyspace.hashing.hash(table, key))
+        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key))
     }
 
     /// Adds a present client. `then` gets nil once the record exists, or else the refusal.
@@ -77,7 +77,7 @@ extension Shard {
         {
             return finish(&self, status)
         }
-        unsafe state.pointee.presentKeys.set(hash, isPresent: true)
+        nodeState.presentKeys.set(hash, isPresent: true)
         keep(name, terms, then: finish)
     }
 
@@ -116,7 +116,7 @@ extension Shard {
             let hash = store.events.presences.nextDue(at: turn.wallMs)
         {
             if let presence = store.events.presences[hash] { tend(presence, hash) }
-            unsafe state.pointee.presentKeys.set(
+            nodeState.presentKeys.set(
                 hash, isPresent: store.events.presences.isPresent(hash))
         }
         announceChanges()

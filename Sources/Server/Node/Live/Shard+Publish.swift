@@ -71,7 +71,7 @@ extension Shard {
         while let bit = shards.popFirst() {
             if bit == Feeds.interestBit { sendToOutlets(change) }
             var target = bit
-            while unsafe target < state.pointee.shardCount {
+            while target < nodeState.shardCount {
                 if target == number {
                     fanOut(change)
                 } else if !live.publisher.outlets[target].isBehind, !post(change, to: target) {
@@ -203,7 +203,7 @@ extension Shard {
         } else {
             endWaiting(of: subscription, from: shard)
             // If a shard shares its bit with another or with feeds, it stays set for them.
-            let mayClear = unsafe isLast && state.pointee.shardCount < ShardSet.shardsMax
+            let mayClear = isLast && nodeState.shardCount < ShardSet.shardsMax
             store.events.interest.remove(topic, of: bit, isLast: mayClear, at: turn.nowMs)
         }
     }

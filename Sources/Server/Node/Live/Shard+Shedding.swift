@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Safety
 import Synchronization
 
 /// A shard's progress in a long drain.
@@ -20,7 +21,7 @@ extension Shard {
     /// The node drains or is not fit to serve: it is not ready, and sends new streams elsewhere.
     var takesNoStreams: Bool {
         mutating get {
-            unsafe state.pointee.stage.load(ordering: .relaxed) != .serving
+            nodeState.stage.load(ordering: .relaxed) != .serving
                 || (seemsUnfit && unfitness != nil)
         }
     }
@@ -30,8 +31,8 @@ extension Shard {
         var shedding = live.shedding ?? Shedding(lastMs: turn.nowMs, lines: transport.lineNumbers)
         defer { live.shedding = shedding }
         guard !shedding.isDone, turn.nowMs >= shedding.lastMs + Shedding.stepMs else { return }
-        let untilMs = unsafe max(
-            turn.nowMs, state.pointee.shedUntilMs.load(ordering: .sequentiallyConsistent))
+        let untilMs = max(
+            turn.nowMs, nodeState.shedUntilMs.load(ordering: .sequentiallyConsistent))
         let part = Double(turn.nowMs - shedding.lastMs) / Double(untilMs - shedding.lastMs)
         shedding.lastMs = turn.nowMs
         shedding.due += part * Double(live.subscribers.slots.count)
@@ -44,7 +45,7 @@ extension Shard {
             shedding.lines.removeFirst()
         }
         shedding.isDone = true
-        unsafe state.pointee.shardsShed.add(1, ordering: .relaxed)
+        nodeState.shardsShed.add(1, ordering: .relaxed)
     }
 
     private mutating func isListening(_ line: Line) -> Bool {

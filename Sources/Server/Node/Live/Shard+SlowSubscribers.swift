@@ -1,5 +1,6 @@
 import Buffers
 import Monitoring
+import Safety
 import Storage
 import Keyspace
 
@@ -97,7 +98,7 @@ extension Shard {
             unsafe subscription.pointee.state = SubscriptionState(waitingFor: .records).rawValue
             unsafe CatchUp.release(subscription)
             if !live.subscribers.topics.topic(of: listener).isKey {
-                let shards = unsafe state.pointee.shardCount
+                let shards = nodeState.shardCount
                 unsafe CatchUp(.records, shards: shards).attach(to: subscription)
             } else if translator != nil {
                 unsafe subscription.pointee.state = SubscriptionState(waitingFor: .fromNow).rawValue

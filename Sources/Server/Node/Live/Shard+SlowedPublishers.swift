@@ -24,7 +24,7 @@ extension Shard {
         live.slowedUntilNs[slowed] = min(
             (known ?? turn.startNs) + pauseNs, turn.startNs + Self.pauseNsMax)
         guard known == nil else { return }
-        unsafe state.pointee.fullTopics.apply(.init(publisher: publisher, isFull: true), to: topic)
+        nodeState.fullTopics.apply(.init(publisher: publisher, isFull: true), to: topic)
         resumeInTime(slowed)
     }
 
@@ -33,7 +33,7 @@ extension Shard {
             return after(ms: 1 + (untilNs - turn.startNs) / 1_000_000) { $0.resumeInTime(slowed) }
         }
         live.slowedUntilNs[slowed] = nil
-        unsafe state.pointee.fullTopics.apply(
+        nodeState.fullTopics.apply(
             .init(publisher: slowed.publisher, isFull: false), to: slowed.topic)
     }
 }

@@ -1,6 +1,7 @@
 import Keyspace
 import Buffers
 import HTTPAPI
+import Safety
 import Storage
 import Wire
 

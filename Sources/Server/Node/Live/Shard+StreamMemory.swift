@@ -3,6 +3,7 @@ import Buffers
 import HookDelivery
 import Keyspace
 import Pools
+import Safety
 import Storage
 
 /// Counts what a stream keeps as client memory, in the share of its user or address.

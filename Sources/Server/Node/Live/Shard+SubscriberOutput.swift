@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Buffers
 import Keyspace
@@ -338,7 +339,7 @@ extension Shard {
     // MARK: Ids
 
     mutating func idRoom(_ number: UInt32) -> Int {
-        unsafe EventStream.idOverhead + EventID.bytesMax(positions: state.pointee.shardCount)
+        unsafe EventStream.idOverhead + EventID.bytesMax(positions: nodeState.shardCount)
             + live.subscribers.slots.place(number).pointee.logsInID * LogPlaces.bytesPerLog
     }
 
@@ -359,7 +360,7 @@ extension Shard {
                 Int(stream.pointee.shard), stream.pointee.seq, isFirst: true, into: &writer)
             return
         }
-        for shard in unsafe 0..<state.pointee.shardCount {
+        for shard in 0..<nodeState.shardCount {
             unsafe EventID.write(shard, positions[shard], isFirst: shard == 0, into: &writer)
         }
     }

@@ -3,6 +3,7 @@ import HTTP2
 import HTTPAPI
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Keyspace
 import Machine
@@ -64,7 +65,7 @@ extension Shard {
         if listener.mustAsk { flags.insert(.headWaits) }
         if listener.skipsInitial { flags.insert(.skipsInitial) }
         if mayGrow { flags.insert(.mayGrow) }
-        let isOne = unsafe !mayGrow || state.pointee.shardCount == 1
+        let isOne = !mayGrow || nodeState.shardCount == 1
         let shard = isOne ? shardOfAll(wanted) : Subscriber.spansShards
         guard
             let number = live.subscribers.slots.take(
@@ -78,7 +79,7 @@ extension Shard {
         unsafe stream.pointee.network = listener.network
         unsafe stream.pointee.openedS = UInt32(truncatingIfNeeded: turn.nowMs / 1000)
         if shard == Subscriber.spansShards {
-            let shards = unsafe state.pointee.shardCount
+            let shards = nodeState.shardCount
             let positions = UnsafeMutablePointer<UInt64>.allocate(capacity: shards)
             unsafe positions.initialize(repeating: 0, count: shards)
             unsafe stream.pointee.positions = unsafe positions
@@ -132,7 +133,7 @@ extension Shard {
 
     /// The one shard that all topics are on, or `spansShards`.
     private mutating func shardOfAll(_ wanted: [Wanted]) -> UInt16 {
-        if unsafe state.pointee.shardCount == 1 { return UInt16(number) }
+        if nodeState.shardCount == 1 { return UInt16(number) }
         var found: Int? = nil
         for topic in wanted {
             guard topic.isKey else { return Subscriber.spansShards }
@@ -150,7 +151,7 @@ extension Shard {
         _ number: UInt32, _ listener: Listener
     ) -> [EventID.Position]? {
         guard let id = listener.lastID, id.origin == live.subscribers.origin else { return nil }
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         for position in id.positions where position.shard >= shards { return nil }
         let stream = unsafe live.subscribers.slots.place(number)
         if unsafe stream.pointee.shard == Subscriber.spansShards {
@@ -206,7 +207,7 @@ extension Shard {
             let missing: SubscriptionState.Missing =
                 resume != nil ? .replay : skipsInitial ? .fromNow : .records
             unsafe subscription.pointee.state = SubscriptionState(waitingFor: missing).rawValue
-            let shards = unsafe state.pointee.shardCount
+            let shards = nodeState.shardCount
             if !wanted.isKey || resume != nil {
                 let catchUp = CatchUp(missing, shards: shards)
                 if wanted.isKey {
@@ -234,7 +235,7 @@ extension Shard {
             let owner = unsafe store.shard(of: topic.bytes, in: topic.table)
             return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
-        for owner in unsafe 0..<state.pointee.shardCount {
+        for owner in 0..<nodeState.shardCount {
             informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
     }

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// Speaks another protocol on a WebSocket's stream. Its client gets no ids, no control messages and

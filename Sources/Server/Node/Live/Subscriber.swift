@@ -4,6 +4,7 @@ import Buffers
 import Cluster
 import Keyspace
 import Pools
+import Safety
 
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
 /// be sent to it. It is plain data, and an idle stream holds nothing else.

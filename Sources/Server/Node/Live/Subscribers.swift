@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Wire
 
 /// This shard's subscribers, and the events on their way to them.

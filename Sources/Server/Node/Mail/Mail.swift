@@ -1,6 +1,7 @@
 import Buffers
 import Machine
 import Pools
+import Safety
 
 /// What a shard needs to work with the others: messages that found a mailbox full, and replies that
 /// are pending because another thread makes them.
@@ -34,9 +35,9 @@ import Pools
     var awaitsMailRoom = false
 
     static func make(_ start: ShardStart) throws(SystemError) -> Mail {
-        unsafe Mail(
-            pending: try PendingReplies.make(countedIn: start.state.pointee.clientMemory),
-            shards: start.state.pointee.shardCount)
+        Mail(
+            pending: try PendingReplies.make(countedIn: start.state.value.clientMemory),
+            shards: start.state.value.shardCount)
     }
 
     private init(pending: consuming PendingReplies, shards: Int) {

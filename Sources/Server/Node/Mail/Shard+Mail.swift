@@ -18,7 +18,7 @@ import Wire
 /// the shard that asked.
 extension Shard {
     mutating func mailbox(to target: Int) -> Mailbox.Writer {
-        unsafe state.pointee.mailboxes[number * state.pointee.shardCount + target].writer
+        nodeState.mailboxes[number * nodeState.shardCount + target].writer
     }
 
     // MARK: Sending
@@ -26,11 +26,11 @@ extension Shard {
     /// Whether the mailboxes to all other shards have room for one more request.
     @inline(__always)
     mutating func hasMailRoom() -> Bool {
-        unsafe state.pointee.shardCount == 1 || hasRoomInMailboxes()
+        nodeState.shardCount == 1 || hasRoomInMailboxes()
     }
 
     private mutating func hasRoomInMailboxes() -> Bool {
-        for target in unsafe 0..<state.pointee.shardCount where target != number {
+        for target in 0..<nodeState.shardCount where target != number {
             if !mailbox(to: target).hasRoom(Message.requestBytesMax) { return false }
         }
         return true
@@ -283,16 +283,16 @@ extension Shard {
 
     /// Publishes this turn's messages to the other shards, and wakes those that sleep.
     mutating func publishMailboxes() {
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         guard shards > 1 else { return }
         for target in 0..<shards where target != number {
             if unsafe !mail.backlogs[target].isEmpty { drainBacklog(to: target) }
             let writer = mailbox(to: target)
             guard writer.hasUnpublished else { continue }
             writer.publish()
-            if unsafe state.pointee.wakeFlags[target].claimWake() {
+            if nodeState.wakeFlags[target].claimWake() {
                 metrics.counters.wakeUps &+= 1
-                unsafe state.pointee.wakers[target].wake()
+                nodeState.wakers[target].wake()
             }
         }
     }
@@ -300,7 +300,7 @@ extension Shard {
     /// Whether a message was written after this turn's messages were published. That happens when
     /// flushing requests the next pages of a list, or serves a request that had waited for room.
     mutating func hasUnpublished() -> Bool {
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         guard shards > 1 else { return false }
         for target in 0..<shards where target != number {
             if mailbox(to: target).hasUnpublished { return true }
@@ -320,7 +320,7 @@ extension Shard {
     /// Whether a message waits for room in a mailbox.
     @inline(__always)
     mutating func hasUnsentMail() -> Bool {
-        for target in unsafe 0..<state.pointee.shardCount
+        for target in 0..<nodeState.shardCount
         where unsafe !mail.backlogs[target].isEmpty {
             return true
         }
@@ -344,10 +344,10 @@ extension Shard {
     // MARK: Receiving
 
     mutating func readMailboxes() {
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         guard shards > 1 else { return }
         for from in 0..<shards where from != number {
-            let reader = unsafe state.pointee.mailboxes[from * shards + number].reader
+            let reader = nodeState.mailboxes[from * shards + number].reader
             // Reads that follow each other are answered together.
             var asked = 0
             var (count, endNs) = (Int32(0), UInt64(0))

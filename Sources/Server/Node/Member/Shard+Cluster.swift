@@ -107,7 +107,7 @@ extension Shard {
             store.keyspace.share(as: origin, after: stamp)
             store.outbox.isReplicating = true
             store.outbox.origin = origin
-            unsafe state.pointee.redisAdmin.set(.cluster, true)
+            nodeState.redisAdmin.set(.cluster, true)
             peers.isNew = isNew
             // Markers from the time as a single node name no member, so the others would end the
             // presences.
@@ -359,7 +359,7 @@ extension Shard {
             } else if let key = accounts.keyRing.key(id) {
                 accounts.keyRing.remove(id)
                 accounts.authenticator.end(key: key)
-                unsafe state.pointee.wakeAll()
+                nodeState.wakeAll()
             }
         }
         guard record.kind == .updated else { return }
@@ -383,8 +383,8 @@ extension Shard {
         case ReservedTable.settings
         where unsafe record.key.elementsEqual(StoredSetting.functionsName):
             guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
-            unsafe FunctionLibraries.adopt(
-                texts, into: state.pointee.scripts, countedIn: state.pointee.clientMemory, log)
+            FunctionLibraries.adopt(
+                texts, into: nodeState.scripts, countedIn: nodeState.clientMemory, log)
         case ReservedTable.settings:
             if let (option, value) = unsafe SharedOption.stored(record.key, record.value) {
                 return enforce(option, value, at: record.stamp)
@@ -393,7 +393,7 @@ extension Shard {
                 let table = unsafe self.store.table(.shared, record.key)
             else { return }
             store.registry.change(table, settings)
-            unsafe state.pointee.wakeAll()
+            nodeState.wakeAll()
         default: break
         }
     }

@@ -47,7 +47,7 @@ extension Shard {
     /// Makes this shard one of a single node, and releases all that waits for other members.
     mutating func stopReplicating() {
         store.outbox.isReplicating = false
-        unsafe state.pointee.redisAdmin.set(.cluster, false)
+        nodeState.redisAdmin.set(.cluster, false)
         store.outbox.changes = []
         peers.unsafeChanges = []
         store.outbox.unsafeBytes = 0

@@ -23,7 +23,7 @@ extension Shard {
     @inline(never)
     mutating func reviewLogRules() {
         guard unsafe store.journal != nil else { return }
-        let options = unsafe state.pointee.options
+        let options = nodeState.options
         let memberCount = peers.exchange.memberCount.load(ordering: .relaxed)
         store.agreesOnLogs = store.isInCluster && memberCount >= 3
         store.takesMinorityWrites = options.current.minorityWrites

@@ -3,6 +3,7 @@ import Machine
 import Monitoring
 import Pools
 import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -32,7 +33,7 @@ import Synchronization
     /// A member gives up sooner than a single node, because its clients can use another one.
     private static let memberSyncMsMax: UInt64 = 5000
 
-    private let state: UnsafeMutablePointer<NodeState>
+    private let state: Immortal<NodeState>
     private let durability: Durability
     private let exchange: ClusterExchange
     private let seen: Guarded<[Seen]>
@@ -40,19 +41,19 @@ import Synchronization
     private let unfairRefusals = Guarded([PoolName: UInt64]())
 
     init(
-        _ state: UnsafeMutablePointer<NodeState>, _ durability: Durability,
+        _ state: Immortal<NodeState>, _ durability: Durability,
         _ exchange: ClusterExchange
     ) {
-        unsafe self.state = unsafe state
+        self.state = state
         self.durability = durability
         self.exchange = exchange
-        let count = unsafe state.pointee.shardCount
+        let count = state.value.shardCount
         seen = Guarded(Array(repeating: Seen(), count: count))
     }
 
     /// Why the node should get no clients, apart from a disk that refuses writes. nil: it is ready.
     var whyNotReady: ErrorText? {
-        if unsafe state.pointee.stage.load(ordering: .relaxed) != .serving {
+        if state.value.stage.load(ordering: .relaxed) != .serving {
             return "The node is shutting down"
         }
         if !durability.isReady { return "The node is still loading" }
@@ -79,7 +80,7 @@ import Synchronization
             $0.waitedMs(exchange.fileWriter.writingNumber, at: nowMs)
         }
         for shard in seen.indices {
-            let number = unsafe state.pointee.metrics[shard].counters.pendingSync
+            let number = state.value.metrics[shard].counters.pendingSync
             if number != 0 { problems.checkSoon() }
             waitedMs = max(waitedMs, seen[shard].journalSync.waitedMs(number, at: nowMs))
         }
@@ -123,8 +124,8 @@ import Synchronization
     }
 
     private func check(_ shard: Int, _ seen: inout Seen) {
-        let counters = unsafe state.pointee.metrics[shard].counters
-        let evicts = unsafe state.pointee.options.evicts
+        let counters = state.value.metrics[shard].counters
+        let evicts = state.value.options.evicts
         let isFull = counters.memoryLimitReached != 0 && !evicts
         problems.set(
             .memoryFull, isFull ? "Memory is full, so writes are refused. Reads still work." : nil,

@@ -143,7 +143,7 @@ extension Shard {
         event.kind = kind
         event.reason = reason
         let nowMs = turn.wallMs
-        unsafe state.pointee.activity.withLock { $0.add(event, atMs: nowMs) }
+        nodeState.activity.withLock { $0.add(event, atMs: nowMs) }
     }
 
     // MARK: Describing

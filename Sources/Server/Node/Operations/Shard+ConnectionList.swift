@@ -31,7 +31,7 @@ extension Shard {
                 then(&$0, ConnectionRows(count: $1.reduce(0, +)))
             }
         case .activity(let search, let limit):
-            let activity = unsafe state.pointee.activity.withLock { $0 }
+            let activity = nodeState.activity.withLock { $0 }
             let lines = activity.lines(
                 search, limit: limit, node: ownAddress, bytesMax: Self.rowBytesMax)
             then(&self, ConnectionRows(text: lines))
@@ -41,7 +41,7 @@ extension Shard {
     /// The address under which the other nodes know this one.
     var ownAddress: String {
         mutating get {
-            unsafe clusterNodes.first(where: \.isMe)?.address ?? state.pointee.facts.address
+            clusterNodes.first(where: \.isMe)?.address ?? nodeState.facts.address
         }
     }
 

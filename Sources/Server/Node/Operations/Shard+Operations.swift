@@ -14,26 +14,26 @@ import Wire
 /// Collects the node's metrics, and publishes those of this shard.
 extension Shard {
     mutating func snapshot() -> NodeSnapshot {
-        var snapshot = unsafe NodeSnapshot(
-            state.pointee.facts, state.pointee.metrics, state.pointee.checks.memory.withLock { $0 },
+        var snapshot = NodeSnapshot(
+            nodeState.facts, nodeState.metrics, nodeState.checks.memory.withLock { $0 },
             &store)
         snapshot.isDraining = acceptsNoMoreRequests
-        snapshot.bodyBytes = unsafe state.pointee.bodies.withLock { $0.count }
+        snapshot.bodyBytes = nodeState.bodies.withLock { $0.count }
         snapshot.bodyBytesMax = settings.bodyBudgetBytes
         snapshot.blockPoolBytes = settings.blockPoolBytes
         snapshot.connectionsMax = settings.connectionsMax
-        snapshot.bandwidth = unsafe state.pointee.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
+        snapshot.bandwidth = nodeState.bandwidth.map { ($0.sentBytes, $0.bytesPerS) }
         snapshot.certificateEndsS = transport.certificates?.endsS
         snapshot.hooks = hooks.currentMetrics
         snapshot.files = fileStore.metrics
-        snapshot.outboxLagMs = unsafe state.pointee.outboxReader?.lagMs
+        snapshot.outboxLagMs = nodeState.outboxReader?.lagMs
         snapshot.cluster = peers.exchange.view.withLock { $0 }
         return snapshot
     }
 
     /// The node's problems, up to the last turn of each shard.
     var currentProblems: [Problems.Entry] {
-        unsafe state.pointee.problemCheck.run()
+        nodeState.problemCheck.run()
         return problems.all
     }
 

@@ -140,7 +140,7 @@ extension Shard {
     mutating func logRefusal(
         _ note: RequestNote, _ line: Line, status: any LogValue, reason: String
     ) {
-        let taken = unsafe state.pointee.refusalLines.withLock { $0.take(nowMs: Clock.wallMs()) }
+        let taken = nodeState.refusalLines.withLock { $0.take(nowMs: Clock.wallMs()) }
         guard let skipped = taken else { return }
         let address = SocketAddress.peer(of: transport.fd(of: line))?.text ?? "-"
         log.debug(

@@ -2,6 +2,7 @@ import Cluster
 import HTTPAPI
 import Machine
 import Pusher
+import Safety
 import Wire
 
 /// Pusher's HTTP API at `/apps/ID/…`, and the admin's list of channels.
@@ -11,7 +12,7 @@ extension Shard {
     private static var submittedBytesMax: Int { 256 << 10 }
 
     func isPusherAPI(_ path: UnsafeRawBufferPointer) -> Bool {
-        guard let app = unsafe state.pointee.pusherApp, unsafe path.bytes.begins(with: "/apps/")
+        guard let app = nodeState.pusherApp, unsafe path.bytes.begins(with: "/apps/")
         else { return false }
         return unsafe APIRequest.isBelowApp(Array(path), of: app)
     }

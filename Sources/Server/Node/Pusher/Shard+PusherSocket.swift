@@ -7,6 +7,7 @@ import Machine
 import Monitoring
 import Pools
 import Pusher
+import Safety
 import Storage
 import Wire
 

@@ -6,7 +6,7 @@ import Storage
 extension Shard {
     /// Nil without the variables.
     var pusherApp: PusherApp? {
-        mutating get { unsafe state.pointee.pusherApp }
+        mutating get { nodeState.pusherApp }
     }
 
     /// Nil while the node loads, or if it can have no more tables.

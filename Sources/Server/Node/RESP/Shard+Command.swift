@@ -3,6 +3,7 @@ import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -86,7 +87,7 @@ extension Shard {
             unsafe resp.pointee.out.error(RedisError.longPattern)
             return true
         }
-        let hooks = unsafe state.pointee.redisAdmin.hooks
+        let hooks = nodeState.redisAdmin.hooks
         if !hooks.isEmpty {
             switch unsafe take(hooks, line, session, facts, words) {
             case .proceed: break
@@ -185,7 +186,7 @@ extension Shard {
             unsafe resp.pointee.out.error(refusal)
             return false
         }
-        if flags.contains(.scripting), unsafe state.pointee.options.everybodyRunsScripts {
+        if flags.contains(.scripting), nodeState.options.everybodyRunsScripts {
             return true
         }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
@@ -377,7 +378,7 @@ extension Shard {
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
             countCommand(facts)
             unsafe subscription(line, session, facts, words)
-        case .client where unsafe asksForClients(words) && state.pointee.shardCount > 1:
+        case .client where asksForClients(words) && nodeState.shardCount > 1:
             return unsafe coordinate(line, session, facts, words)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
             countCommand(facts)
@@ -437,7 +438,7 @@ extension Shard {
 
     mutating func reach(of facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Reach
     {
-        guard unsafe state.pointee.shardCount > 1 else { return .here }
+        guard nodeState.shardCount > 1 else { return .here }
         switch facts.command {
         case .randomkey: return .many
         case .debug:
@@ -462,7 +463,7 @@ extension Shard {
             // Each shard gets a copy, so limit the words: SCAN with all options has eight.
             if cursor == .end, words.count <= 8 { return .many }
             let shard = cursor?.shard ?? number
-            let target = unsafe min(shard, state.pointee.shardCount - 1)
+            let target = min(shard, nodeState.shardCount - 1)
             return target == number ? .here : .shard(target)
         case .object:
             guard words.count == 3 else { return .here }

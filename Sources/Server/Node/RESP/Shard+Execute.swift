@@ -86,9 +86,9 @@ extension Shard {
         case .publish: publish(words, context, into: &out)
         case .pubsub: pubsubCommand(words, into: &out)
         case .spublish: publishSharded(words, into: &out)
-        case .slowlog: unsafe SlowLog.run(words, on: state.pointee.redisAdmin.slowLog, into: &out)
+        case .slowlog: SlowLog.run(words, on: nodeState.redisAdmin.slowLog, into: &out)
         case .latency:
-            let admin = unsafe state.pointee.redisAdmin
+            let admin = nodeState.redisAdmin
             let isOn = admin.latencyMs.load(ordering: .relaxed) > 0
             Latencies.run(words, on: admin.latencies, isOn: isOn, into: &out)
         case .memory: memory(facts, words, context, into: &out)

@@ -36,7 +36,7 @@ extension Shard {
             adding: true)
         let resp = unsafe resp
         let id = unsafe resp.pointee.nextID
-        unsafe resp.pointee.nextID += UInt64(state.pointee.shardCount)
+        unsafe resp.pointee.nextID += UInt64(nodeState.shardCount)
         let session = UnsafeMutablePointer<RESPSession>.allocate(capacity: 1)
         let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(line)
         unsafe session.initialize(
@@ -63,7 +63,7 @@ extension Shard {
         let (id, user) = (session.id, session.context.asker.principal)
         let place =
             session.isServed ? ClientPlace(shard: number, line: line.number, user: user) : nil
-        unsafe state.pointee.redisAdmin.clients.withLock { $0[id] = place }
+        nodeState.redisAdmin.clients.withLock { $0[id] = place }
         let allowsInline = session.limits.allowsInline
         session.limits = session.isServed ? RESPLimits() : RESPLimits.stranger
         session.limits.allowsInline = allowsInline
@@ -74,7 +74,7 @@ extension Shard {
         guard let session = unsafe line.resp else { return }
         dropArrivingCommand(line)
         let id = unsafe session.pointee.id
-        unsafe self.state.pointee.redisAdmin.clients.withLock { $0[id] = nil }
+        self.nodeState.redisAdmin.clients.withLock { $0[id] = nil }
         unsafe stopTracking(line, session)
         unsafe stopMonitoring(line, session)
         unsafe dropSubscriptions(session)
@@ -123,7 +123,7 @@ extension Shard {
             case .command(let size):
                 let words = unsafe resp.pointee.arguments.words(
                     of: rest.baseAddress.unsafelyUnwrapped)
-                if used == 0, size < count, unsafe state.pointee.shardCount == 1 {
+                if used == 0, size < count, nodeState.shardCount == 1 {
                     unsafe prefetchRecords(rest, session.pointee.context.table)
                 }
                 if words.count > 0, unsafe !command(line, session, words) {
@@ -287,7 +287,7 @@ extension Shard {
             let arriving = unsafe session.pointee.arriving
         else { return }
         let counted = arriving.capacity - Self.gatherFrom * 4
-        unsafe state.pointee.releaseBody(counted, of: arriving.payer)
+        nodeState.releaseBody(counted, of: arriving.payer)
         unsafe session.pointee.arriving = nil
     }
 

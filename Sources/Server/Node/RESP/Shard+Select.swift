@@ -39,7 +39,7 @@ extension Shard {
         guard let table = unsafe store.table(word, for: context.asker, writes: mayCreate) else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
-        unsafe state.pointee.redisAdmin.hasSelectedByName.store(
+        nodeState.redisAdmin.hasSelectedByName.store(
             true, ordering: .sequentiallyConsistent)
         return .table(table)
     }
@@ -47,8 +47,7 @@ extension Shard {
     /// Whether a tracking client may have read from a table. Until a client selects a table by
     /// name, writes to tables that only HTTP uses do not invalidate the caches of Redis clients.
     mutating func mayBeCached(_ table: TableNumber) -> Bool {
-        if unsafe state.pointee.redisAdmin.hasSelectedByName.load(ordering: .sequentiallyConsistent)
-        {
+        if nodeState.redisAdmin.hasSelectedByName.load(ordering: .sequentiallyConsistent) {
             return table >= ReservedTable.count && store.space(of: table) == .shared
         }
         return store.space(of: table) == .shared

@@ -24,7 +24,7 @@ extension Shard {
             // The session exists until the client closes, but it must get no more redirected
             // notifications.
             let id = unsafe session.pointee.id
-            unsafe state.pointee.redisAdmin.clients.withLock { $0[id] = nil }
+            nodeState.redisAdmin.clients.withLock { $0[id] = nil }
             unsafe resp.pointee.out.ok()
             line.flags.insert(.closeAfterReply)
         case .reset: unsafe reset(line, session, into: &resp.pointee.out)

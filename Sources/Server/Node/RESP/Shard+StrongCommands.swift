@@ -185,8 +185,8 @@ extension Shard {
             request.role = .logWrite
             line.flags.insert(.writesStrongLog)
         }
-        let target = unsafe Slot.shard(
-            ofGroup: Slot.group(slots.first ?? 0), shards: state.pointee.shardCount)
+        let target = Slot.shard(
+            ofGroup: Slot.group(slots.first ?? 0), shards: nodeState.shardCount)
         // A diverted command has this payer too, so the two keep their order.
         let payer = isOfLogs ? Payer(context.asker) : payer(of: line)
         propose(request, bytes: queue.bytes, for: payer, on: target)

@@ -7,6 +7,7 @@ import Outbox
 import Pools
 import Pusher
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 
@@ -77,12 +78,12 @@ import Synchronization
     /// The counters at the last CONFIG RESETSTAT. INFO counts from there.
     let countedBefore = Guarded(RedisInfo.Counts([]))
     /// Connections of each shard. The next one goes to the shard that has the fewest.
-    let shardConnections: UnsafeMutablePointer<Atomic<Int>>
+    let shardConnections: ImmortalArray<Atomic<Int>>
     let shardCount: Int
     /// A mailbox for each pair of shards: `[from * shardCount + to]`.
-    let mailboxes: UnsafeMutablePointer<Mailbox>
-    let wakeFlags: UnsafeMutablePointer<WakeFlag>
-    let wakers: UnsafeMutablePointer<Waker>
+    let mailboxes: ImmortalArray<Mailbox>
+    let wakeFlags: ImmortalArray<WakeFlag>
+    let wakers: ImmortalArray<Waker>
     /// The figures of each shard. Any shard may read them.
     let metrics: [ShardMetrics]
     let facts: NodeFacts
@@ -90,55 +91,50 @@ import Synchronization
     let files: FileService
     let stores = unsafe SharedStoreState.make()
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
-    let loaded: UnsafeMutablePointer<LoadedShard.Place>
+    let loaded = unsafe Guarded([LoadedShard.Place]())
 
     static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int,
         valueBytesMax: Int, facts: NodeFacts,
         files: FileStore, limitBytes: Int
-    ) throws(SystemError) -> UnsafeMutablePointer<NodeState> {
-        let counts = UnsafeMutablePointer<Atomic<Int>>.allocate(capacity: shardCount)
-        let flags = UnsafeMutablePointer<WakeFlag>.allocate(capacity: shardCount)
-        let wakers = UnsafeMutablePointer<Waker>.allocate(capacity: shardCount)
-        let boxes = UnsafeMutablePointer<Mailbox>.allocate(capacity: shardCount * shardCount)
-        for shard in 0..<shardCount {
-            unsafe (counts + shard).initialize(to: Atomic(0))
-            unsafe (flags + shard).initialize(to: WakeFlag())
-            unsafe (wakers + shard).initialize(to: try Waker.make())
+    ) throws(SystemError) -> Immortal<NodeState> {
+        let counts = ImmortalArray(count: shardCount) { _ in Atomic(0) }
+        let flags = ImmortalArray(count: shardCount) { _ in WakeFlag() }
+        let wakers = try ImmortalArray(count: shardCount) { _ throws(SystemError) in
+            try Waker.make()
         }
-        for pair in 0..<shardCount * shardCount {
-            unsafe (boxes + pair).initialize(to: try Mailbox())
+        let boxes = try ImmortalArray(count: shardCount * shardCount) { _ throws(SystemError) in
+            try Mailbox()
         }
-        let place = UnsafeMutablePointer<NodeState>.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: NodeState(
+        return Immortal(
+            NodeState(
                 shardConnections: counts, shardCount: shardCount, mailboxes: boxes,
                 wakeFlags: flags, wakers: wakers, facts: facts,
-                files: FileService(files, wakers: (0..<shardCount).map { unsafe wakers[$0] }),
+                files: FileService(files, wakers: (0..<shardCount).map { wakers[$0] }),
                 socketsMax: socketsMax, clientBytesMax: clientBytesMax, bodyBytesMax: bodyBytesMax,
                 valueBytesMax: valueBytesMax,
                 limitBytes: limitBytes))
-        return unsafe place
+
     }
 
     private init(
-        shardConnections: UnsafeMutablePointer<Atomic<Int>>, shardCount: Int,
-        mailboxes: UnsafeMutablePointer<Mailbox>, wakeFlags: UnsafeMutablePointer<WakeFlag>,
-        wakers: UnsafeMutablePointer<Waker>,
+        shardConnections: ImmortalArray<Atomic<Int>>, shardCount: Int,
+        mailboxes: ImmortalArray<Mailbox>, wakeFlags: ImmortalArray<WakeFlag>,
+        wakers: ImmortalArray<Waker>,
         facts: NodeFacts, files: FileService, socketsMax: Int, clientBytesMax: Int,
         bodyBytesMax: Int, valueBytesMax: Int, limitBytes: Int
     ) {
-        unsafe self.shardConnections = unsafe shardConnections
+        self.shardConnections = shardConnections
         self.shardCount = shardCount
-        unsafe self.mailboxes = unsafe mailboxes
-        unsafe self.wakeFlags = unsafe wakeFlags
-        unsafe self.wakers = unsafe wakers
+        self.mailboxes = mailboxes
+        self.wakeFlags = wakeFlags
+        self.wakers = wakers
         metrics = (0..<shardCount).map { _ in .make() }
         self.facts = facts
         backendAddresses = BackendAddresses(directory: facts.directory)
         self.files = files
         checks = NodeChecks(limitBytes: limitBytes)
-        unsafe loaded = .allocate(capacity: shardCount)
+
         clientMemory = ClientMemory(
             bytesMax: clientBytesMax, valueBytesMax: valueBytesMax, shardCount: shardCount)
         bodies = Guarded(
@@ -167,7 +163,7 @@ import Synchronization
     /// Whether no shard has a connection, and none is being assigned to one.
     var isDeserted: Bool {
         for shard in 0..<shardCount {
-            if unsafe shardConnections[shard].load(ordering: .sequentiallyConsistent) != 0 {
+            if shardConnections[shard].load(ordering: .sequentiallyConsistent) != 0 {
                 return false
             }
         }
@@ -175,7 +171,7 @@ import Synchronization
     }
 
     func wakeAll() {
-        for shard in 0..<shardCount { unsafe wakers[shard].wake() }
+        for shard in 0..<shardCount { wakers[shard].wake() }
     }
 
     /// The shard with the fewest connections. If several have equally few, the lowest number.
@@ -183,7 +179,7 @@ import Synchronization
         var best = 0
         var fewest = Int.max
         for shard in 0..<shardCount {
-            let count = unsafe shardConnections[shard].load(ordering: .relaxed)
+            let count = shardConnections[shard].load(ordering: .relaxed)
             if count < fewest {
                 best = shard
                 fewest = count

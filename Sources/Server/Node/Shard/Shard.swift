@@ -8,6 +8,7 @@ import Monitoring
 import Pools
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -22,7 +23,7 @@ import Wire
     let number: Int
     let settings: ShardSettings
     /// The state that all shards share.
-    let state: UnsafeMutablePointer<NodeState>
+    let sharedState: Immortal<NodeState>
     /// The clock of this turn.
     var turn: Turn
     /// Sockets, their input and their output.
@@ -47,6 +48,7 @@ import Wire
     let resp: UnsafeMutablePointer<RESPState>
     var metrics: Metrics
 
+    var nodeState: NodeState { @_transparent _read { yield sharedState.value } }
     /// The store is behind a pointer, so that a command can use it without the shard.
     var store: Store {
         unsafeAddress { unsafe UnsafePointer(storePlace) }
@@ -78,8 +80,8 @@ import Wire
             driver: driver, slotCount: start.slotCount,
             blockPoolBytes: start.settings.blockPoolBytes,
             certificates: start.certificates, nowMs: turn.nowMs)
-        if let bandwidth = unsafe start.state.pointee.bandwidth {
-            transport.pacer = unsafe Pacer(bandwidth, shardCount: start.state.pointee.shardCount)
+        if let bandwidth = start.state.value.bandwidth {
+            transport.pacer = Pacer(bandwidth, shardCount: start.state.value.shardCount)
         }
         let mail = try Mail.make(start)
         let keyspace: Keyspace
@@ -88,18 +90,18 @@ import Wire
         } catch {
             throw SystemError("reserve memory", error.errno, hint: error.description)
         }
-        let state = unsafe start.state
+        let state = start.state
         let store = UnsafeMutablePointer<Store>.allocate(capacity: 1)
         unsafe store.initialize(
             to: Store(
                 keyspace, seed: start.keyspace.seed, shard: start.number,
-                wakers: (0..<state.pointee.shardCount).map { unsafe state.pointee.wakers[$0] },
-                shared: state.pointee.stores, limits: start.limits, registry: start.registry,
+                wakers: (0..<state.value.shardCount).map { state.value.wakers[$0] },
+                shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
                 grants: start.accounts.shared.grants, durability: start.durability,
                 outbox: ClusterOutbox(
                     origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
-                clientMemory: state.pointee.clientMemory, log: start.log))
+                clientMemory: state.value.clientMemory, log: start.log))
         return unsafe Shard(start, turn: turn, transport: transport, mail: mail, store: store)
     }
 
@@ -109,12 +111,12 @@ import Wire
     ) {
         number = start.number
         settings = start.settings
-        unsafe state = unsafe start.state
+        sharedState = start.state
         self.turn = turn
         self.transport = transport
         self.mail = mail
         unsafe storePlace = store
-        peers = unsafe Peers(start.exchange, countedIn: start.state.pointee.clientMemory)
+        peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
         live = unsafe Live(start, store.pointee.events)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
@@ -122,9 +124,9 @@ import Wire
         unsafe resp.initialize(
             to: RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
-                admin: start.state.pointee.redisAdmin,
-                countedIn: start.state.pointee.clientMemory))
-        metrics = unsafe Metrics(shown: start.state.pointee.metrics[start.number])
+                admin: start.state.value.redisAdmin,
+                countedIn: start.state.value.clientMemory))
+        metrics = Metrics(shown: start.state.value.metrics[start.number])
         if let ns = start.settings.testTurnNs { metrics.checks.time.turnNsMax = ns }
     }
 
@@ -142,7 +144,7 @@ import Wire
             let sleepMs = prepareToWait()
             metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
             let batch = unsafe transport.driver.wait(timeoutMs: sleepMs)
-            unsafe state.pointee.wakeFlags[number].wakeUp()
+            nodeState.wakeFlags[number].wakeUp()
             beginTurn()
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
             if !transport.handshakes.isEmpty { resumeHandshakes() }
@@ -217,10 +219,10 @@ import Wire
         wakeMs = earlier(wakeMs, earlier(waitingDueMs, clusterDueMs))
         wakeMs = earlier(wakeMs, earlier(accounts.nextDueMs, metrics.checks.wakeMs))
         let timeout = wakeMs.map { $0 > turn.nowMs ? $0 - turn.nowMs : 0 }
-        guard unsafe state.pointee.shardCount > 1 else { return timeout }
-        unsafe state.pointee.wakeFlags[number].fallAsleep()
-        for from in unsafe 0..<state.pointee.shardCount where from != number {
-            if unsafe !state.pointee.mailboxes[from * state.pointee.shardCount + number].reader
+        guard nodeState.shardCount > 1 else { return timeout }
+        nodeState.wakeFlags[number].fallAsleep()
+        for from in 0..<nodeState.shardCount where from != number {
+            if !nodeState.mailboxes[from * nodeState.shardCount + number].reader
                 .isEmpty
             {
                 return 0
@@ -364,7 +366,7 @@ import Wire
     // MARK: Ending
 
     private mutating func hasEnded() -> Bool {
-        switch unsafe state.pointee.stage.load(ordering: .relaxed) {
+        switch nodeState.stage.load(ordering: .relaxed) {
         case .serving: return false
         case .shedding:
             shedStreams()
@@ -378,8 +380,8 @@ import Wire
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
-            return unsafe !state.pointee.listens.load(ordering: .sequentiallyConsistent)
-                && state.pointee.isDeserted && hasRested()
+            return unsafe !nodeState.listens.load(ordering: .sequentiallyConsistent)
+                && nodeState.isDeserted && hasRested()
                 && !awaitsSnapshot
                 && !store.durability.signals.pointee.isDumping && accounts.usage.isClosed
         }
@@ -416,7 +418,7 @@ import Wire
             let line = transport.line(number)
             if line.state == .open { drainSession(line) }
         }
-        if !transport.undrained.isEmpty { unsafe state.pointee.wakers[number].wake() }
+        if !transport.undrained.isEmpty { nodeState.wakers[number].wake() }
     }
 
     var acceptsNoMoreRequests: Bool { transport.isDraining }

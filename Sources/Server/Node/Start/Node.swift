@@ -11,6 +11,7 @@ import Outbox
 import Pusher
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -24,7 +25,7 @@ import Synchronization
     private let report: ShardReport
 
     private var log: Logger { setup.log }
-    private var state: UnsafeMutablePointer<NodeState> { unsafe parts.state }
+    private var state: Immortal<NodeState> { parts.state }
 
     /// Serves until a signal ends it. The result is the process's exit status.
     public static func run(_ configuration: Configuration, _ log: Logger) throws -> Int32 {
@@ -67,7 +68,7 @@ import Synchronization
         let files = FileStore(
             directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
-        let state = unsafe try NodeState.make(
+        let state = try NodeState.make(
             shardCount: shardCount, socketsMax: setup.connectionsMax,
             clientBytesMax: setup.clientBytes - settings.blockPoolBytes * shardCount,
             bodyBytesMax: settings.bodyBudgetBytes, valueBytesMax: limits.valueBytesMax,
@@ -77,20 +78,20 @@ import Synchronization
 
         let registry = TableRegistry(
             seed: keyspace.seed, memoryBytes: limits.memoryBytesMax, quota: keyspace.quota?.limit)
-        unsafe state.pointee.options.begin(with: configuration, registry)
-        unsafe state.pointee.bandwidth = configuration.bandwidthBitsPerS.map {
+        state.value.options.begin(with: configuration, registry)
+        state.value.bandwidth = configuration.bandwidthBitsPerS.map {
             Bandwidth(
                 bitsPerS: $0,
                 drainMs: min(UInt64(configuration.drainTimeoutMs), Self.finishingMsMax))
         }
-        unsafe state.pointee.pusherApp = PusherApp(configuration)
+        state.value.pusherApp = PusherApp(configuration)
         // Also without an app: the table may hold private events from an earlier start, and nobody
         // may put false members into it for a later one.
         registry.addChannels(named: ChannelKey.table)
         let owners = OwnerNumbers.make()
         let usage = UsageCounters(shards: shardCount)
         let accounts = try setup.accounts(isLocalMode: settings.isLocalMode)
-        let wakers = (0..<shardCount).map { unsafe state.pointee.wakers[$0] }
+        let wakers = (0..<shardCount).map { state.value.wakers[$0] }
         let database = try postgres.map {
             let mirror = AccountMirror(
                 postgres: $0, credentials: accounts.shared, owners: owners, shardWakers: wakers,
@@ -100,10 +101,10 @@ import Synchronization
         let durability = try Durability.make(
             setup.disk, in: setup.path, configuration, wakers: wakers)
         let exchange = try ClusterExchange(shardWakers: wakers, cluster: setup.cluster)
-        unsafe state.pointee.redisAdmin.set(.cluster, setup.cluster != nil)
-        unsafe state.pointee.hooks = HookExchange(configuration, accounts.shared, exchange, log)
-        unsafe state.pointee.problemCheck = ProblemCheck(state, durability, exchange)
-        unsafe state.pointee.outboxReader = try configuration.outboxURL.map {
+        state.value.redisAdmin.set(.cluster, setup.cluster != nil)
+        state.value.hooks = HookExchange(configuration, accounts.shared, exchange, log)
+        state.value.problemCheck = ProblemCheck(state, durability, exchange)
+        state.value.outboxReader = try configuration.outboxURL.map {
             try OutboxReader($0, valueBytesMax: limits.valueBytesMax, log)
         }
         durability.lastBackup.expectNext()
@@ -113,7 +114,7 @@ import Synchronization
         report = ShardReport(expecting: shardCount)
         parts = unsafe ShardStart(
             settings: settings, limits: limits, state: state, choice: setup.choice,
-            slotCount: setup.connectionsMax + state.pointee.http2StreamsMax
+            slotCount: setup.connectionsMax + state.value.http2StreamsMax
                 + settings.refusalsMax, healthBody: setup.healthBody(), log: log,
             keyspace: keyspace, registry: registry, owners: owners,
             contentTypes: ContentTypes(seed: keyspace.seed), usage: usage, accounts: accounts,
@@ -124,7 +125,7 @@ import Synchronization
 
     /// From here on the node answers, at first only that it is loading. See also `releaseClients`.
     private func startShards() throws(SystemError) {
-        unsafe state.pointee.holdsClients.store(setup.listeners.areInherited, ordering: .relaxed)
+        state.value.holdsClients.store(setup.listeners.areInherited, ordering: .relaxed)
         for number in 0..<setup.shardCount {
             var start = parts
             start.number = number
@@ -154,28 +155,26 @@ import Synchronization
         if let conflict = configuration.takeOver(setup.bootstrap.savedRules + loaded.found.rules) {
             throw LoadFailure(conflict)
         }
-        unsafe state.pointee.options.begin(with: configuration, parts.registry)
+        state.value.options.begin(with: configuration, parts.registry)
         unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
-        unsafe state.pointee.stores.pointee.keyEvents.store(
+        unsafe state.value.stores.pointee.keyEvents.store(
             keyEvents?.rawValue ?? 0, ordering: .relaxed)
-        unsafe FunctionLibraries.adopt(
-            loaded.found.libraries, into: state.pointee.scripts,
-            countedIn: state.pointee.clientMemory, log)
-        for shard in 0..<setup.shardCount {
-            unsafe state.pointee.loaded[shard] = loaded.shards[shard]
-        }
+        FunctionLibraries.adopt(
+            loaded.found.libraries, into: state.value.scripts,
+            countedIn: state.value.clientMemory, log)
+        unsafe state.value.loaded.withLock { unsafe $0 = unsafe loaded.shards }
         try parts.durability.handOver(
             loaded, startedS: setup.facts.startedMs / 1000,
-            wakers: (0..<setup.shardCount).map { unsafe state.pointee.wakers[$0] }, log)
+            wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log)
         try database?.start()
-        unsafe state.pointee.wakeAll()
+        state.value.wakeAll()
     }
 
     /// Opens the node to the other members, and logs that it is ready.
     private func open() throws {
-        let (options, registry) = (unsafe state.pointee.options, parts.registry)
+        let (options, registry) = (state.value.options, parts.registry)
         try setup.bootstrap.open(
             parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
             turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
@@ -187,10 +186,10 @@ import Synchronization
     }
 
     private func startOutboxReader() throws(SystemError) {
-        guard let reader = unsafe state.pointee.outboxReader, let lineage = setup.bootstrap.lineage
+        guard let reader = state.value.outboxReader, let lineage = setup.bootstrap.lineage
         else { return }
-        let check: ProblemCheck = unsafe state.pointee.problemCheck
-        let (inbox, exchange) = (unsafe state.pointee.files.inboxes[0], parts.exchange)
+        let check: ProblemCheck = state.value.problemCheck
+        let (inbox, exchange) = (state.value.files.inboxes[0], parts.exchange)
         let wasMember = setup.cluster != nil
         let host = OutboxReader.Host(
             lineage: lineage, isReady: { check.whyNotReady == nil },
@@ -211,14 +210,14 @@ import Synchronization
     /// wait a little longer, while it catches up. Returns a signal that has ended the wait.
     private func releaseClients(_ signals: Signals) -> Int32? {
         guard setup.listeners.areInherited else { return nil }
-        let check: ProblemCheck = unsafe state.pointee.problemCheck
+        let check: ProblemCheck = state.value.problemCheck
         let signal = wait(signals, atMostMs: Self.catchingUpMsMax) {
             // Without a journal a member cannot catch up.
             check.whyNotReady == nil
                 || (parts.durability.isReady && parts.durability.runFiles?.exist == false)
         }
-        unsafe state.pointee.holdsClients.store(false, ordering: .sequentiallyConsistent)
-        unsafe state.pointee.wakeAll()
+        state.value.holdsClients.store(false, ordering: .sequentiallyConsistent)
+        state.value.wakeAll()
         return signal
     }
 
@@ -241,13 +240,13 @@ import Synchronization
         if exchange.isRemoved.load(ordering: .sequentiallyConsistent) {
             drainMs = min(drainMs, Self.finishingMsMax)
         }
-        unsafe state.pointee.outboxReader?.stop()
+        state.value.outboxReader?.stop()
         drain(signals, timeoutMs: drainMs)
         exchange.stop(withinMs: ClusterBootstrap.stopMs)
-        unsafe state.pointee.hooks.stop()
+        state.value.hooks.stop()
         database?.stop()
         parts.durability.snapshotter?.close()
-        unsafe state.pointee.backendAddresses.saveIfChanged(log)
+        state.value.backendAddresses.saveIfChanged(log)
         log.info("stopped", ("addr", bound))
         return exchange.isRemoved.load(ordering: .sequentiallyConsistent) ? 1 : 0
     }
@@ -271,8 +270,8 @@ import Synchronization
                 signal = signals.waitOrReload(
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }
-                unsafe state.pointee.problemCheck.run()
-                unsafe state.pointee.extendHistory()
+                state.value.problemCheck.run()
+                state.value.extendHistory()
             } while signal != SIGHUP && Clock.monotonicMs() < endMs
             certificates?.tend(isAsked: signal == SIGHUP)
             releaseMs = releaseMs.flatMap { $0 < 60_000 ? 2 * $0 : nil }
@@ -286,12 +285,12 @@ import Synchronization
         if Systemd.isSupervising {
             closeListeners(signals, withinMs: min(timeoutMs / 2, Self.closingMsMax))
         }
-        unsafe state.pointee.enter(.draining)
+        state.value.enter(.draining)
         while !report.allEnded {
             let now = Clock.monotonicMs()
             let signal = signals.wait(timeoutMs: now < end ? min(end - now, Self.pollMs) : 0)
             if now < end, signal == nil { continue }
-            let left = unsafe state.pointee.socketCount
+            let left = state.value.socketCount
             log.warn("drain cut short", ("connections", left))
             break
         }
@@ -300,10 +299,10 @@ import Synchronization
     /// Leaves new clients to the next process, and waits for the first requests of those that this
     /// one has accepted. Another signal ends the wait.
     private func closeListeners(_ signals: Signals, withinMs: UInt64) {
-        unsafe state.pointee.enter(.closing)
+        state.value.enter(.closing)
         _ = wait(signals, atMostMs: withinMs) {
-            unsafe state.pointee.wakeAll()
-            return unsafe state.pointee.shardsClosed.load(ordering: .relaxed) == setup.shardCount
+            state.value.wakeAll()
+            return state.value.shardsClosed.load(ordering: .relaxed) == setup.shardCount
         }
     }
 
@@ -318,13 +317,13 @@ import Synchronization
     /// Waits while the shards end their streams. Another signal ends the wait.
     private func shed(_ signals: Signals, forMs: UInt64) {
         let end = Clock.monotonicMs() + forMs
-        unsafe state.pointee.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
-        unsafe state.pointee.enter(.shedding)
+        state.value.shedUntilMs.store(end, ordering: .sequentiallyConsistent)
+        state.value.enter(.shedding)
         while Clock.monotonicMs() < end,
-            unsafe state.pointee.shardsShed.load(ordering: .relaxed) < state.pointee.shardCount,
+            state.value.shardsShed.load(ordering: .relaxed) < state.value.shardCount,
             signals.wait(timeoutMs: Shedding.stepMs) == nil
         {
-            unsafe state.pointee.wakeAll()
+            state.value.wakeAll()
         }
     }
 

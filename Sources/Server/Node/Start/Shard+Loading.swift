@@ -1,5 +1,7 @@
 import Accounts
 import HookDelivery
+import Machine
+import Safety
 import Storage
 import Keyspace
 
@@ -15,15 +17,15 @@ extension Shard {
     /// of loading a moment earlier.
     mutating func takeLoaded() {
         guard unsafe store.journal == nil, store.durability.isLoaded else { return }
-        let place = unsafe state.pointee.loaded[number]
+        let place = unsafe nodeState.loaded.withLock { unsafe $0[number] }
         let loaded = unsafe place.move()
         unsafe place.deallocate()
         if let service = unsafe accounts.service {
             for account in loaded.accounts { unsafe service.pointee.adopt(account) }
         }
-        unsafe store.open(
-            loaded.keyspace, loaded.writer, waker: state.pointee.wakers[number],
-            evicts: state.pointee.options.evicts)
+        store.open(
+            loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],
+            evicts: nodeState.options.evicts)
         reviewLogRules()
         store.readMarkers()
         measureKeyspace()

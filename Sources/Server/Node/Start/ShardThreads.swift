@@ -1,5 +1,6 @@
 import Accounts
 import Replication
+import Safety
 import Storage
 import Glibc
 import Keyspace
@@ -11,7 +12,7 @@ import Synchronization
     var number = 0
     let settings: ShardSettings
     let limits: StoreLimits
-    let state: UnsafeMutablePointer<NodeState>
+    let state: Immortal<NodeState>
     let choice: IOProbe.Choice
     let slotCount: Int
     let healthBody: UnsafeRawBufferPointer
@@ -38,7 +39,7 @@ import Synchronization
     func run(_ report: ShardReport) {
         do throws(SystemError) {
             let limits = DriverLimits(socketsMax: slotCount)
-            let waker = unsafe state.pointee.wakers[number]
+            let waker = state.value.wakers[number]
             let driver =
                 switch choice {
                 case .uring(let features):

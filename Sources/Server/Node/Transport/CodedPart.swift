@@ -2,6 +2,7 @@ import Buffers
 import Compression
 import Keyspace
 import Machine
+import Safety
 import Wire
 
 /// A part of a reply that is compressed piece by piece while the client reads it. So a turn never

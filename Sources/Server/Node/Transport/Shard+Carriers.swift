@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Pools
+import Safety
 import Synchronization
 import Wire
 
@@ -81,7 +82,7 @@ extension Shard {
             setDeadline(carrier, .head, after: settings.headerTimeoutMs)
         }
         // A stream burdens its shard as much as a socket does.
-        unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+        nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: transport.fd(of: carrier), carrier: carrier) else { return nil }
         transport.attach(stream, to: line)
         line.session = .http

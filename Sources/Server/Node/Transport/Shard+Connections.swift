@@ -11,14 +11,14 @@ extension Shard {
     /// Gives an accepted socket to the shard with the fewest connections. This spreads even a few
     /// connections evenly, which the kernel's distribution over several listeners does not.
     mutating func assignToShard(_ fd: Int32, listener: UInt32) {
-        let target = unsafe state.pointee.leastBurdened
+        let target = nodeState.leastBurdened
         // Counted here, so that a whole batch of accepted sockets is spread as well.
-        unsafe state.pointee.shardConnections[target].add(1, ordering: .relaxed)
+        nodeState.shardConnections[target].add(1, ordering: .relaxed)
         if target != number, post(fd, listener: listener, to: target) { return }
         if target != number {
             // The other shard's mailbox is full, so that shard is busier than its count shows.
-            unsafe state.pointee.shardConnections[target].subtract(1, ordering: .relaxed)
-            unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+            nodeState.shardConnections[target].subtract(1, ordering: .relaxed)
+            nodeState.shardConnections[number].add(1, ordering: .relaxed)
         }
         open(fd, listener: listener)
     }
@@ -52,7 +52,7 @@ extension Shard {
     /// A line for a socket that this shard has made itself. nil: the node has no room for it, and
     /// the socket is closed.
     mutating func adopt(_ fd: Int32) -> Line? {
-        unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+        nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: fd) else {
             Glibc.close(fd)
             return nil
@@ -130,8 +130,8 @@ extension Shard {
             return
         }
         // The other shards may end now, because nobody gives them a socket any more.
-        unsafe state.pointee.listens.store(false, ordering: .sequentiallyConsistent)
-        unsafe state.pointee.wakeAll()
+        nodeState.listens.store(false, ordering: .sequentiallyConsistent)
+        nodeState.wakeAll()
     }
 
     // MARK: State
@@ -354,10 +354,10 @@ extension Shard {
 
     /// Counts one connection less. When the last one is closed, the drain of all shards can end.
     mutating func connectionEnded() {
-        unsafe state.pointee.shardConnections[number]
+        nodeState.shardConnections[number]
             .subtract(1, ordering: .sequentiallyConsistent)
-        if acceptsNoMoreRequests, unsafe state.pointee.isDeserted {
-            unsafe state.pointee.wakeAll()
+        if acceptsNoMoreRequests, nodeState.isDeserted {
+            nodeState.wakeAll()
         }
     }
 }

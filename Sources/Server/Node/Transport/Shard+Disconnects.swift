@@ -6,6 +6,7 @@ import Machine
 import Monitoring
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 
@@ -42,8 +43,8 @@ extension Shard {
         let claims = PoolCounters.allClaims
         transport.claims.seenInAll = claims
         // The largest holder's connections may be on shards that sleep.
-        if unsafe state.pointee.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
-            unsafe state.pointee.wakeAll()
+        if nodeState.announcedClaims.max(claims, ordering: .relaxed).oldValue < claims {
+            nodeState.wakeAll()
         }
         for name in PoolName.allCases {
             let count = name.counters.claims
@@ -70,7 +71,7 @@ extension Shard {
             // Any line may keep memory that is no buffer.
             disconnect(clientMemory.excess, in: name) { _, line in 1 + (bytes[line.number] ?? 0) }
         case .requestBodies:
-            disconnect(unsafe state.pointee.bodies.withLock { $0.excess }, in: name) { _, line in
+            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { _, line in
                 unsafe line.arriving.map { unsafe 1 + $0.pointee.bodyCapacity }
                     ?? line.webSocket?.pointee.messageCapacity
                     ?? line.resp?.pointee.arriving?.capacity ?? 0

@@ -1,4 +1,5 @@
 import Machine
+import Safety
 import Synchronization
 
 /// A guest is a line without a socket. It serves a client of another node, and a flow carries its
@@ -7,7 +8,7 @@ extension Shard {
     /// The caller sets the line's session. nil: the node has no room, or is stopping.
     mutating func admitGuest(on flow: Flow) -> Line? {
         guard !acceptsNoMoreRequests else { return nil }
-        unsafe state.pointee.shardConnections[number].add(1, ordering: .relaxed)
+        nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: -1) else { return nil }
         let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
         unsafe layer.initialize(to: Layer(.guest(flow)))
@@ -39,7 +40,7 @@ extension Shard {
 
     /// Keeps a stopping node from ending, as an open connection does.
     mutating func keepRunning(forMs: UInt64) {
-        unsafe state.pointee.shardConnections[number].add(1, ordering: .sequentiallyConsistent)
+        nodeState.shardConnections[number].add(1, ordering: .sequentiallyConsistent)
         after(ms: forMs) { $0.connectionEnded() }
     }
 

@@ -1,3 +1,4 @@
+import Safety
 import Storage
 import Buffers
 import Compression

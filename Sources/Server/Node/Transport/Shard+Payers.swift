@@ -66,7 +66,7 @@ extension Shard {
         guard payer != bill.payer, bill.isCounted else { return }
         if payer == .backend, transport.hasSocket(line), transport.isSecure(line) {
             let network = PeerAddress.of(transport.fd(of: line)).network
-            unsafe state.pointee.backendAddresses.insert(.address(network))
+            nodeState.backendAddresses.insert(.address(network))
         }
         forEachLimit(of: line) { limit, amount in limit.move(amount, of: bill, to: payer) }
         transport.bills[Int(line.number)].payer = payer
@@ -125,18 +125,18 @@ extension Shard {
         -> Value
     {
         switch name {
-        case .http2Streams: return unsafe state.pointee.http2Streams.withLock(body)
+        case .http2Streams: return nodeState.http2Streams.withLock(body)
         case .sessions:
             var others = clientMemory.heldBytes
-            for shard in unsafe state.pointee.metrics {
+            for shard in nodeState.metrics {
                 others += Int(shard.counters.keyspaceBytes + shard.counters.indexBytes)
             }
-            let bytesMax = unsafe state.pointee.sessionMemory.bytesMax(beside: others)
-            return unsafe state.pointee.sessions.withLock { limit in
+            let bytesMax = nodeState.sessionMemory.bytesMax(beside: others)
+            return nodeState.sessions.withLock { limit in
                 limit.resize(to: bytesMax)
                 return body(&limit)
             }
-        default: return unsafe state.pointee.sockets.withLock(body)
+        default: return nodeState.sockets.withLock(body)
         }
     }
 }

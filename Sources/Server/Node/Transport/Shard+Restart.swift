@@ -1,5 +1,6 @@
 import Machine
 import Pools
+import Safety
 import Synchronization
 
 /// A shard's part in a restart under systemd.
@@ -26,21 +27,21 @@ extension Shard {
 
     @inline(never)
     mutating func accepted(_ fd: Int32, listener: UInt32) {
-        guard unsafe state.pointee.holdsClients.load(ordering: .relaxed),
+        guard nodeState.holdsClients.load(ordering: .relaxed),
             listener != Self.operationsListener
         else { return assignToShard(fd, listener: listener) }
         transport.restart.held.append((fd, listener))
         // Only the usual limits share the connections fairly, though clients then get 503.
-        let socketCount = unsafe state.pointee.socketCount + transport.restart.held.count
+        let socketCount = nodeState.socketCount + transport.restart.held.count
         if socketCount >= settings.connectionsMax {
-            unsafe state.pointee.holdsClients.store(false, ordering: .relaxed)
+            nodeState.holdsClients.store(false, ordering: .relaxed)
             while !transport.restart.held.isEmpty { releaseHeldSockets() }
         }
     }
 
     @inline(never)
     mutating func releaseHeldSockets() {
-        guard unsafe !state.pointee.holdsClients.load(ordering: .relaxed) else { return }
+        guard !nodeState.holdsClients.load(ordering: .relaxed) else { return }
         for _ in 0..<Self.heldPerTurnMax {
             guard let (fd, listener) = transport.restart.held.popFirst() else { break }
             assignToShard(fd, listener: listener)
@@ -48,7 +49,7 @@ extension Shard {
         if transport.restart.held.isEmpty {
             transport.restart.held = []
         } else {
-            unsafe state.pointee.wakers[number].wake()
+            nodeState.wakers[number].wake()
         }
     }
 
@@ -61,7 +62,7 @@ extension Shard {
         stopAccepting()
         guard turn.nowMs >= transport.restart.scanDueMs else { return }
         transport.restart.scanDueMs = turn.nowMs + Self.scanEveryMs
-        guard unsafe !state.pointee.listens.load(ordering: .relaxed), !hasNewClient() else {
+        guard !nodeState.listens.load(ordering: .relaxed), !hasNewClient() else {
             transport.restart.quietSinceMs = nil
             return
         }
@@ -69,7 +70,7 @@ extension Shard {
         transport.restart.quietSinceMs = sinceMs
         guard turn.nowMs >= sinceMs + Self.quietMs else { return }
         transport.restart.scanDueMs = .max
-        unsafe state.pointee.shardsClosed.add(1, ordering: .relaxed)
+        nodeState.shardsClosed.add(1, ordering: .relaxed)
     }
 
     private mutating func hasNewClient() -> Bool {

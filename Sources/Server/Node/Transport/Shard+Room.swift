@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 
@@ -13,7 +14,7 @@ import Synchronization
 /// its first record until its client leaves. Nobody waits behind another payer who has no room.
 /// Meanwhile connections with long replies that have stopped reading are closed.
 extension Shard {
-    var clientMemory: ClientMemory { unsafe state.pointee.clientMemory }
+    var clientMemory: ClientMemory { nodeState.clientMemory }
 
     var replyMemory: ReplyMemory {
         unsafeAddress { unsafe UnsafePointer(store.replyMemoryPlace) }
@@ -163,7 +164,7 @@ extension Shard {
         guard admitsInput(bytes, for: payer) else { return false }
         // A buffer grows by doubling. The longest value must fit even if the budget is small.
         let oneBodyMax = min(2 * (store.limits.valueBytesMax + 64 * 1024), settings.bodyBudgetBytes)
-        let isTaken = unsafe state.pointee.bodies.withLock { bodies in
+        let isTaken = nodeState.bodies.withLock { bodies in
             guard bodies.count + bytes <= oneBodyMax else { return bodies.take(bytes, for: payer) }
             bodies.hold(bytes, for: payer)
             return true

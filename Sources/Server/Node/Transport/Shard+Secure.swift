@@ -47,7 +47,7 @@ extension Shard {
         guard session.phase == .handshake else {
             return unsafe decrypt(line, layer, session, bytes)
         }
-        let isBackend = unsafe state.pointee.backendAddresses.contains(payer(of: line))
+        let isBackend = nodeState.backendAddresses.contains(payer(of: line))
         let hasTime = transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number)
         if unsafe !hasTime || !layer.pointee.held.isEmpty {
             if unsafe layer.pointee.held.isEmpty {

@@ -3,6 +3,7 @@ import Compression
 import HTTP2
 import Keyspace
 import Machine
+import Safety
 import Synchronization
 
 /// Sockets and the bytes that flow through them: the driver, a slot for each connection, deadlines,

@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Wire
 

@@ -254,7 +254,7 @@ extension Shard {
     }
 
     private mutating func dropMessage(_ session: UnsafeMutablePointer<WebSocketSession>) {
-        unsafe state.pointee.releaseBody(
+        unsafe nodeState.releaseBody(
             session.pointee.messageCapacity, of: session.pointee.payer)
         unsafe free(session.pointee.message)
         unsafe session.pointee.message = nil

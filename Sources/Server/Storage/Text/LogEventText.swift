@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// What stands before the text of a log's event on its way to subscribers. Its first byte is zero,

@@ -75,7 +75,7 @@ extension Shard {
             return replyError(line, shape, .notFound, .noSuchAPIKey)
         }
         accounts.authenticator.end(key: key)
-        unsafe state.pointee.wakeAll()
+        nodeState.wakeAll()
         delete(key, line, shape)
     }
 

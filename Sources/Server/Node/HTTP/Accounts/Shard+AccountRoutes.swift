@@ -4,6 +4,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -69,10 +70,10 @@ extension Shard {
     /// all clients behind it are then counted together.
     mutating func warnOfProxy(_ request: borrowing Request, _ peer: IPAddress) {
         guard peer.isLoopback, !isTrustedProxy(peer),
-            unsafe !state.pointee.hasWarnedOfProxy.load(ordering: .relaxed)
+            !nodeState.hasWarnedOfProxy.load(ordering: .relaxed)
         else { return }
         guard request.isForwarded,
-            unsafe !state.pointee.hasWarnedOfProxy.exchange(true, ordering: .relaxed)
+            !nodeState.hasWarnedOfProxy.exchange(true, ordering: .relaxed)
         else { return }
         log.warn(
             "a proxy is not trusted", ("addr", peer.text),

@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Identity
 import Keyspace

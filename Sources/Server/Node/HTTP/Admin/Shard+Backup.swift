@@ -7,6 +7,7 @@ import Keyspace
 import Machine
 import Options
 import Replication
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -33,8 +34,8 @@ extension Shard {
         guard !line.flags.contains(.defersReplies) else {
             return replyError(line, shape, .conflict, "Wait for earlier replies before a backup")
         }
-        let (rules, waker) = unsafe (
-            state.pointee.options.current.sharedRules, state.pointee.wakers[number]
+        let (rules, waker) = (
+            nodeState.options.current.sharedRules, nodeState.wakers[number]
         )
         guard let backup = LiveBackup(snapshotter, rules: rules, waking: waker) else {
             return replyError(line, shape, .conflict, "Another backup is in progress")
@@ -161,7 +162,7 @@ extension Shard {
             return replyError(
                 line, shape, .conflict, "A restore needs all nodes: start the missing ones")
         }
-        let (ticket, options) = (awaitAnswer(line, shape), unsafe state.pointee.options.current)
+        let (ticket, options) = (awaitAnswer(line, shape), nodeState.options.current)
         let rules = RestoredOptions.required.map { "\"\($0.rule(options[$0]))\"" }.joined(
             separator: ",")
         runOnAllShards(SingleStep { $0.store.keyspace.count(of: ReservedTable.accounts) }) {

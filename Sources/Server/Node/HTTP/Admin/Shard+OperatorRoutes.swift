@@ -5,6 +5,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -30,8 +31,8 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
         if asks(request, for: "history") {
-            unsafe state.pointee.extendHistory()
-            let history = unsafe state.pointee.history.withLock { $0 }
+            nodeState.extendHistory()
+            let history = nodeState.history.withLock { $0 }
             return replyText(line, shape, "application/json", history.json)
         }
         let form = unsafe MetricsForm(accept: request.field(.accept).map { unsafe Array($0) })

@@ -1,5 +1,6 @@
 import Cluster
 import HTTPAPI
+import Safety
 import Storage
 import Keyspace
 import Wire

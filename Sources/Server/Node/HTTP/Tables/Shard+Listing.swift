@@ -28,7 +28,7 @@ extension Shard {
                 "A list request cannot be pipelined behind others: send it on its own connection")
         }
         http.listingSerial &+= 1
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         let listing = UnsafeMutablePointer<Listing>.allocate(capacity: 1)
         unsafe listing.initialize(
             to: Listing(

@@ -1,4 +1,5 @@
 import HTTPAPI
+import Safety
 import Storage
 import Identity
 import Keyspace

@@ -30,7 +30,7 @@ extension Shard {
             guard work.kind == .get else {
                 return replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
-            if unsafe state.pointee.shardCount > 1 { rememberCaller(Credential(), of: request) }
+            if nodeState.shardCount > 1 { rememberCaller(Credential(), of: request) }
         }
         if store.isInCluster, work.kind != .get { shape.insert(.withToken) }
         guard let consistency = request.consistency else {

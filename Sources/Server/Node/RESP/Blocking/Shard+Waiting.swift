@@ -74,7 +74,7 @@ extension Shard {
     }
 
     private func countWaiting(_ more: Int) {
-        unsafe state.pointee.blockedClients.wrappingAdd(more, ordering: .relaxed)
+        nodeState.blockedClients.wrappingAdd(more, ordering: .relaxed)
     }
 
     // MARK: Serving

@@ -372,7 +372,7 @@ extension Shard {
                     resp.pointee.channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
-            guard unsafe state.pointee.shardCount > 1 else {
+            guard nodeState.shardCount > 1 else {
                 return out.integer(unsafe resp.pointee.channels.patternCount)
             }
             // Each shard lists its patterns instead of counting them, because two shards may have

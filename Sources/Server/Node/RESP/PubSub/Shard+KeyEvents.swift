@@ -73,7 +73,7 @@ extension Shard {
     ) {
         guard let facts = unsafe Self.facts(.publish, resp) else { return }
         PackedCommand([Array("publish".utf8), channel, message]).withWords { words in
-            for shard in unsafe 0..<state.pointee.shardCount where shard != number {
+            for shard in 0..<nodeState.shardCount where shard != number {
                 post(facts, words, context, to: shard, ticket: 0)
             }
             deliverKeyEvent(words, context)

@@ -2,6 +2,7 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 

@@ -151,7 +151,7 @@ extension Shard {
         let keys = unsafe resp.pointee.invalidated
         unsafe resp.pointee.invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
-        for shard in unsafe 0..<state.pointee.shardCount where shard != number {
+        for shard in 0..<nodeState.shardCount where shard != number {
             post(box, to: shard)
         }
         sendInvalidation(keys)
@@ -255,7 +255,7 @@ extension Shard {
 
     /// Finds a connection of the same user. A client must not send anything to other users.
     private func ownClient(_ id: UInt64, of asker: Asker) -> ClientPlace? {
-        let place = unsafe state.pointee.redisAdmin.clients.withLock { $0[id] }
+        let place = nodeState.redisAdmin.clients.withLock { $0[id] }
         return place?.user == asker.principal ? place : nil
     }
 
@@ -347,8 +347,7 @@ extension Shard {
 
     /// The lock keeps the flag in step with the count when two shards change them at once.
     private func countTrackers(_ change: Int) {
-        let state = unsafe state
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         redisAdmin.clients.withLock { _ in
             let count = unsafe store.shared.pointee.trackers.add(
                 change, ordering: .sequentiallyConsistent)

@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Synchronization
 import Wire
 
@@ -21,7 +22,7 @@ import Wire
     /// The event that stopped a direct run. The transaction that takes over handles it first.
     var unhandled: ScriptMachine.Event? = nil
 
-    private let state: UnsafeMutablePointer<NodeState>
+    private let state: Immortal<NodeState>
     private let kills: Int
     private(set) var hasWritten = false
     private var isCounted = false
@@ -30,7 +31,7 @@ import Wire
     init(
         _ machine: ScriptMachine, _ text: ScriptText, _ context: RESPContext, mayWrite: Bool,
         mayAdminister: Bool, atMs startedMs: UInt64,
-        state: UnsafeMutablePointer<NodeState>
+        state: Immortal<NodeState>
     ) {
         self.machine = machine
         self.text = text
@@ -38,22 +39,22 @@ import Wire
         self.mayWrite = mayWrite
         self.mayAdminister = mayAdminister
         self.startedMs = startedMs
-        unsafe self.state = unsafe state
-        unsafe kills = state.pointee.scripts.kills.load(ordering: .relaxed)
+        self.state = state
+        kills = state.value.scripts.kills.load(ordering: .relaxed)
     }
 
     deinit {
         guard isCounted else { return }
         let id = ObjectIdentifier(self)
-        unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = nil }
-        unsafe state.pointee.scripts.running.subtract(1, ordering: .relaxed)
-        if hasWritten { unsafe state.pointee.scripts.written.subtract(1, ordering: .relaxed) }
-        if isOverdue { unsafe state.pointee.scripts.overdue.subtract(1, ordering: .relaxed) }
+        state.value.scripts.runningFunctions.withLock { $0[id] = nil }
+        state.value.scripts.running.subtract(1, ordering: .relaxed)
+        if hasWritten { state.value.scripts.written.subtract(1, ordering: .relaxed) }
+        if isOverdue { state.value.scripts.overdue.subtract(1, ordering: .relaxed) }
     }
 
     func noteWrite() {
         if isCounted, !hasWritten {
-            unsafe state.pointee.scripts.written.add(1, ordering: .relaxed)
+            state.value.scripts.written.add(1, ordering: .relaxed)
         }
         hasWritten = true
     }
@@ -70,17 +71,17 @@ import Wire
                 let call = RunningFunction(
                     words, withArguments: mayAdminister, startedMs: startedMs)
                 let id = ObjectIdentifier(self)
-                unsafe state.pointee.scripts.runningFunctions.withLock { $0[id] = call }
+                state.value.scripts.runningFunctions.withLock { $0[id] = call }
             }
-            unsafe state.pointee.scripts.running.add(1, ordering: .relaxed)
-            if hasWritten { unsafe state.pointee.scripts.written.add(1, ordering: .relaxed) }
+            state.value.scripts.running.add(1, ordering: .relaxed)
+            if hasWritten { state.value.scripts.written.add(1, ordering: .relaxed) }
         }
-        let busyMs = unsafe state.pointee.redisAdmin.busyMs.load(ordering: .relaxed)
+        let busyMs = state.value.redisAdmin.busyMs.load(ordering: .relaxed)
         if busyMs > 0, ms >= busyMs, !isOverdue {
             isOverdue = true
-            unsafe state.pointee.scripts.overdue.add(1, ordering: .relaxed)
+            state.value.scripts.overdue.add(1, ordering: .relaxed)
         }
-        if !hasWritten, unsafe state.pointee.scripts.kills.load(ordering: .relaxed) != kills {
+        if !hasWritten, state.value.scripts.kills.load(ordering: .relaxed) != kills {
             return "ERR Script killed by user with SCRIPT KILL..."
         }
         return ms >= ScriptLimits.longestMs

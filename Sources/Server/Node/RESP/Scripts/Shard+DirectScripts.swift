@@ -22,7 +22,7 @@ extension Shard {
     ) -> Bool {
         guard unsafe allowsDirectRun(session, words) else { return false }
         var context = unsafe session.pointee.context
-        let shards = unsafe state.pointee.shardCount
+        let shards = nodeState.shardCount
         let needsAll = !locksDeclaredKeys(facts, words, isAlone: true)
         if needsAll ? shards > 1 : reach(of: facts, words, context) != .here { return false }
         if hasLocks, needsAll || mustWait(facts, words, context) { return false }
@@ -69,7 +69,7 @@ extension Shard {
             !transactions.blocksLongWriters
         else { return false }
         return unsafe session.pointee.tracking == nil
-            && !state.pointee.redisAdmin.hooks.contains(.monitors)
+            && !nodeState.redisAdmin.hooks.contains(.monitors)
     }
 
     /// Runs a script until it ends, or until the first event that only a transaction can handle.

@@ -31,7 +31,7 @@ extension Shard {
                 unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
             case .failure(let mistake): out.error("", mistake.text)
             }
-        case "list": unsafe state.pointee.scripts.libraries.withLock { $0 }.list(words, into: &out)
+        case "list": nodeState.scripts.libraries.withLock { $0 }.list(words, into: &out)
         case "delete":
             let name = unsafe Array(words[2])
             let isDone = changeLibraries(into: &out) {
@@ -51,14 +51,14 @@ extension Shard {
                     return nil
                 }
             guard isDone else { return }
-            unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
+            nodeState.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
         case "dump":
             unsafe RDBPayload.make(libraries: libraryTexts).withUnsafeBytes { unsafe out.bulk($0) }
         case "restore": restoreLibraries(words, into: &out)
         case "kill": killScript(isFunction: true, into: &out)
         case "stats":
-            let all = unsafe state.pointee.scripts.libraries.withLock { $0.all }
+            let all = nodeState.scripts.libraries.withLock { $0.all }
             out.map(2)
             out.bulk("running_script")
             describeRunning(into: &out)
@@ -76,7 +76,7 @@ extension Shard {
 
     /// The function that has run for the longest time.
     private func describeRunning(into out: inout RESPWriter) {
-        let oldest = unsafe state.pointee.scripts.runningFunctions.withLock { all in
+        let oldest = nodeState.scripts.runningFunctions.withLock { all in
             all.values.min { $0.startedMs < $1.startedMs }
         }
         guard let oldest else { return out.null() }
@@ -92,7 +92,7 @@ extension Shard {
 
     // MARK: Loading
 
-    var libraryTexts: [[UInt8]] { unsafe state.pointee.scripts.libraries.withLock { $0.texts } }
+    var libraryTexts: [[UInt8]] { nodeState.scripts.libraries.withLock { $0.texts } }
 
     /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
     func changesLibraries(_ words: RESPWords) -> Bool {
@@ -113,7 +113,7 @@ extension Shard {
     private mutating func changeLibraries(
         into out: inout RESPWriter, _ body: (inout FunctionLibraries) -> String?
     ) -> Bool {
-        var next = unsafe state.pointee.scripts.libraries.withLock { $0 }
+        var next = nodeState.scripts.libraries.withLock { $0 }
         if let refusal = body(&next) {
             out.error("", refusal)
             return false
@@ -140,7 +140,7 @@ extension Shard {
             }
         }
         let libraries = next
-        if isStored { unsafe state.pointee.scripts.libraries.withLock { $0 = libraries } }
+        if isStored { nodeState.scripts.libraries.withLock { $0 = libraries } }
         return isStored
     }
 

@@ -14,7 +14,7 @@ extension Shard {
             out.array(words.count - 2)
             for place in 2..<words.count {
                 let name = unsafe ScriptName(words[place])
-                let isKnown = unsafe state.pointee.scripts.texts.withLock { texts in
+                let isKnown = nodeState.scripts.texts.withLock { texts in
                     name.map { texts.knows($0) } ?? false
                 }
                 out.boolean(isKnown)
@@ -25,8 +25,8 @@ extension Shard {
                     || words.count == 3
                         && (words[2].isOption("sync") || words[2].isOption("async"))
             else { return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
-            unsafe state.pointee.scripts.texts.withLock { $0.flush() }
-            unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed)
+            nodeState.scripts.texts.withLock { $0.flush() }
+            nodeState.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
         case "kill": killScript(isFunction: false, into: &out)
         default: out.help(.script)
@@ -50,12 +50,12 @@ extension Shard {
 
     /// Ends all running scripts that have not written. Each checks `kills` at the end of its slice.
     mutating func killScript(isFunction: Bool, into out: inout RESPWriter) {
-        let running = unsafe state.pointee.scripts.running.load(ordering: .relaxed)
-        let written = unsafe state.pointee.scripts.written.load(ordering: .relaxed)
+        let running = nodeState.scripts.running.load(ordering: .relaxed)
+        let written = nodeState.scripts.written.load(ordering: .relaxed)
         guard running > 0 else {
             return out.error("NOTBUSY No scripts in execution right now.")
         }
-        let functions = unsafe state.pointee.scripts.runningFunctions.withLock { $0.count }
+        let functions = nodeState.scripts.runningFunctions.withLock { $0.count }
         if isFunction, functions == 0 { return out.error(Self.busyScript) }
         if !isFunction, functions >= running {
             return out.error(
@@ -67,7 +67,7 @@ extension Shard {
                 "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command."
             )
         }
-        unsafe state.pointee.scripts.kills.add(1, ordering: .relaxed)
+        nodeState.scripts.kills.add(1, ordering: .relaxed)
         out.ok()
     }
 }

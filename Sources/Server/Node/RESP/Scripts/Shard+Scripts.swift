@@ -17,7 +17,7 @@ extension Shard {
 
     /// Whether a script has run so long that commands for its keys are refused instead of waiting.
     var hasOverdueScript: Bool {
-        mutating get { unsafe state.pointee.scripts.overdue.load(ordering: .relaxed) > 0 }
+        mutating get { nodeState.scripts.overdue.load(ordering: .relaxed) > 0 }
     }
 
     // MARK: Texts
@@ -76,7 +76,7 @@ extension Shard {
         }
         let name = unsafe Array(words[1])
         guard
-            let (library, function) = unsafe state.pointee.scripts.libraries.withLock({
+            let (library, function) = nodeState.scripts.libraries.withLock({
                 $0.find(name)
             })
         else { return .failure(ScriptHeader.Mistake("ERR Function not found")) }
@@ -89,7 +89,7 @@ extension Shard {
         _ command: RESPCommand, _ words: RESPWords
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
         let word = unsafe words[1]
-        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
             if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
@@ -99,7 +99,7 @@ extension Shard {
         var found: ScriptText?
         if command.namesScript {
             if let name = unsafe ScriptName(word) {
-                found = unsafe state.pointee.scripts.texts.withLock { $0.find(name) }
+                found = nodeState.scripts.texts.withLock { $0.find(name) }
             }
             guard found != nil else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
         } else {
@@ -109,7 +109,7 @@ extension Shard {
             }
         }
         guard let found else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
-        let now = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        let now = nodeState.scripts.forgotten.load(ordering: .relaxed)
         unsafe resp.pointee.lastScript = (found, now)
         return .success(found)
     }
@@ -121,7 +121,7 @@ extension Shard {
             return .failure(ScriptHeader.Mistake("ERR a script must be at most 1 MiB"))
         }
         let name = ScriptMachine.name(of: bytes)
-        if let known = unsafe state.pointee.scripts.texts.withLock({ $0.find(name) }), !isLoaded {
+        if let known = nodeState.scripts.texts.withLock({ $0.find(name) }), !isLoaded {
             return .success(known)
         }
         let header: ScriptHeader
@@ -130,11 +130,11 @@ extension Shard {
         case .failure(let mistake): return .failure(ScriptHeader.Mistake("ERR " + mistake.text))
         }
         let text = ScriptText(name, bytes, header)
-        let dropped = unsafe state.pointee.scripts.texts.withLock {
+        let dropped = nodeState.scripts.texts.withLock {
             $0.add(text, isLoaded: isLoaded)
         }
         if let dropped {
-            if dropped > 0 { unsafe state.pointee.scripts.forgotten.add(1, ordering: .relaxed) }
+            if dropped > 0 { nodeState.scripts.forgotten.add(1, ordering: .relaxed) }
         } else if isLoaded {
             let refusal = "OOM the script cache is limited to 16 MiB; SCRIPT FLUSH empties it"
             return .failure(ScriptHeader.Mistake(refusal))
@@ -157,7 +157,7 @@ extension Shard {
             let bytes = unsafe Array(words[1])
             guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
             let name = ScriptMachine.name(of: bytes)
-            let known = unsafe state.pointee.scripts.texts.withLock { $0.find(name) }
+            let known = nodeState.scripts.texts.withLock { $0.find(name) }
             return (known ?? ScriptText(name, bytes, header)).declaresKeys
         }
         // An earlier command of the same MULTI may load the script.
@@ -172,7 +172,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>
     ) -> Bool {
         if facts.command.writesUnnamedRecords {
-            return unsafe transaction.pointee.lockSets.count == state.pointee.shardCount
+            return unsafe transaction.pointee.lockSets.count == nodeState.shardCount
                 && transaction.pointee.lockSets.allSatisfy { $0.lockSet.isAll }
         }
         switch facts.command {
@@ -201,7 +201,7 @@ extension Shard {
         for (shard, _) in unsafe transaction.pointee.lockSets {
             unsafe askRelease(transaction.pointee.id, of: shard)
         }
-        unsafe transaction.pointee.lockSets = unsafe (0..<state.pointee.shardCount).map {
+        unsafe transaction.pointee.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet(isAll: true))
         }
         unsafe transaction.pointee.lockedCount = 0
@@ -249,7 +249,7 @@ extension Shard {
             case .calls:
                 switch unsafe verdict(run, transaction) {
                 case .command(let facts):
-                    if unsafe state.pointee.redisAdmin.hooks.contains(.monitors) {
+                    if nodeState.redisAdmin.hooks.contains(.monitors) {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
                     if store.hasTrackers {
@@ -331,7 +331,7 @@ extension Shard {
                 ))
         }
         let owner = context.asker.principal
-        let forgotten = unsafe state.pointee.scripts.forgotten.load(ordering: .relaxed)
+        let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         let machine =
             unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
             ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
@@ -345,9 +345,9 @@ extension Shard {
         for place in 3..<max(3, words.count) {
             unsafe machine.add(words[place], isKey: place - 3 < keys)
         }
-        let run = unsafe ScriptRun(
+        let run = ScriptRun(
             machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
-            mayAdminister: mayAdminister, atMs: turn.nowMs, state: state)
+            mayAdminister: mayAdminister, atMs: turn.nowMs, state: sharedState)
         if store.isInCluster, keys > 0, store.isSpread(context.table) {
             run.slot = unsafe tableSlot(of: words[3], in: context.table)
         }

@@ -11,10 +11,10 @@ import Wire
 extension Shard {
     /// The supported parameters of Redis, with their values.
     private var parameters: [(String, String)] {
-        let facts = unsafe state.pointee.facts
+        let facts = nodeState.facts
         let dump = store.durability.dumpPath.split(separator: "/").last.map(String.init) ?? ""
-        let tuned = unsafe state.pointee.redisAdmin.tunables.withLock { $0.shown }
-        let options = unsafe state.pointee.options.current
+        let tuned = nodeState.redisAdmin.tunables.withLock { $0.shown }
+        let options = nodeState.options.current
         // Every user may send CONFIG GET, and the URL of the keys may contain a secret.
         let shared: [(String, String)] = SharedOption.allCases.filter { $0 != .tokenKeys }.map {
             ($0.rawValue, options[$0] ?? "")
@@ -37,7 +37,7 @@ extension Shard {
 
     /// The limit that `CONFIG SET maxmemory` has set, or else the node's own.
     private var memoryMax: Int {
-        let narrow = unsafe state.pointee.redisAdmin.memoryMax.load(ordering: .relaxed)
+        let narrow = nodeState.redisAdmin.memoryMax.load(ordering: .relaxed)
         return narrow > 0 ? narrow : store.limits.memoryBytesMax
     }
 
@@ -93,7 +93,7 @@ extension Shard {
             }
             if let option = SharedOption(rawValue: name) {
                 let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
-                let options = unsafe state.pointee.options.current
+                let options = nodeState.options.current
                 if value == options[option] ?? "" { continue }
                 return refuseParameter(name, optionRefusal(option, value), into: &out)
             }
@@ -130,7 +130,7 @@ extension Shard {
             }
         }
         if let logLevel { changeLogLevel(to: logLevel) }
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         for (name, value) in tuned {
             if name == "maxmemory" {
                 setMemoryMax(Int(value) ?? 0)
@@ -150,7 +150,7 @@ extension Shard {
 
     /// Bounds what Redis clients may write. The node's own limit, `--max-memory`, stays in force.
     private func setMemoryMax(_ bytes: Int) {
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         let isNarrow = bytes > 0 && bytes < store.limits.memoryBytesMax
         redisAdmin.memoryMax.store(isNarrow ? bytes : 0, ordering: .relaxed)
         redisAdmin.set(.narrowMemory, isNarrow)

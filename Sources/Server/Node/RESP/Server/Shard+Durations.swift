@@ -10,13 +10,13 @@ extension Shard {
     /// microseconds.
     @inline(__always)
     func isMeasured(_ facts: CommandFacts) -> Bool {
-        unsafe !facts.hasOneKey || facts.flags.contains(.walks)
-            || state.pointee.redisAdmin.hooks.contains(.timesAll)
+        !facts.hasOneKey || facts.flags.contains(.walks)
+            || nodeState.redisAdmin.hooks.contains(.timesAll)
     }
 
     mutating func noteDuration(_ facts: CommandFacts, _ words: RESPWords, since startNs: UInt64) {
         let us = Int((Clock.monotonicNs() &- startNs) / 1000)
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         let slowUs = redisAdmin.slowUs.load(ordering: .relaxed)
         let latencyMs = redisAdmin.latencyMs.load(ordering: .relaxed)
         if slowUs >= 0, us >= slowUs, !facts.flags.contains(.skipSlowlog) {
@@ -38,6 +38,6 @@ extension Shard {
             entry.address = unsafe session.pointee.address
             entry.name = unsafe session.pointee.name
         }
-        unsafe state.pointee.redisAdmin.slowLog.withLock { $0.add(entry) }
+        nodeState.redisAdmin.slowLog.withLock { $0.add(entry) }
     }
 }

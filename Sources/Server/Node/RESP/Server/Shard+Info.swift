@@ -9,14 +9,14 @@ extension Shard {
     mutating func info(
         _ words: RESPWords, _ databases: [DatabaseMetrics], into out: inout RESPWriter
     ) {
-        let clients = unsafe (
-            open: state.pointee.socketCount, max: settings.connectionsMax,
-            blocked: state.pointee.blockedClients.load(ordering: .relaxed)
+        let clients = (
+            open: nodeState.socketCount, max: settings.connectionsMax,
+            blocked: nodeState.blockedClients.load(ordering: .relaxed)
         )
-        let info = unsafe RedisInfo(
-            state.pointee.facts, state.pointee.metrics,
-            since: state.pointee.countedBefore.withLock { $0 }, clients: clients,
-            pubsub: state.pointee.redisAdmin.subscribedNames.counts,
+        let info = RedisInfo(
+            nodeState.facts, nodeState.metrics,
+            since: nodeState.countedBefore.withLock { $0 }, clients: clients,
+            pubsub: nodeState.redisAdmin.subscribedNames.counts,
             isLoading: isLoading, redirects: redirects)
         out.verbatim("txt", info.text(words, databases, &store))
     }
@@ -24,8 +24,8 @@ extension Shard {
     /// CONFIG RESETSTAT: INFO counts from now on. The metrics are not reset, because there a
     /// counter that goes back means that the node was restarted.
     mutating func resetStatistics() {
-        let before = unsafe RedisInfo.Counts(state.pointee.metrics)
-        unsafe state.pointee.countedBefore.withLock { $0 = before }
+        let before = RedisInfo.Counts(nodeState.metrics)
+        nodeState.countedBefore.withLock { $0 = before }
     }
 
     /// Counts a RESP command that is executed on this shard.

@@ -27,7 +27,7 @@ extension Shard {
                 out.integer(record.blockBytes + (record.kind == .log ? Log(record).pageBytes : 0))
             }
         case "stats":
-            let metrics = unsafe RedisInfo.memoryMetrics(.init(state.pointee.metrics), &store)
+            let metrics = RedisInfo.memoryMetrics(.init(nodeState.metrics), &store)
             let shown = metrics.filter { Int64($0.1) != nil }
             out.map(shown.count)
             for (name, value) in shown {

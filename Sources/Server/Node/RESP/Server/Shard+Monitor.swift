@@ -64,11 +64,11 @@ extension Shard {
     }
 
     mutating func isOverMemoryMax() -> Bool {
-        guard unsafe state.pointee.redisAdmin.hooks.contains(.narrowMemory) else { return false }
-        let used = unsafe (0..<state.pointee.shardCount).reduce(0) {
-            unsafe $0 + Int(state.pointee.metrics[$1].counters.keyspaceBytes)
+        guard nodeState.redisAdmin.hooks.contains(.narrowMemory) else { return false }
+        let used = (0..<nodeState.shardCount).reduce(0) {
+            $0 + Int(nodeState.metrics[$1].counters.keyspaceBytes)
         }
-        return unsafe max(1, used) >= state.pointee.redisAdmin.memoryMax.load(ordering: .relaxed)
+        return max(1, used) >= nodeState.redisAdmin.memoryMax.load(ordering: .relaxed)
     }
 
     // MARK: CLIENT PAUSE
@@ -76,7 +76,7 @@ extension Shard {
     private mutating func isPaused(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         guard turn.nowMs < redisAdmin.pausedUntilMs.load(ordering: .relaxed) else {
             redisAdmin.set(.paused, false)
             return false
@@ -103,14 +103,14 @@ extension Shard {
         guard unsafe !session.pointee.isPaused else { return }
         unsafe session.pointee.isPaused = true
         unsafe resp.pointee.paused.append(line.number)
-        unsafe state.pointee.blockedClients.add(1, ordering: .relaxed)
+        nodeState.blockedClients.add(1, ordering: .relaxed)
     }
 
     /// When the connections that CLIENT PAUSE delays will resume; nil: there are none.
     var pauseEndsMs: UInt64? {
         mutating get {
             guard unsafe !resp.pointee.paused.isEmpty else { return nil }
-            return unsafe state.pointee.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
+            return nodeState.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
         }
     }
 
@@ -118,7 +118,7 @@ extension Shard {
         guard let endsMs = pauseEndsMs, turn.nowMs >= endsMs else { return }
         let paused = unsafe resp.pointee.paused
         unsafe resp.pointee.paused = []
-        unsafe state.pointee.blockedClients.subtract(paused.count, ordering: .relaxed)
+        nodeState.blockedClients.subtract(paused.count, ordering: .relaxed)
         for number in paused {
             let line = transport.line(number)
             // The connection may have closed, and another may have taken its slot.
@@ -130,11 +130,11 @@ extension Shard {
 
     /// CLIENT PAUSE and UNPAUSE.
     mutating func pauseClients(_ words: RESPWords, into out: inout RESPWriter) {
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         guard unsafe words[1].isOption("pause") else {
             redisAdmin.pausedUntilMs.store(0, ordering: .relaxed)
             redisAdmin.set(.paused, false)
-            unsafe state.pointee.wakeAll()
+            nodeState.wakeAll()
             return out.ok()
         }
         guard let ms = unsafe RESPNumber.integer(words[2]) else {
@@ -167,7 +167,7 @@ extension Shard {
         if unsafe !session.pointee.isMonitor {
             unsafe session.pointee.isMonitor = true
             unsafe resp.pointee.monitors.insert(line.number)
-            let redisAdmin = unsafe state.pointee.redisAdmin
+            let redisAdmin = nodeState.redisAdmin
             redisAdmin.monitors.add(1, ordering: .relaxed)
             redisAdmin.set(.monitors, true)
         }
@@ -178,7 +178,7 @@ extension Shard {
         guard unsafe session.pointee.isMonitor else { return }
         unsafe session.pointee.isMonitor = false
         unsafe resp.pointee.monitors.remove(line.number)
-        let redisAdmin = unsafe state.pointee.redisAdmin
+        let redisAdmin = nodeState.redisAdmin
         if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
             redisAdmin.set(.monitors, false)
         }
@@ -218,7 +218,7 @@ extension Shard {
         context.transaction = 0
         context.step = .monitor
         PackedCommand([Array("monitor".utf8), bytes]).withWords { words in
-            for shard in unsafe 0..<state.pointee.shardCount where shard != number {
+            for shard in 0..<nodeState.shardCount where shard != number {
                 post(publish, words, context, to: shard, ticket: 0)
             }
             deliverToMonitors(words, context)

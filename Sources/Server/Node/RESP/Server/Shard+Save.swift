@@ -48,7 +48,7 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, into out: inout RESPWriter
     ) {
         if facts.command == .lastsave {
-            let startedS = unsafe state.pointee.facts.startedMs / 1000
+            let startedS = nodeState.facts.startedMs / 1000
             return out.integer(store.durability.dumper?.metrics.lastSaveS ?? startedS)
         }
         if facts.command == .bgsave, words.count > 1,

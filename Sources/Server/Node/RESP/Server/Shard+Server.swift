@@ -53,7 +53,7 @@ extension Shard {
 
     /// A running node neither joins nor leaves a cluster, so the error gives the command that does.
     private mutating func replicaOf(_ words: RESPWords, into out: inout RESPWriter) {
-        let facts = unsafe state.pointee.facts
+        let facts = nodeState.facts
         let advice: String
         if unsafe words[1].isOption("no"), unsafe words[2].isOption("one") {
             guard clusterNodes.count > 1 else { return out.ok() }
@@ -68,7 +68,7 @@ extension Shard {
             guard let member = Address("\(Address(host: host, port: port))") else {
                 return out.error(Self.joinsAtStart)
             }
-            let listen = unsafe state.pointee.options.current.listen
+            let listen = nodeState.options.current.listen
             advice =
                 "A node joins a cluster when it starts. Stop this one, set the cluster's "
                 + "CLUSTER_SECRET, and run: needletail \(listen) \(member) --dir EMPTY_DIRECTORY"
@@ -121,7 +121,7 @@ extension Shard {
 
     private mutating func cluster(_ words: RESPWords, into out: inout RESPWriter) {
         guard let row = out.subcommand(of: .cluster, words) else { return }
-        let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
+        let id = Self.clusterID(nodeState.facts.nodeID)
         let nodes = clusterNodes
         switch row.name {
         case "reshard" where nodes.count > 1: reshard(words, into: &out)
@@ -204,8 +204,8 @@ extension Shard {
         if redirects, let epoch = store.mapView?.map.number {
             return masters.map { $0.line(epoch: epoch) }.joined()
         }
-        let address = ClusterAddress(unsafe state.pointee.facts.address)
-        let id = Self.clusterID(unsafe state.pointee.facts.nodeID)
+        let address = ClusterAddress(nodeState.facts.address)
+        let id = Self.clusterID(nodeState.facts.nodeID)
         var text =
             "\(id) \(address.host):\(address.port)@\(address.port) myself,master - 0 0 1 "
             + "connected 0-16383\n"

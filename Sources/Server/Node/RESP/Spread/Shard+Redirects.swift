@@ -15,7 +15,7 @@ extension Shard {
 
     /// Whether the node presents itself as a part of a Redis Cluster.
     var redirects: Bool {
-        guard let mapView = store.mapView, unsafe state.pointee.options.redirects else {
+        guard let mapView = store.mapView, nodeState.options.redirects else {
             return false
         }
         return mapView.map.isSpread(.shared, table: "default".utf8)
@@ -71,7 +71,7 @@ extension Shard {
     var masters: [Master] {
         mutating get {
             guard redirects, let mapView = store.mapView else {
-                let facts = unsafe state.pointee.facts
+                let facts = nodeState.facts
                 return [Master(facts.nodeID, facts.address, slots: [0...Slot.count - 1])]
             }
             return clusterNodes.map { node in

@@ -34,7 +34,7 @@ extension Shard {
         unsafe session.pointee.context.version = from.take(UInt8.self)
         unsafe session.pointee.readsLocally = from.takeFlag()
         if from.takeFlag() {
-            unsafe state.pointee.redisAdmin.hasSelectedByName.store(
+            nodeState.redisAdmin.hasSelectedByName.store(
                 true, ordering: .sequentiallyConsistent)
         }
         unsafe session.pointee.isTrusted = from.takeFlag()

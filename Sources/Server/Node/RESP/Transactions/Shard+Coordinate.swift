@@ -71,7 +71,7 @@ extension Shard {
         }
         var reservedBytes = 0
         if queue.writes {
-            reservedBytes = unsafe TransactionEnd.bytes(others: state.pointee.shardCount - 1)
+            reservedBytes = TransactionEnd.bytes(others: nodeState.shardCount - 1)
             guard store.reserveJournal(reservedBytes) else {
                 unsafe refuseUnjournaled(kind, into: &resp.pointee.out)
                 return true
@@ -104,7 +104,7 @@ extension Shard {
 
     private mutating func beginLocking(_ place: UnsafeMutablePointer<RESPTransaction>) {
         unsafe pinLease(for: place)
-        unsafe place.pointee.lockSets = unsafe (0..<state.pointee.shardCount).map {
+        unsafe place.pointee.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet())
         }
         unsafe findLockSets(place)
@@ -112,7 +112,7 @@ extension Shard {
 
     /// Retries a blocked command. False: the journal has no room for the transaction's end record.
     mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
-        let others = unsafe state.pointee.shardCount - 1
+        let others = nodeState.shardCount - 1
         let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
         guard reservedBytes == 0 || store.reserveJournal(reservedBytes) else { return false }
         let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
@@ -534,7 +534,7 @@ extension Shard {
             // effects of the parts.
             guard unsafe transaction.pointee.pending == 0 else { return false }
             // The parts of a step are sent together or not at all.
-            guard unsafe mail.pending.hasFree(state.pointee.shardCount) else {
+            guard mail.pending.hasFree(nodeState.shardCount) else {
                 unsafe stall(transaction)
                 return false
             }

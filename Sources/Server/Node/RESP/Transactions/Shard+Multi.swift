@@ -177,7 +177,7 @@ extension Shard {
         // commands.
         var isLocal =
             !queue.runsScripts && !isLong(queue) && (!hasLocks || isFree(queue, watched))
-        if isLocal, unsafe state.pointee.shardCount > 1 {
+        if isLocal, nodeState.shardCount > 1 {
             for number in queue.entries.indices {
                 let entry = queue.entries[number]
                 let isHere = queue.withWords(number) { words in

@@ -237,7 +237,7 @@ extension Shard {
     private func addressEveryShard(
         _ transaction: UnsafeMutablePointer<RESPTransaction>, words: [Int]
     ) {
-        unsafe transaction.pointee.parts = unsafe (0..<state.pointee.shardCount).map {
+        unsafe transaction.pointee.parts = (0..<nodeState.shardCount).map {
             RESPTransaction.Part(shard: $0, words: words)
         }
         unsafe transaction.pointee.step = 1
@@ -333,7 +333,7 @@ extension Shard {
             // Perhaps the client may read none of the chosen shard's keys, but some of another
             // shard's.
             let reply = unsafe transaction.pointee.parts[0].reply
-            let shards = unsafe state.pointee.shardCount
+            let shards = nodeState.shardCount
             let tried = unsafe transaction.pointee.step - 1
             guard reply == null, tried < shards else {
                 return unsafe answered(transaction, number, reply)

@@ -55,7 +55,7 @@ extension Shard {
         {
             let window = unsafe transaction.pointee.weighing?.target == nil ? Self.windowMax : 1
             guard unsafe transaction.pointee.pending < window,
-                unsafe mail.pending.hasFree(state.pointee.shardCount)
+                mail.pending.hasFree(nodeState.shardCount)
             else {
                 unsafe stall(transaction)
                 return false
