@@ -1,6 +1,6 @@
 /// A driver's state for one open socket. It is plain data in a slab, at the connection's index. The
 /// generation distinguishes stale completions from those of the current socket.
-@safe struct Endpoint {
+@safe struct Endpoint: Zeroable {
     struct Flags: OptionSet {
         let rawValue: UInt16
         init(rawValue: UInt16) { self.rawValue = rawValue }

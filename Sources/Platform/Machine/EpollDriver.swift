@@ -8,8 +8,10 @@ import Safety
 /// Sockets are registered once, edge-triggered, in both directions. A send is tried at once and
 /// nearly always completes. `wait` does one receive per turn for each readable socket, so that a
 /// fast sender can't starve the others.
+///
+/// It is safe because it owns its tables and buffers, and each call that takes or returns no
+/// pointer checks its index.
 @safe public struct EpollDriver: ~Copyable {
-    static let listenersMax = 8
     /// The most connections accepted in one turn before the rest of the batch is handled.
     private static let acceptsPerTurn = 64
     private static let readable = UInt32(nt_epoll_in)
@@ -24,9 +26,9 @@ import Safety
     let epollFD: Int32
     let limits: DriverLimits
     let waker: Waker
-    let endpoints: UnsafeMutablePointer<Endpoint>
+    /// The functions that run for each request index `base` without a check.
+    private(set) var endpoints: PagedArray<Endpoint>
 
-    private let endpointPages: Pages
     private let bufferPages: Pages
     private var freeBuffers: FreeList
     /// The number of free receive buffers that stay resident.
@@ -39,7 +41,7 @@ import Safety
     private var own: CompletionList
     private var batch: CompletionList
     private let events: UnsafeMutablePointer<epoll_event>
-    private let listenerFDs: UnsafeMutablePointer<Int32>
+    private var listenerFDs = InlineArray<8, Int32>(repeating: -1)
 
     static func make(limits: DriverLimits, waker: Waker) throws(SystemError) -> EpollDriver {
         let epollFD = epoll_create1(Int32(EPOLL_CLOEXEC))
@@ -50,8 +52,7 @@ import Safety
     }
 
     private init(epollFD: Int32, waker: Waker, limits: DriverLimits) throws(SystemError) {
-        let endpointPages = try Pages(
-            byteCount: limits.socketsMax * MemoryLayout<Endpoint>.stride)
+        let endpoints = try PagedArray<Endpoint>(count: limits.socketsMax)
         let bufferPages = try Pages(
             byteCount: limits.receiveBufferCount * limits.receiveBufferBytes)
         let toRead = try IndexQueue(capacity: limits.socketsMax)
@@ -61,8 +62,7 @@ import Safety
         self.epollFD = epollFD
         self.limits = limits
         self.waker = waker
-        unsafe endpoints = unsafe endpointPages.bound(to: Endpoint.self)
-        self.endpointPages = endpointPages
+        self.endpoints = endpoints
         self.bufferPages = bufferPages
         self.toRead = toRead
         self.longSends = longSends
@@ -70,8 +70,6 @@ import Safety
         own = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
         unsafe events = .allocate(capacity: limits.batchMax)
-        unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
-        unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
         watch(waker.fd, Self.readable, mark: Self.wakeMark)
     }
 
@@ -81,13 +79,12 @@ import Safety
         }
         Glibc.close(epollFD)
         unsafe events.deallocate()
-        unsafe listenerFDs.deallocate()
     }
 
     // MARK: Requests
 
     mutating func accept(listener: UInt32, fd: Int32) {
-        invariant(listener < UInt32(Self.listenersMax), "listener \(listener) is out of range")
+        invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
         unsafe listenerFDs[Int(listener)] = fd
         // The driver accepts until the backlog is empty, so accept must not block.
         _ = fcntl(fd, F_SETFL, O_NONBLOCK)
@@ -99,32 +96,34 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        let endpoint = unsafe endpoints + Int(index)
-        unsafe invariant(!endpoint.pointee.flags.contains(.open), "slot \(index) is opened twice")
-        unsafe endpoint.pointee.fd = fd
-        unsafe endpoint.pointee.generation &+= 1
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
-            .union(
-                .open)
+        unsafe invariant(
+            !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        unsafe endpoints[Int(index)].fd = fd
+        unsafe endpoints[Int(index)].generation &+= 1
+        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+            .keptAfterClose
+        )
+        .union(
+            .open)
         let interest = Self.readable | Self.writable | Self.hangUp | nt_epoll_edge
         watch(fd, interest, mark: mark(of: index))
     }
 
     mutating func receive(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.intersection([.open, .closing, .wantsReceive]) == .open
+        guard
+            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
+                == .open
         else { return }
-        unsafe endpoint.pointee.flags.insert(.wantsReceive)
-        if unsafe endpoint.pointee.flags.contains(.receiving) { list(index) }
+        unsafe endpoints[Int(index)].flags.insert(.wantsReceive)
+        if unsafe endpoints[Int(index)].flags.contains(.receiving) { list(index) }
     }
 
     mutating func pause(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        unsafe endpoint.pointee.flags.remove(.wantsReceive)
+        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
     }
 
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         unsafe invariant(
             endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
@@ -144,12 +143,14 @@ import Safety
     }
 
     mutating func close(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.intersection([.open, .closing]) == .open else { return }
+        guard unsafe endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
+            return
+        }
         // Closing removes the socket from the epoll set. Its remaining events in this batch are
         // skipped, because their generation is stale.
-        unsafe Glibc.close(endpoint.pointee.fd)
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
+        unsafe Glibc.close(endpoints[Int(index)].fd)
+        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+            .keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 
@@ -159,6 +160,7 @@ import Safety
     }
 
     mutating func recycle(_ buffer: UInt16) {
+        checkIndex(Int(buffer), count: limits.receiveBufferCount)
         freeBuffers.give(UInt32(buffer))
     }
 
@@ -173,7 +175,7 @@ import Safety
     mutating func wait(timeoutNs: UInt64?) -> UnsafeBufferPointer<Completion> {
         batch.removeAll()
         moveOwn()
-        while let index = unsafe longSends.next(of: endpoints) { continueSend(index) }
+        while let index = unsafe longSends.next(of: endpoints.base) { continueSend(index) }
         longSends.beginTurn()
         let mustLook =
             batch.count > 0 || !longSends.isEmpty || (toRead.count > 0 && freeBuffers.count > 0)
@@ -214,7 +216,7 @@ import Safety
             return
         }
         let index = UInt32(truncatingIfNeeded: mark)
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         guard unsafe endpoint.pointee.flags.contains(.open),
             unsafe endpoint.pointee.generation & Operation.generationMask
                 == UInt32(truncatingIfNeeded: mark >> 32)
@@ -244,7 +246,7 @@ import Safety
         var turns = min(toRead.count, limits.batchMax)
         while turns > 0, freeBuffers.count > 0, let index = toRead.popFirst() {
             turns -= 1
-            let endpoint = unsafe endpoints + Int(index)
+            let endpoint = unsafe endpoints.base + Int(index)
             unsafe endpoint.pointee.flags.remove(.listed)
             guard
                 unsafe endpoint.pointee.flags.isSuperset(of: [.open, .wantsReceive, .receiving])
@@ -254,7 +256,7 @@ import Safety
     }
 
     private mutating func take(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         guard let number = freeBuffers.take() else { return list(index) }
         let buffer = UInt16(number)
         let count = unsafe recv(
@@ -287,7 +289,7 @@ import Safety
     private enum Sent { case done, blocked, failed(Int32) }
 
     private mutating func sendOn(_ index: UInt32) -> Sent {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         while unsafe endpoint.pointee.sendCount > 0 {
             let count = unsafe Glibc.send(
                 endpoint.pointee.fd, endpoint.pointee.sendBase, endpoint.pointee.sendCount,
@@ -355,7 +357,7 @@ import Safety
     }
 
     private mutating func list(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         guard unsafe !endpoint.pointee.flags.contains(.listed) else { return }
         unsafe endpoint.pointee.flags.insert(.listed)
         toRead.append(index)

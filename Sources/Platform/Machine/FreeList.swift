@@ -1,9 +1,8 @@
 /// The indices of the free, equal-sized parts of a memory reservation. Parts are reused last-in
 /// first-out, so few pages are touched. A part that stays free between two calls of `cool` returns
 /// its memory to the kernel. So a burst costs memory only while it lasts.
-@safe struct FreeList: ~Copyable {
-    private let pages: Pages
-    private let numbers: UnsafeMutablePointer<UInt32>
+struct FreeList: ~Copyable {
+    private var numbers: PagedArray<UInt32>
     /// How many entries at the top keep their memory even when unused.
     private let kept: Int
     private(set) var count = 0
@@ -14,8 +13,7 @@
 
     /// Starts with `count` unused numbers, the lowest on top.
     init(_ count: Int, capacity: Int, kept: Int) throws(SystemError) {
-        pages = try Pages(byteCount: capacity * MemoryLayout<UInt32>.stride)
-        unsafe numbers = unsafe pages.bound(to: UInt32.self)
+        numbers = try PagedArray(count: capacity)
         self.kept = kept
         self.count = count
         fewest = count

@@ -18,7 +18,7 @@ import Safety
 /// if the true deadline lies ahead, schedules it and goes on. So a busy connection costs the wheel
 /// one operation a timeout instead of one a request. A deadline that moves *earlier* has to be
 /// scheduled at once.
-@safe public struct TimerWheel: ~Copyable {
+public struct TimerWheel: ~Copyable {
     /// 8 ms: fine enough for any network timeout, coarse enough that thousands of connections
     /// opened in one burst time out in a handful of wake-ups.
     public static let tickMs: UInt64 = 1 << tickBits
@@ -37,7 +37,7 @@ import Safety
     private static let headCount = slotsPerLevel * levels + 1
 
     /// An entry's list neighbours and its position on the wheel. 16 bytes: four per cache line.
-    private struct Entry {
+    struct Entry: Zeroable {
         var next: UInt32
         var prev: UInt32
         /// The upper bits hold the tick, and the lowest 16 hold the head's number plus one. So
@@ -48,8 +48,7 @@ import Safety
         var tick: UInt64 { place >> 16 }
     }
 
-    private let memory: Pages
-    private let entries: UnsafeMutablePointer<Entry>
+    private var entries: PagedArray<Entry>
     private var occupied: InlineArray<8, UInt64> = .init(repeating: 0)
     /// The last tick that was handled. All entries on the wheel are later.
     private var elapsed: UInt64
@@ -63,9 +62,7 @@ import Safety
         invariant(
             capacity >= 0 && capacity < Int(UInt32.max) - TimerWheel.headCount,
             "a timer wheel of \(capacity) entries")
-        let slots = capacity + TimerWheel.headCount
-        memory = try Pages(byteCount: slots * MemoryLayout<Entry>.stride)
-        unsafe entries = memory.base.bindMemory(to: Entry.self, capacity: slots)
+        entries = try PagedArray(count: capacity + TimerWheel.headCount)
         self.capacity = capacity
         elapsed = min(nowMs >> TimerWheel.tickBits, TimerWheel.tickMax - 1)
         for head in 0..<UInt32(TimerWheel.headCount) {

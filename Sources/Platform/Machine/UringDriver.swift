@@ -5,13 +5,15 @@ import Safety
 
 /// The io_uring driver: multishot accept and receive into provided buffers, one system call per
 /// turn. See `Driver` for the rules, and docs/internals/decisions/0001 for why an epoll driver exists too.
+///
+/// It is safe because it owns its tables and buffers, and each call that takes or returns no
+/// pointer checks its index.
 @safe public struct UringDriver: ~Copyable {
     /// Requests queued before a submission is forced in the middle of a turn.
     private static let submissionsMax: UInt32 = 1024
     /// The size of the completion queue. On overflow the kernel uses a slower list.
     private static let completionsMax: UInt32 = 8192
     private static let bufferGroup: UInt16 = 1
-    static let listenersMax = 8
     /// The most sends per submission while other threads need the processor.
     private static let sliceMax: UInt32 = 8
     /// The receive buffers offered at the start. The kernel cycles through all offered buffers, so
@@ -24,9 +26,9 @@ import Safety
     let features: IOFeatures
     let limits: DriverLimits
     let waker: Waker
-    let endpoints: UnsafeMutablePointer<Endpoint>
+    /// The functions that run for each request index `base` without a check.
+    private(set) var endpoints: PagedArray<Endpoint>
 
-    private let endpointPages: Pages
     private let bufferPages: Pages
     private let ringPages: Pages
     private let bufferRing: UnsafeMutablePointer<io_uring_buf_ring>
@@ -52,7 +54,7 @@ import Safety
     private var own: CompletionList
     private var batch: CompletionList
     private let taken: UnsafeMutablePointer<io_uring_cqe>
-    private let listenerFDs: UnsafeMutablePointer<Int32>
+    private var listenerFDs = InlineArray<8, Int32>(repeating: -1)
     private let wakeCount: UnsafeMutablePointer<UInt64>
 
     static func make(
@@ -68,8 +70,7 @@ import Safety
             throw error
         }
         do throws(SystemError) {
-            let endpointPages = try Pages(
-                byteCount: limits.socketsMax * MemoryLayout<Endpoint>.stride)
+            let endpoints = try PagedArray<Endpoint>(count: limits.socketsMax)
             let bufferPages = try Pages(
                 byteCount: limits.receiveBufferCount * limits.receiveBufferBytes)
             let ringPages = try Pages(
@@ -81,7 +82,7 @@ import Safety
             unsafe try registerBuffers(ring, at: ringPages.base, count: limits.receiveBufferCount)
             return unsafe UringDriver(
                 ring: ring, limits: limits, features: features, waker: waker,
-                endpointPages: endpointPages, bufferPages: bufferPages, ringPages: ringPages,
+                endpoints: endpoints, bufferPages: bufferPages, ringPages: ringPages,
                 parked: parked, longSends: longSends, spareBuffers: spareBuffers)
         } catch {
             unsafe io_uring_queue_exit(ring)
@@ -151,7 +152,7 @@ import Safety
 
     private init(
         ring: UnsafeMutablePointer<io_uring>, limits: DriverLimits, features: IOFeatures,
-        waker: Waker, endpointPages: consuming Pages,
+        waker: Waker, endpoints: consuming PagedArray<Endpoint>,
         bufferPages: consuming Pages,
         ringPages: consuming Pages, parked: consuming IndexQueue, longSends: consuming LongSends,
         spareBuffers: consuming FreeList
@@ -160,9 +161,8 @@ import Safety
         unsafe self.ring = unsafe ring
         self.limits = limits
         self.features = features
-        unsafe endpoints = unsafe endpointPages.bound(to: Endpoint.self)
         bufferMask = Int32(limits.receiveBufferCount - 1)
-        self.endpointPages = endpointPages
+        self.endpoints = endpoints
         self.bufferPages = bufferPages
         self.ringPages = ringPages
         self.parked = parked
@@ -171,8 +171,6 @@ import Safety
         own = CompletionList(capacity: limits.batchMax)
         batch = CompletionList(capacity: limits.batchMax * 2)
         unsafe taken = .allocate(capacity: limits.batchMax)
-        unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
-        unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
         unsafe wakeCount = .allocate(capacity: 1)
         unsafe wakeCount.initialize(to: 0)
         self.waker = waker
@@ -190,14 +188,13 @@ import Safety
             unsafe Glibc.close(endpoints[index].fd)
         }
         unsafe taken.deallocate()
-        unsafe listenerFDs.deallocate()
         unsafe wakeCount.deallocate()
     }
 
     // MARK: Requests
 
     mutating func accept(listener: UInt32, fd: Int32) {
-        invariant(listener < UInt32(Self.listenersMax), "listener \(listener) is out of range")
+        invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
         unsafe listenerFDs[Int(listener)] = fd
         let sqe = unsafe nextSubmission()
         if features.contains(.multishotAccept) {
@@ -217,23 +214,26 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        let endpoint = unsafe endpoints + Int(index)
-        unsafe invariant(!endpoint.pointee.flags.contains(.open), "slot \(index) is opened twice")
-        unsafe endpoint.pointee.fd = fd
-        unsafe endpoint.pointee.generation &+= 1
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
-            .union(
-                .open)
+        unsafe invariant(
+            !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
+        unsafe endpoints[Int(index)].fd = fd
+        unsafe endpoints[Int(index)].generation &+= 1
+        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+            .keptAfterClose
+        )
+        .union(
+            .open)
     }
 
     mutating func receive(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.intersection([.open, .closing, .wantsReceive]) == .open
+        guard
+            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
+                == .open
         else { return }
-        unsafe endpoint.pointee.flags.insert(.wantsReceive)
+        unsafe endpoints[Int(index)].flags.insert(.wantsReceive)
         // A receive that is still being cancelled is armed again after its last completion.
-        if unsafe !endpoint.pointee.flags.contains(.receiving),
-            unsafe !endpoint.pointee.flags.contains(.listed)
+        if unsafe !endpoints[Int(index)].flags.contains(.receiving),
+            unsafe !endpoints[Int(index)].flags.contains(.listed)
         {
             // A multishot receive can miss a reset that arrives with data just as it is armed. That
             // is when a new client sends, so the first receive is a single one.
@@ -243,27 +243,26 @@ import Safety
 
     /// A receive on a listening socket fails, but this one only once the socket is readable.
     mutating func awaitClient(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.intersection([.open, .closing, .receiving]) == .open
+        guard
+            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .receiving]) == .open
         else { return }
         let sqe = unsafe nextSubmission()
-        unsafe io_uring_prep_recv(sqe, endpoint.pointee.fd, nil, 0, 0)
+        unsafe io_uring_prep_recv(sqe, endpoints[Int(index)].fd, nil, 0, 0)
         unsafe sqe.pointee.ioprio |= UInt16(IORING_RECVSEND_POLL_FIRST)
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.receive, index: index, generation: endpoint.pointee.generation)
+            unsafe Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
             .rawValue
-        unsafe endpoint.pointee.flags.insert(.receiving)
+        unsafe endpoints[Int(index)].flags.insert(.receiving)
     }
 
     mutating func pause(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.contains(.wantsReceive) else { return }
-        unsafe endpoint.pointee.flags.remove(.wantsReceive)
-        if unsafe endpoint.pointee.flags.contains(.receiving) { cancel(.receive, of: index) }
+        guard unsafe endpoints[Int(index)].flags.contains(.wantsReceive) else { return }
+        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
+        if unsafe endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
     }
 
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         unsafe invariant(
             endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
@@ -278,17 +277,18 @@ import Safety
     }
 
     mutating func close(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        guard unsafe endpoint.pointee.flags.intersection([.open, .closing]) == .open else { return }
-        unsafe endpoint.pointee.flags.insert(.closing)
-        unsafe endpoint.pointee.flags.remove(.wantsReceive)
+        guard unsafe endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
+            return
+        }
+        unsafe endpoints[Int(index)].flags.insert(.closing)
+        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
         // A blocked send is not in flight in the kernel.
-        if unsafe endpoint.pointee.flags.contains(.blocked) {
-            unsafe endpoint.pointee.flags.subtract([.sending, .blocked])
+        if unsafe endpoints[Int(index)].flags.contains(.blocked) {
+            unsafe endpoints[Int(index)].flags.subtract([.sending, .blocked])
         }
         // A send never waits in the kernel, so it needs no cancellation.
-        if unsafe endpoint.pointee.flags.contains(.receiving) { cancel(.receive, of: index) }
-        if unsafe endpoint.pointee.flags.contains(.watching) { cancel(.watch, of: index) }
+        if unsafe endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
+        if unsafe endpoints[Int(index)].flags.contains(.watching) { cancel(.watch, of: index) }
         closeIfReaped(index)
     }
 
@@ -298,6 +298,7 @@ import Safety
     }
 
     mutating func recycle(_ buffer: UInt16) {
+        checkIndex(Int(buffer), count: limits.receiveBufferCount)
         buffersOut -= 1
         if buffersOffered > buffersWanted {
             buffersOffered -= 1
@@ -338,7 +339,7 @@ import Safety
         if parked.count > 0 { offerMore(buffersOffered) }
         showReturnedBuffers()
         armParked()
-        while let index = unsafe longSends.next(of: endpoints) { startSend(index) }
+        while let index = unsafe longSends.next(of: endpoints.base) { startSend(index) }
         longSends.beginTurn()
         // Parked sockets may have bytes while the armed ones have none. So the driver must not
         // block while it can arm more sockets.
@@ -413,7 +414,7 @@ import Safety
             return
         }
         let index = operation.index
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         if !more { unsafe endpoint.pointee.flags.remove(.receiving) }
 
         if unsafe endpoint.pointee.flags.contains(.closing) {
@@ -441,7 +442,7 @@ import Safety
     private mutating func sent(_ operation: Operation, result: Int32) {
         guard isCurrent(operation) else { return }
         let index = operation.index
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         if unsafe endpoint.pointee.flags.contains(.closing) {
             unsafe endpoint.pointee.flags.remove(.sending)
             closeIfReaped(index)
@@ -472,33 +473,31 @@ import Safety
     /// reports when there is room. Once armed, the poll lasts as long as the socket: most sockets
     /// never need it, and a socket that fills its buffer once will do so again.
     private mutating func sendWhenWritable(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        if unsafe endpoint.pointee.flags.contains(.writable) { return submitSend(index) }
-        unsafe endpoint.pointee.flags.insert(.blocked)
-        if unsafe !endpoint.pointee.flags.contains(.watching) { watch(index) }
+        if unsafe endpoints[Int(index)].flags.contains(.writable) { return submitSend(index) }
+        unsafe endpoints[Int(index)].flags.insert(.blocked)
+        if unsafe !endpoints[Int(index)].flags.contains(.watching) { watch(index) }
     }
 
     private mutating func watch(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        unsafe endpoint.pointee.flags.insert(.watching)
+        unsafe endpoints[Int(index)].flags.insert(.watching)
         let sqe = unsafe nextSubmission()
-        unsafe io_uring_prep_poll_multishot(sqe, endpoint.pointee.fd, UInt32(POLLOUT))
+        unsafe io_uring_prep_poll_multishot(sqe, endpoints[Int(index)].fd, UInt32(POLLOUT))
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.watch, index: index, generation: endpoint.pointee.generation).rawValue
+            unsafe Operation(.watch, index: index, generation: endpoints[Int(index)].generation)
+            .rawValue
     }
 
     private mutating func becameWritable(_ operation: Operation, more: Bool) {
         guard isCurrent(operation) else { return }
         let index = operation.index
-        let endpoint = unsafe endpoints + Int(index)
-        if !more { unsafe endpoint.pointee.flags.remove(.watching) }
-        if unsafe endpoint.pointee.flags.contains(.closing) {
+        if !more { unsafe endpoints[Int(index)].flags.remove(.watching) }
+        if unsafe endpoints[Int(index)].flags.contains(.closing) {
             closeIfReaped(index)
-        } else if unsafe endpoint.pointee.flags.contains(.blocked) {
-            unsafe endpoint.pointee.flags.remove(.blocked)
+        } else if unsafe endpoints[Int(index)].flags.contains(.blocked) {
+            unsafe endpoints[Int(index)].flags.remove(.blocked)
             submitSend(index)
         } else {
-            unsafe endpoint.pointee.flags.insert(.writable)
+            unsafe endpoints[Int(index)].flags.insert(.writable)
         }
     }
 
@@ -523,7 +522,7 @@ import Safety
     // MARK: Parts
 
     private func isCurrent(_ operation: Operation) -> Bool {
-        let endpoint = unsafe endpoints + Int(operation.index)
+        let endpoint = unsafe endpoints.base + Int(operation.index)
         return unsafe endpoint.pointee.flags.contains(.open)
             && endpoint.pointee.generation & Operation.generationMask == operation.generation
     }
@@ -536,20 +535,19 @@ import Safety
     }
 
     private mutating func arm(_ index: UInt32, isSingle: Bool = false) {
-        let endpoint = unsafe endpoints + Int(index)
         let sqe = unsafe nextSubmission()
         if features.contains(.multishotReceive), !isSingle {
-            unsafe io_uring_prep_recv_multishot(sqe, endpoint.pointee.fd, nil, 0, 0)
+            unsafe io_uring_prep_recv_multishot(sqe, endpoints[Int(index)].fd, nil, 0, 0)
         } else {
             unsafe io_uring_prep_recv(
-                sqe, endpoint.pointee.fd, nil, limits.receiveBufferBytes, 0)
+                sqe, endpoints[Int(index)].fd, nil, limits.receiveBufferBytes, 0)
         }
         unsafe sqe.pointee.flags |= UInt8(nt_sqe_buffer_select)
         unsafe sqe.pointee.buf_group = Self.bufferGroup
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.receive, index: index, generation: endpoint.pointee.generation)
+            unsafe Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
             .rawValue
-        unsafe endpoint.pointee.flags.insert(.receiving)
+        unsafe endpoints[Int(index)].flags.insert(.receiving)
     }
 
     @inline(__always)
@@ -559,7 +557,7 @@ import Safety
     }
 
     private mutating func submitSend(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
+        let endpoint = unsafe endpoints.base + Int(index)
         if sendsInSlices, unsafe io_uring_sq_ready(ring) >= Self.sliceMax {
             submit()
         }
@@ -589,8 +587,7 @@ import Safety
     }
 
     private mutating func park(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
-        unsafe endpoint.pointee.flags.insert(.listed)
+        unsafe endpoints[Int(index)].flags.insert(.listed)
         parked.append(index)
     }
 
@@ -598,10 +595,9 @@ import Safety
     private mutating func armParked() {
         var free = buffersOffered - buffersOut
         while free > 0, let index = parked.popFirst() {
-            let endpoint = unsafe endpoints + Int(index)
-            unsafe endpoint.pointee.flags.remove(.listed)
-            guard unsafe endpoint.pointee.flags.contains(.wantsReceive),
-                unsafe !endpoint.pointee.flags.contains(.receiving)
+            unsafe endpoints[Int(index)].flags.remove(.listed)
+            guard unsafe endpoints[Int(index)].flags.contains(.wantsReceive),
+                unsafe !endpoints[Int(index)].flags.contains(.receiving)
             else { continue }
             arm(index)
             free -= 1
@@ -609,12 +605,12 @@ import Safety
     }
 
     private mutating func closeIfReaped(_ index: UInt32) {
-        let endpoint = unsafe endpoints + Int(index)
         let pending: Endpoint.Flags = [.receiving, .sending, .watching]
-        guard unsafe endpoint.pointee.flags.isDisjoint(with: pending) else { return }
-        unsafe Glibc.close(endpoint.pointee.fd)
+        guard unsafe endpoints[Int(index)].flags.isDisjoint(with: pending) else { return }
+        unsafe Glibc.close(endpoints[Int(index)].fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.
-        unsafe endpoint.pointee.flags = unsafe endpoint.pointee.flags.intersection(.keptAfterClose)
+        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+            .keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
 

@@ -1,0 +1,52 @@
+public import Safety
+public import Synchronization
+
+/// A type for which memory that is all zeroes is a valid value.
+public protocol Zeroable: ~Copyable {}
+
+extension UInt8: Zeroable {}
+extension UInt32: Zeroable {}
+extension Atomic: Zeroable where Value == UInt64 {}
+
+/// A fixed number of values in `Pages`. Unlike an array it has no reference count to check, and its
+/// elements never move.
+///
+/// It is safe because it owns its memory, and each index is checked.
+@safe public struct PagedArray<Element: ~Copyable>: ~Copyable {
+    private let pages: Pages
+    public let base: UnsafeMutablePointer<Element>
+    public let count: Int
+
+    /// Elements that are all zero. They take no memory until they are touched.
+    public init(count: Int) throws(SystemError) where Element: Zeroable {
+        self.init(try Pages(byteCount: count * MemoryLayout<Element>.stride), count: count)
+    }
+
+    public init(count: Int, _ make: (Int) -> Element) throws(SystemError) {
+        self.init(try Pages(byteCount: count * MemoryLayout<Element>.stride), count: count)
+        for index in 0..<count { (base + index).initialize(to: make(index)) }
+    }
+
+    private init(_ pages: consuming Pages, count: Int) {
+        invariant(count >= 0, "an array of \(count) elements")
+        base = pages.base.bindMemory(to: Element.self, capacity: count)
+        self.pages = pages
+        self.count = count
+    }
+
+    deinit { base.deinitialize(count: count) }
+
+    @inlinable
+    public subscript(index: Int) -> Element {
+        @_transparent unsafeAddress { UnsafePointer(address(at: index)) }
+        @_transparent unsafeMutableAddress { address(at: index) }
+    }
+
+    @inlinable @inline(always)
+    func address(at index: Int) -> UnsafeMutablePointer<Element> {
+        checkIndex(index, count: count)
+        return base + index
+    }
+}
+
+extension PagedArray: @unchecked Sendable where Element: Sendable & ~Copyable {}
