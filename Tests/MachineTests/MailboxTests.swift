@@ -105,7 +105,6 @@ import Testing
 
     @Test func `a sleeper is woken exactly once per sleep`() {
         let flag = WakeFlag()
-        defer { flag.destroy() }
         #expect(!flag.claimWake())
         flag.fallAsleep()
         #expect(flag.claimWake())
@@ -232,7 +231,6 @@ import Testing
         let pipe = Pipe()
 
         func destroy() {
-            flag.destroy()
             pipe.destroy()
         }
     }

@@ -101,7 +101,6 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         #expect(results.map(\.outcome) == [.finished])
         #expect(inbox.isEmpty && inbox.drain() == nil)
         pool.shutdown(.finishQueued)
-        inbox.destroy()
         bell.destroy()
     }
 
@@ -119,7 +118,6 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         #expect(pool.submit(held.asJob))
         begun.wait()
         try body(pool, inbox, bell, gate)
-        inbox.destroy()
         for pipe in [bell, begun, gate] { pipe.destroy() }
     }
 
@@ -179,7 +177,6 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         let addition = Addition.allocate(inbox, 1, 1)
         #expect(!pool.submit(addition.asJob))
         addition.deallocate()
-        inbox.destroy()
         bell.destroy()
     }
 
@@ -197,7 +194,6 @@ private func collect(_ inbox: CompletionInbox) -> [(sum: Int, outcome: Job.Outco
         pool.shutdown(.finishQueued)
         #expect(sum == 12_502_500)
         #expect(sums.withLock { $0 } == [12_502_500])
-        for inbox in inboxes { inbox.destroy() }
         for bell in bells { bell.destroy() }
     }
 }

@@ -4,6 +4,9 @@ import Safety
 /// A connection holds blocks only while it has data in flight, so an idle one holds none. Blocks
 /// are reused last-in first-out, so a quiet shard touches only a few pages. The pool is reserved
 /// address space. Its size limits the memory that the slow readers of one shard can hold.
+///
+/// It is safe because it only counts blocks. Their bytes and links are reached through unsafe
+/// pointers.
 @safe public struct BlockPool: ~Copyable {
     /// Sixteen pipelined replies of a small record, or the longest request head by default.
     public static let blockBytes = 16 * 1024

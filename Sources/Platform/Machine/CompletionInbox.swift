@@ -5,39 +5,32 @@ import Synchronization
 ///
 /// The list is linked through the jobs, so it needs no memory and can't be full. It is safe from
 /// the ABA problem, because the shard only ever takes the whole list.
-@safe public struct CompletionInbox: @unchecked Sendable {
+public struct CompletionInbox: @unchecked Sendable {
     /// Wakes the shard, for example through its eventfd. It runs on a worker thread.
     public typealias Wake = @convention(c) (UInt) -> Void
 
-    private struct State: ~Copyable {
+    struct State: ~Copyable {
         let top = Atomic<UInt>(0)
         let wake: Wake
         let argument: UInt
     }
 
-    private let state: UnsafeMutablePointer<State>
+    private let state: Immortal<State>
 
     /// `wake` is called with `argument` when a job arrives in an empty inbox, so once per batch of
-    /// jobs. The inbox lives until `destroy`.
+    /// jobs. The inbox lives until the process ends.
     public init(argument: UInt, wake: @escaping Wake) {
-        unsafe state = .allocate(capacity: 1)
-        unsafe state.initialize(to: State(wake: wake, argument: argument))
+        state = Immortal(State(wake: wake, argument: argument))
     }
 
-    /// Frees the inbox. First shut down every pool that may still post jobs to it.
-    public func destroy() {
-        unsafe state.deinitialize(count: 1)
-        unsafe state.deallocate()
-    }
-
-    public var isEmpty: Bool { unsafe state.pointee.top.load(ordering: .relaxed) == 0 }
+    public var isEmpty: Bool { unsafe state.value.top.load(ordering: .relaxed) == 0 }
 
     /// All jobs returned since the last call, oldest first, linked by `next`. Only the owning shard
     /// may call it.
     public func drain() -> UnsafeMutablePointer<Job>? {
         // The shard calls this every turn, so an empty inbox skips the exchange.
         if isEmpty { return nil }
-        let top = unsafe state.pointee.top.exchange(0, ordering: .acquiring)
+        let top = unsafe state.value.top.exchange(0, ordering: .acquiring)
         var newest = unsafe UnsafeMutablePointer<Job>(bitPattern: top)
         var ordered: UnsafeMutablePointer<Job>?
         while let job = unsafe newest {
@@ -50,15 +43,15 @@ import Synchronization
 
     /// Called by a worker. After the exchange, the job belongs to its owner again.
     func post(_ job: UnsafeMutablePointer<Job>) {
-        var top = unsafe state.pointee.top.load(ordering: .relaxed)
+        var top = unsafe state.value.top.load(ordering: .relaxed)
         while true {
             unsafe job.pointee.next = unsafe UnsafeMutablePointer(bitPattern: top)
-            let (exchanged, original) = unsafe state.pointee.top.weakCompareExchange(
+            let (exchanged, original) = unsafe state.value.top.weakCompareExchange(
                 expected: top, desired: UInt(bitPattern: job), successOrdering: .releasing,
                 failureOrdering: .relaxed)
             if exchanged { break }
             top = original
         }
-        if top == 0 { unsafe state.pointee.wake(state.pointee.argument) }
+        if top == 0 { unsafe state.value.wake(state.value.argument) }
     }
 }

@@ -16,6 +16,9 @@ import Glibc
 ///   batch, and recycle their buffers.
 ///
 /// A driver belongs to the thread that made it; only a `Waker` may be used from elsewhere.
+///
+/// It is safe because only `destroy` frees it and only `send` lends it memory, and both need an
+/// `unsafe` mark.
 @safe public enum Driver {
     case uring(UnsafeMutablePointer<UringDriver>)
     case epoll(UnsafeMutablePointer<EpollDriver>)
@@ -40,7 +43,8 @@ import Glibc
 
     /// Ends the driver and frees what it holds. Sockets still open are closed by the kernel's
     /// cancellation of the ring, or here.
-    public func destroy() {
+    /// No copy of the driver may be used afterwards.
+    @unsafe public func destroy() {
         switch self {
         case .uring(let driver):
             unsafe driver.deinitialize(count: 1)

@@ -1,5 +1,7 @@
 /// A driver's state for one open socket. It is plain data in a slab, at the connection's index. The
 /// generation distinguishes stale completions from those of the current socket.
+///
+/// It is safe because it never reads through `sendBase`.
 @safe struct Endpoint: Zeroable {
     struct Flags: OptionSet {
         let rawValue: UInt16

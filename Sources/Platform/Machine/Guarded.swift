@@ -6,6 +6,8 @@ import Glibc
 /// `Synchronization.Mutex` would need less memory, but ThreadSanitizer does not understand it and
 /// reports false races. It does understand `pthread_mutex_t`. The lock must not move, so it is
 /// allocated separately.
+///
+/// It is safe because it owns its lock, and lends the value only while it holds that.
 @safe public final class Guarded<Value: ~Copyable>: @unchecked Sendable {
     private let lock: UnsafeMutablePointer<pthread_mutex_t>
     /// The lock makes each access exclusive, so the runtime need not check it.

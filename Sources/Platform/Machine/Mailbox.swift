@@ -34,10 +34,9 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     private static let readingOffset = 384
     private static let dataOffset = 512
 
-    private let memory: Pages
     public let capacity: Int
 
-    /// The sending and receiving ends. They are plain pointers, valid while the mailbox lives.
+    /// The sending and receiving ends. Their memory lasts until the process ends.
     /// An end may be copied, but only one thread may use it at a time.
     public let writer: Writer
     public let reader: Reader
@@ -48,9 +47,9 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             capacity >= Mailbox.capacityMin && capacity.nonzeroBitCount == 1
                 && capacity <= 1 << 30,
             "a mailbox of \(capacity) bytes is no power of two within bounds")
-        memory = try Pages(byteCount: Mailbox.dataOffset + capacity)
+        let memory = Immortal(try Pages(byteCount: Mailbox.dataOffset + capacity))
         self.capacity = capacity
-        let base = unsafe memory.base
+        let base = memory.value.base
         let tail = unsafe (base + Mailbox.tailOffset)
             .bindMemory(to: Atomic<UInt64>.self, capacity: 1)
         let head = unsafe (base + Mailbox.headOffset)
@@ -85,6 +84,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     }
 
     /// The sending shard's end.
+    ///
+    /// It is safe because the ring is never freed, and each position is taken modulo its size.
     @safe public struct Writer: @unchecked Sendable {
         @usableFromInline let tail: UnsafeMutablePointer<Atomic<UInt64>>
         @usableFromInline let head: UnsafeMutablePointer<Atomic<UInt64>>
@@ -180,6 +181,8 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
     }
 
     /// The receiving shard's end.
+    ///
+    /// It is safe because the ring is never freed, and each position is taken modulo its size.
     @safe public struct Reader: @unchecked Sendable {
         @usableFromInline let tail: UnsafeMutablePointer<Atomic<UInt64>>
         @usableFromInline let head: UnsafeMutablePointer<Atomic<UInt64>>
@@ -253,20 +256,16 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
 /// sleeper if `claimWake` returns true. Both sides store before they load, with a full fence in
 /// between. So at least one sees the other's store, and no wake-up is lost. `claimWake` returns
 /// true to exactly one writer per sleep.
+///
+/// It is safe because its memory is never freed.
 @safe public struct WakeFlag: @unchecked Sendable {
     @usableFromInline let asleep: UnsafeMutablePointer<Atomic<UInt32>>
 
-    /// The flag has a pair of cache lines for itself. It lives until `destroy`.
+    /// The flag has a pair of cache lines for itself.
     public init() {
         let memory = UnsafeMutableRawPointer.allocate(byteCount: 128, alignment: 128)
         unsafe asleep = memory.bindMemory(to: Atomic<UInt32>.self, capacity: 1)
         unsafe asleep.initialize(to: Atomic(0))
-    }
-
-    /// Frees the flag once neither the sleeper nor a writer can use it any more.
-    public func destroy() {
-        unsafe asleep.deinitialize(count: 1)
-        unsafe UnsafeMutableRawPointer(asleep).deallocate()
     }
 
     /// Called by the shard before it sleeps. From now on, writers will wake it.

@@ -5,6 +5,8 @@ import Safety
 ///
 /// Tables that are sized for the most connections there can be (slots, timers, buffers) live in
 /// such reservations: 20,000 slots are an address range on an idle node, not resident memory.
+///
+/// It is safe because it owns its mapping, and never reads or writes it.
 @safe public struct Pages: ~Copyable {
     public let base: UnsafeMutableRawPointer
     public let byteCount: Int

@@ -1,14 +1,16 @@
 public import Safety
 /// Completions that the driver creates without the kernel, for immediate closes and immediate send
 /// failures. The number of sockets bounds its size.
+///
+/// It is safe because it owns its memory, which grows before it is full.
 @safe struct CompletionList: ~Copyable {
     private(set) var base: UnsafeMutablePointer<Completion>
     private(set) var count = 0
     private var capacity: Int
 
     init(capacity: Int) {
-        self.capacity = capacity
-        unsafe base = .allocate(capacity: capacity)
+        self.capacity = max(capacity, 1)
+        base = .allocate(capacity: self.capacity)
     }
 
     mutating func append(_ completion: Completion) {
@@ -34,6 +36,8 @@ public import Safety
 
 /// A FIFO queue of socket or slot indices. A flag in each socket or slot ensures that it is queued
 /// at most once, so the capacity equals the number of sockets or slots.
+///
+/// It is safe because it owns its memory, and each position wraps at the capacity.
 @safe public struct IndexQueue: ~Copyable {
     private let pages: Pages
     @usableFromInline let base: UnsafeMutablePointer<UInt32>

@@ -133,7 +133,7 @@ public struct SocketAddress: Sendable {
 }
 
 /// A listening TCP socket. It is closed when this value is destroyed.
-@safe public struct Listener: ~Copyable {
+public struct Listener: ~Copyable {
     /// The most connections queued while nobody accepts, as in a restart. The kernel caps this
     /// at net.core.somaxconn.
     private static let backlog: Int32 = 65_535

@@ -9,6 +9,8 @@ import Safety
 ///
 ///     struct Hashing { var job: Job; var password: …; var digest: … }
 ///     job.run = { job in let hashing = job.assumingMemoryBound(to: Hashing.self); … }
+///
+/// It is safe because it only stores `run` and `next`, and each use of them is marked.
 @safe public struct Job {
     public typealias Run = @convention(c) (UnsafeMutableRawPointer) -> Void
 
@@ -40,6 +42,9 @@ import Safety
 /// The queue is bounded. A full queue refuses the job (503 to the client), because more queueing
 /// would only hide the overload. A shard waits here only for a short lock around a few pointers.
 /// Results return through the job's inbox.
+///
+/// It is safe because it owns its lock and threads, and touches a job only between `submit`, which
+/// is marked, and the inbox.
 @safe public final class WorkerPool: @unchecked Sendable {
     /// One worker at a time hashes, one more works on files.
     public static let threadsDefault = 2

@@ -158,7 +158,6 @@ public enum LoginForm: UInt8 {
         pool?.shutdown(.cancelQueued)
         _ = unsafe inbox.drain()
         if let job = unsafe job { unsafe LoginJob.free(job) }
-        inbox.destroy()
     }
 
     /// The memory that password hashes use now. Any thread may ask.

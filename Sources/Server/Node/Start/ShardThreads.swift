@@ -46,7 +46,7 @@ import Synchronization
                     try Driver.uring(limits: limits, features: features, waker: waker)
                 case .epoll: try Driver.epoll(limits: limits, waker: waker)
                 }
-            defer { driver.destroy() }
+            defer { unsafe driver.destroy() }
             var shard = try Shard.make(self, driver: driver)
             report.isReady()
             if report.waitForAll() {

@@ -55,8 +55,6 @@ import Safety
         }
     }
 
-    deinit { inbox.destroy() }
-
     // MARK: Room
 
     /// Whether the journal has room for `bytes` more. Checked before a write is carried out, so that a
