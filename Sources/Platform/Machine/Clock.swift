@@ -2,8 +2,9 @@ import CMachine
 import Glibc
 import Synchronization
 
-/// The clocks. A shard reads them once a turn and hands the values down; nothing below the
-/// shard's loop asks for the time.
+/// The clocks. A shard reads them at the start of a turn, and its requests share those values. Code
+/// that times its own work reads them again, and so do other threads. The modules of `Core` can't:
+/// they take the time as an argument.
 public enum Clock {
     /// How far a test has moved the monotonic clock and the date.
     private static let ahead = Atomic<UInt64>(0)

@@ -8,6 +8,11 @@ public enum ProcessFacts {
         return (pages?.first.flatMap { Int($0) } ?? 0) * 4096
     }
 
+    /// The value of an environment variable; nil if it is not set.
+    public static func environment(_ name: String) -> String? {
+        getenv(name).map { String(cString: $0) }
+    }
+
     public static var executable: String {
         var path = [CChar](repeating: 0, count: 4096)
         let count = unsafe readlink("/proc/self/exe", &path, path.count)

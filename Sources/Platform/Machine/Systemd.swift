@@ -10,7 +10,7 @@ public enum Systemd {
     /// Passed descriptors follow stderr.
     private static let firstPassed: Int32 = 3
 
-    public static var isSupervising: Bool { variable("NOTIFY_SOCKET") != nil }
+    public static var isSupervising: Bool { ProcessFacts.environment("NOTIFY_SOCKET") != nil }
 
     /// Lets `systemctl start` return. `systemctl status` shows the text.
     public static func notifyReady(status: String, _ log: Logger) {
@@ -24,8 +24,8 @@ public enum Systemd {
 
     /// The sockets that the last run has stored.
     public static var storedListeners: [Int32] {
-        guard variable("LISTEN_PID") == String(getpid()) else { return [] }
-        let names = (variable("LISTEN_FDNAMES") ?? "").split(separator: ":")
+        guard ProcessFacts.environment("LISTEN_PID") == String(getpid()) else { return [] }
+        let names = (ProcessFacts.environment("LISTEN_FDNAMES") ?? "").split(separator: ":")
         return names.indices.filter { names[$0] == listenerName }.map { firstPassed + Int32($0) }
     }
 
@@ -34,13 +34,10 @@ public enum Systemd {
     public static func discard(listener fd: Int32) { shutdown(fd, Int32(SHUT_RDWR)) }
 
     private static func send(_ text: String, attaching fd: Int32 = -1, _ log: Logger) {
-        guard let path = variable("NOTIFY_SOCKET") else { return }
+        guard let path = ProcessFacts.environment("NOTIFY_SOCKET") else { return }
         let code = unsafe nt_send_datagram(path, text, fd)
         guard code != 0 else { return }
         log.warn("systemd not notified", ("error", "\(SystemError("send to \(path)", code))"))
     }
 
-    private static func variable(_ name: String) -> String? {
-        unsafe getenv(name).map { unsafe String(cString: $0) }
-    }
 }

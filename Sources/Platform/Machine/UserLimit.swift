@@ -3,22 +3,22 @@
 public enum UserLimit: Int, Sendable {
     case quota, rate
 
-    private struct Tally {
+    private struct RefusalCount {
         var count: UInt64 = 0
         var quietUntilMs: UInt64 = 0
     }
 
-    private static let tallies = Guarded([Tally(), Tally()])
+    private static let counts = Guarded([RefusalCount(), RefusalCount()])
 
-    public var refusals: UInt64 { Self.tallies.withLock { $0[rawValue].count } }
+    public var refusals: UInt64 { Self.counts.withLock { $0[rawValue].count } }
 
     /// `user` is nil for a stranger, who is only counted.
     public func countRefusal(_ log: Logger, user: () -> String?) {
         let nowMs = Clock.monotonicMs()
-        let name = Self.tallies.withLock { tallies -> String? in
-            tallies[rawValue].count += 1
-            guard nowMs >= tallies[rawValue].quietUntilMs, let name = user() else { return nil }
-            tallies[rawValue].quietUntilMs = nowMs + Problem.recentMs
+        let name = Self.counts.withLock { counts -> String? in
+            counts[rawValue].count += 1
+            guard nowMs >= counts[rawValue].quietUntilMs, let name = user() else { return nil }
+            counts[rawValue].quietUntilMs = nowMs + Problem.recentMs
             return name
         }
         guard let name else { return }

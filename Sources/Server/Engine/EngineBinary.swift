@@ -75,8 +75,8 @@ public struct EngineBinary: Equatable, Sendable {
     }
 
     private static var searched: [String] {
-        guard let path = unsafe getenv("PATH") else { return [] }
-        return unsafe String(cString: path).split(separator: ":").map(String.init)
+        guard let path = ProcessFacts.environment("PATH") else { return [] }
+        return path.split(separator: ":").map(String.init)
     }
 
     /// Runs a program and returns its output.

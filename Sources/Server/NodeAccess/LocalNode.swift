@@ -78,8 +78,9 @@ public struct LocalNode: Equatable, Sendable {
         WholeFile.folder(of: ProcessFacts.executable) + "/needletail"
     }
 
+    /// For the CLI, which does not import Machine.
     public static func environment(_ name: String) -> String? {
-        unsafe getenv(name).map { unsafe String(cString: $0) }
+        ProcessFacts.environment(name)
     }
 
     private func variable(_ name: String) -> String? {

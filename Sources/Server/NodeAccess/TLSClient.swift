@@ -102,7 +102,7 @@ public struct TLSOptions: Equatable, Sendable {
         if options.authorityFile == nil, options.authorityFolder == nil {
             // SSL_CERT_FILE and SSL_CERT_DIR override the machine's authorities.
             unsafe SSL_CTX_set_default_verify_paths(context)
-            if LocalNode.environment("SSL_CERT_FILE") == nil {
+            if ProcessFacts.environment("SSL_CERT_FILE") == nil {
                 // A statically linked OpenSSL knows only Debian's paths.
                 unsafe SSL_CTX_load_verify_file(context, "/etc/ssl/certs/ca-certificates.crt")
             }

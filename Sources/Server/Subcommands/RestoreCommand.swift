@@ -72,7 +72,7 @@ public enum RestoreCommand {
 
     /// Not in /tmp, which is often memory.
     private static func makeScratchFolder() throws -> String {
-        let parent = unsafe getenv("TMPDIR").map { unsafe String(cString: $0) } ?? "/var/tmp"
+        let parent = ProcessFacts.environment("TMPDIR") ?? "/var/tmp"
         let path = "\(parent)/needletail-restore-\(String(Randomness.word(), radix: 16))"
         guard unsafe mkdir(path, 0o700) == 0 else {
             throw SystemError(

@@ -10,9 +10,12 @@ enum Command {
     /// The process's exit status.
     static func run(_ arguments: [String]) -> Int32 {
         do {
-            let service = ServiceSettings.find(for: arguments, environment: variable)
+            let service = ServiceSettings.find(
+                for: arguments, environment: ProcessFacts.environment)
             if let notice = service.notice { complain(notice) }
-            let invocation = try Invocation.read(arguments) { variable($0) ?? service[$0] }
+            let invocation = try Invocation.read(arguments) {
+                ProcessFacts.environment($0) ?? service[$0]
+            }
             if case .backup(let request) = invocation, case .node(let url) = request.source,
                 url.isFromSettings
             {
@@ -48,15 +51,12 @@ enum Command {
         case .restoreInto(let source, let node): return try RestoreCommand.run(source, into: node)
         case .status(let url): return StatusCommand.run(url)
         case .cert(let request):
-            return try CertCommand.run(request, p12Password: variable("TLS_P12_PASSWORD") ?? "")
+            return try CertCommand.run(
+                request, p12Password: ProcessFacts.environment("TLS_P12_PASSWORD") ?? "")
         case .token(let request): return TokenCommand.run(request)
         case .migrate(let accounts, let outbox):
             return try MigrateCommand.run(accounts: accounts, outbox: outbox)
         }
     }
 
-    private static func variable(_ name: String) -> String? {
-        guard let value = unsafe getenv(name) else { return nil }
-        return unsafe String(cString: value)
-    }
 }

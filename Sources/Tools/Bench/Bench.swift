@@ -95,11 +95,11 @@ public enum Bench {
         _ settings: Settings, _ peer: Peer
     ) throws(RunError) -> [String] {
         guard let user = settings.user else { return [] }
-        guard let secret = unsafe getenv("NEEDLETAIL_BENCH_SECRET") else {
+        guard let secret = ProcessFacts.environment("NEEDLETAIL_BENCH_SECRET") else {
             throw RunError("--user \(user): set the secret in NEEDLETAIL_BENCH_SECRET")
         }
         let token = try SignIn.token(
-            user: user, secret: unsafe String(cString: secret), peer: peer, host: settings.target)
+            user: user, secret: secret, peer: peer, host: settings.target)
         return ["Authorization: Bearer \(token)"]
     }
 

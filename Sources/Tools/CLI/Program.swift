@@ -8,8 +8,7 @@ public enum Program {
     /// Returns the exit status.
     public static func main(_ arguments: [[UInt8]]) -> Int32 {
         let environment = { (name: String) -> String? in
-            guard let value = unsafe getenv(name) else { return nil }
-            let text = unsafe String(cString: value)
+            guard let text = LocalNode.environment(name) else { return nil }
             return text.isEmpty ? nil : text
         }
         var settings: Settings

@@ -185,8 +185,8 @@ enum Output {
             throw RunError("\(SystemError("write \(path)", code, hint: hint))")
         }
         guard isRoot, created >= 0,
-            let user = LocalNode.environment("SUDO_UID").flatMap({ uid_t($0) }),
-            let group = LocalNode.environment("SUDO_GID").flatMap({ gid_t($0) })
+            let user = ProcessFacts.environment("SUDO_UID").flatMap({ uid_t($0) }),
+            let group = ProcessFacts.environment("SUDO_GID").flatMap({ gid_t($0) })
         else { return }
         if fchown(fd, user, group) != 0 { error("needletail-bench: \(path) belongs to root\n") }
     }

@@ -119,7 +119,7 @@ struct VerifyRun {
     // MARK: Before
 
     private func makeDirectory() throws(RunError) -> String {
-        let parent = unsafe getenv("TMPDIR").map { unsafe String(cString: $0) } ?? "/var/tmp"
+        let parent = ProcessFacts.environment("TMPDIR") ?? "/var/tmp"
         let random = String(repeating: "X", count: 6)
         var template = Array("\(parent)/needletail-verify-\(random)".utf8CString)
         guard unsafe mkdtemp(&template) != nil else {
