@@ -1,3 +1,4 @@
+import Safety
 import Synchronization
 
 /// Workers return one shard's finished jobs here. It is a stack: any thread pushes a job, and the
@@ -23,35 +24,35 @@ public struct CompletionInbox: @unchecked Sendable {
         state = Immortal(State(wake: wake, argument: argument))
     }
 
-    public var isEmpty: Bool { unsafe state.value.top.load(ordering: .relaxed) == 0 }
+    public var isEmpty: Bool { state.value.top.load(ordering: .relaxed) == 0 }
 
     /// All jobs returned since the last call, oldest first, linked by `next`. Only the owning shard
     /// may call it.
     public func drain() -> UnsafeMutablePointer<Job>? {
         // The shard calls this every turn, so an empty inbox skips the exchange.
         if isEmpty { return nil }
-        let top = unsafe state.value.top.exchange(0, ordering: .acquiring)
+        let top = state.value.top.exchange(0, ordering: .acquiring)
         var newest = unsafe UnsafeMutablePointer<Job>(bitPattern: top)
         var ordered: UnsafeMutablePointer<Job>?
         while let job = unsafe newest {
             unsafe newest = unsafe job.pointee.next
             unsafe job.pointee.next = unsafe ordered
-            unsafe ordered = unsafe job
+            unsafe ordered = job
         }
         return unsafe ordered
     }
 
     /// Called by a worker. After the exchange, the job belongs to its owner again.
     func post(_ job: UnsafeMutablePointer<Job>) {
-        var top = unsafe state.value.top.load(ordering: .relaxed)
+        var top = state.value.top.load(ordering: .relaxed)
         while true {
-            unsafe job.pointee.next = unsafe UnsafeMutablePointer(bitPattern: top)
-            let (exchanged, original) = unsafe state.value.top.weakCompareExchange(
+            unsafe job.pointee.next = UnsafeMutablePointer(bitPattern: top)
+            let (exchanged, original) = state.value.top.weakCompareExchange(
                 expected: top, desired: UInt(bitPattern: job), successOrdering: .releasing,
                 failureOrdering: .relaxed)
             if exchanged { break }
             top = original
         }
-        if top == 0 { unsafe state.value.wake(state.value.argument) }
+        if top == 0 { state.value.wake(state.value.argument) }
     }
 }

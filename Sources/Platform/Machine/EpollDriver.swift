@@ -74,8 +74,8 @@ import Safety
     }
 
     deinit {
-        for index in 0..<limits.socketsMax where unsafe endpoints[index].flags.contains(.open) {
-            unsafe Glibc.close(endpoints[index].fd)
+        for index in 0..<limits.socketsMax where endpoints[index].flags.contains(.open) {
+            Glibc.close(endpoints[index].fd)
         }
         Glibc.close(epollFD)
         unsafe events.deallocate()
@@ -85,7 +85,7 @@ import Safety
 
     mutating func accept(listener: UInt32, fd: Int32) {
         invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
-        unsafe listenerFDs[Int(listener)] = fd
+        listenerFDs[Int(listener)] = fd
         // The driver accepts until the backlog is empty, so accept must not block.
         _ = fcntl(fd, F_SETFL, O_NONBLOCK)
         watch(fd, Self.readable, mark: Self.listenerMark | UInt64(listener))
@@ -96,11 +96,11 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        unsafe invariant(
+        invariant(
             !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
-        unsafe endpoints[Int(index)].fd = fd
-        unsafe endpoints[Int(index)].generation &+= 1
-        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+        endpoints[Int(index)].fd = fd
+        endpoints[Int(index)].generation &+= 1
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
             .keptAfterClose
         )
         .union(
@@ -111,15 +111,15 @@ import Safety
 
     mutating func receive(_ index: UInt32) {
         guard
-            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
+            endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
                 == .open
         else { return }
-        unsafe endpoints[Int(index)].flags.insert(.wantsReceive)
-        if unsafe endpoints[Int(index)].flags.contains(.receiving) { list(index) }
+        endpoints[Int(index)].flags.insert(.wantsReceive)
+        if endpoints[Int(index)].flags.contains(.receiving) { list(index) }
     }
 
     mutating func pause(_ index: UInt32) {
-        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
+        endpoints[Int(index)].flags.remove(.wantsReceive)
     }
 
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
@@ -127,7 +127,7 @@ import Safety
         unsafe invariant(
             endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
-        unsafe endpoint.pointee.sendBase = unsafe bytes
+        unsafe endpoint.pointee.sendBase = bytes
         unsafe endpoint.pointee.sendCount = count
         guard unsafe longSends.admit(index, endpoint) else { return false }
         switch sendOn(index) {
@@ -139,17 +139,17 @@ import Safety
     }
 
     mutating func finishSending(_ index: UInt32) {
-        unsafe shutdown(endpoints[Int(index)].fd, Int32(SHUT_WR))
+        shutdown(endpoints[Int(index)].fd, Int32(SHUT_WR))
     }
 
     mutating func close(_ index: UInt32) {
-        guard unsafe endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
+        guard endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
             return
         }
         // Closing removes the socket from the epoll set. Its remaining events in this batch are
         // skipped, because their generation is stale.
-        unsafe Glibc.close(endpoints[Int(index)].fd)
-        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+        Glibc.close(endpoints[Int(index)].fd)
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
             .keptAfterClose)
         own.append(Completion(.closed, index: index))
     }
@@ -296,7 +296,7 @@ import Safety
                 Int32(MSG_DONTWAIT) | Int32(MSG_NOSIGNAL))
             if count >= 0 {
                 unsafe endpoint.pointee.sendBase =
-                    unsafe endpoint.pointee.sendBase.unsafelyUnwrapped + count
+                    endpoint.pointee.sendBase.unsafelyUnwrapped + count
                 unsafe endpoint.pointee.sendCount -= count
                 continue
             }
@@ -315,7 +315,7 @@ import Safety
     }
 
     private mutating func acceptSome(listener: UInt32) {
-        let fd = unsafe listenerFDs[Int(listener)]
+        let fd = listenerFDs[Int(listener)]
         guard fd >= 0 else { return }
         for _ in 0..<Self.acceptsPerTurn {
             let socket = nt_accept(fd)
@@ -336,7 +336,7 @@ import Safety
     // MARK: Parts
 
     private func mark(of index: UInt32) -> UInt64 {
-        unsafe UInt64(endpoints[Int(index)].generation & Operation.generationMask) << 32
+        UInt64(endpoints[Int(index)].generation & Operation.generationMask) << 32
             | UInt64(index)
     }
 
@@ -349,9 +349,9 @@ import Safety
     }
 
     private mutating func stopWatching(listener: UInt32, result: Int32) {
-        let fd = unsafe listenerFDs[Int(listener)]
+        let fd = listenerFDs[Int(listener)]
         guard fd >= 0 else { return }
-        unsafe listenerFDs[Int(listener)] = -1
+        listenerFDs[Int(listener)] = -1
         _ = epoll_ctl(epollFD, EPOLL_CTL_DEL, fd, nil)
         own.append(Completion(.acceptStopped, index: listener, result: result))
     }

@@ -18,18 +18,18 @@ struct FreeList: ~Copyable {
         self.count = count
         fewest = count
         bare = count
-        for place in 0..<count { unsafe numbers[place] = UInt32(count - 1 - place) }
+        for place in 0..<count { numbers[place] = UInt32(count - 1 - place) }
     }
 
     mutating func take() -> UInt32? {
         guard count > 0 else { return nil }
         count -= 1
         if count < fewest { fewest = count }
-        return unsafe numbers[count]
+        return numbers[count]
     }
 
     mutating func give(_ number: UInt32) {
-        unsafe numbers[count] = number
+        numbers[count] = number
         count += 1
     }
 
@@ -43,7 +43,7 @@ struct FreeList: ~Copyable {
         let cold = min(fewest, count - kept)
         let end = min(cold, bare + most)
         while bare < end {
-            unsafe reservation.giveBack(Int(numbers[bare]) * partBytes, partBytes)
+            reservation.giveBack(Int(numbers[bare]) * partBytes, partBytes)
             bare += 1
         }
         if bare < cold { return true }

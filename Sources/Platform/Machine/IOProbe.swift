@@ -39,7 +39,7 @@ public enum IOProbe {
         let waker = try Waker.make()
         defer { waker.close() }
         let driver = try Driver.uring(limits: limits, features: features, waker: waker)
-        defer { driver.destroy() }
+        defer { unsafe driver.destroy() }
         var pair: [Int32] = [-1, -1]
         guard unsafe socketpair(AF_UNIX, Int32(SOCK_STREAM.rawValue), 0, &pair) == 0 else {
             throw SystemError("socketpair", errno, hint: "raise ulimit -n")

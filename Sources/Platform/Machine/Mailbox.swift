@@ -49,7 +49,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             "a mailbox of \(capacity) bytes is no power of two within bounds")
         let memory = Immortal(try Pages(byteCount: Mailbox.dataOffset + capacity))
         self.capacity = capacity
-        let base = memory.value.base
+        let base = unsafe memory.value.base
         let tail = unsafe (base + Mailbox.tailOffset)
             .bindMemory(to: Atomic<UInt64>.self, capacity: 1)
         let head = unsafe (base + Mailbox.headOffset)
@@ -144,7 +144,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
             let rest = capacity - Int(truncatingIfNeeded: position) & (capacity - 1)
             let end = position + UInt64(rest < need ? rest + need : need)
             if unsafe end - state.pointee.headSeen > UInt64(capacity) {
-                unsafe state.pointee.headSeen = unsafe head.pointee.load(ordering: .acquiring)
+                unsafe state.pointee.headSeen = head.pointee.load(ordering: .acquiring)
                 if unsafe end - state.pointee.headSeen > UInt64(capacity) { return nil }
             }
             return end
@@ -212,7 +212,7 @@ public struct Mailbox: ~Copyable, @unchecked Sendable {
         public func next() -> UnsafeRawBufferPointer? {
             var position = unsafe state.pointee.read
             if unsafe position == state.pointee.tailSeen {
-                unsafe state.pointee.tailSeen = unsafe tail.pointee.load(ordering: .acquiring)
+                unsafe state.pointee.tailSeen = tail.pointee.load(ordering: .acquiring)
                 if unsafe position == state.pointee.tailSeen { return nil }
             }
             var index = Int(truncatingIfNeeded: position) & (capacity - 1)

@@ -24,28 +24,28 @@ extension Atomic: Zeroable where Value == UInt64 {}
 
     public init(count: Int, _ make: (Int) -> Element) throws(SystemError) {
         self.init(try Pages(byteCount: count * MemoryLayout<Element>.stride), count: count)
-        for index in 0..<count { (base + index).initialize(to: make(index)) }
+        for index in 0..<count { unsafe (base + index).initialize(to: make(index)) }
     }
 
     private init(_ pages: consuming Pages, count: Int) {
         invariant(count >= 0, "an array of \(count) elements")
-        base = pages.base.bindMemory(to: Element.self, capacity: count)
+        unsafe base = unsafe pages.base.bindMemory(to: Element.self, capacity: count)
         self.pages = pages
         self.count = count
     }
 
-    deinit { base.deinitialize(count: count) }
+    deinit { unsafe base.deinitialize(count: count) }
 
     @inlinable
     public subscript(index: Int) -> Element {
-        @_transparent unsafeAddress { UnsafePointer(address(at: index)) }
-        @_transparent unsafeMutableAddress { address(at: index) }
+        @_transparent unsafeAddress { unsafe UnsafePointer(address(at: index)) }
+        @_transparent unsafeMutableAddress { unsafe address(at: index) }
     }
 
     @inlinable @inline(always)
     func address(at index: Int) -> UnsafeMutablePointer<Element> {
         checkIndex(index, count: count)
-        return base + index
+        return unsafe base + index
     }
 }
 

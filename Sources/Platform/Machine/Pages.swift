@@ -22,7 +22,7 @@ import Safety
         }
         // With huge pages, the first entry of each table would cost 2 MiB.
         unsafe _ = madvise(memory, rounded, MADV_NOHUGEPAGE)
-        unsafe base = unsafe memory
+        unsafe base = memory
         self.byteCount = rounded
     }
 

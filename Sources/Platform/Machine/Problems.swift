@@ -139,7 +139,8 @@ public final class Problems: Sendable {
     /// Makes the entries agree with the causes, and logs each difference.
     private static func update(_ state: inout State, at nowMs: UInt64) {
         state.causes.removeAll { $0.untilMs <= nowMs }
-        let (causes, log) = (state.causes, state.log)
+        let causes = state.causes
+        let log = state.log
         state.entries.removeAll { entry in
             if causes.contains(where: { $0.problem == entry.problem && $0.fromMs <= nowMs }) {
                 return false

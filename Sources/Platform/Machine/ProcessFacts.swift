@@ -10,7 +10,7 @@ public enum ProcessFacts {
 
     /// The value of an environment variable; nil if it is not set.
     public static func environment(_ name: String) -> String? {
-        getenv(name).map { String(cString: $0) }
+        unsafe getenv(name).map { unsafe String(cString: $0) }
     }
 
     public static var executable: String {

@@ -10,7 +10,7 @@ public import Safety
 
     init(capacity: Int) {
         self.capacity = max(capacity, 1)
-        base = .allocate(capacity: self.capacity)
+        unsafe base = .allocate(capacity: self.capacity)
     }
 
     mutating func append(_ completion: Completion) {
@@ -18,7 +18,7 @@ public import Safety
             let larger = UnsafeMutablePointer<Completion>.allocate(capacity: capacity * 2)
             unsafe larger.update(from: base, count: count)
             unsafe base.deallocate()
-            unsafe base = unsafe larger
+            unsafe base = larger
             capacity *= 2
         }
         unsafe base[count] = completion
@@ -50,7 +50,7 @@ public import Safety
     public init(capacity: Int) throws(SystemError) {
         self.capacity = capacity
         pages = try Pages(byteCount: capacity * 4)
-        unsafe base = unsafe pages.bound(to: UInt32.self)
+        unsafe base = pages.bound(to: UInt32.self)
     }
 
     @inlinable

@@ -53,9 +53,7 @@ public struct SocketAddress: Sendable {
         let kind = SOCK_STREAM.rawValue | SOCK_CLOEXEC.rawValue | SOCK_NONBLOCK.rawValue
         let fd = socket(Int32(storage.ss_family), Int32(kind), 0)
         guard fd >= 0 else { throw SystemError("socket", errno, hint: "raise ulimit -n") }
-        var on: Int32 = 1
-        unsafe setsockopt(
-            fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, socklen_t(MemoryLayout<Int32>.size))
+        SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
         guard source?.bind(fd) != false, connectStream(fd) || errno == EINPROGRESS else {
             let code = errno
             close(fd)
@@ -75,10 +73,14 @@ public struct SocketAddress: Sendable {
 
     /// False: `errno` says why not.
     public func bind(_ fd: Int32) -> Bool {
-        unsafe withUnsafePointer(to: storage) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) {
-                unsafe Glibc.bind(fd, $0, length) == 0
-            }
+        unsafe withSockaddr {
+            unsafe Glibc.bind(fd, $0, length) == 0
+        }
+    }
+
+    private func withSockaddr<Result>(_ body: (UnsafePointer<sockaddr>) -> Result) -> Result {
+        unsafe withUnsafePointer(to: storage) {
+            unsafe $0.withMemoryRebound(to: sockaddr.self, capacity: 1, body)
         }
     }
 
@@ -119,11 +121,9 @@ public struct SocketAddress: Sendable {
     /// `host:port`, an IPv6 host in brackets.
     public var text: String {
         var host = [CChar](repeating: 0, count: Int(NI_MAXHOST))
-        let result = unsafe withUnsafePointer(to: storage) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { address in
-                unsafe getnameinfo(
-                    address, length, &host, socklen_t(host.count), nil, 0, Int32(NI_NUMERICHOST))
-            }
+        let result = unsafe withSockaddr { address in
+            unsafe getnameinfo(
+                address, length, &host, socklen_t(host.count), nil, 0, Int32(NI_NUMERICHOST))
         }
         guard result == 0 else { return "?:\(port)" }
         let bytes = host.prefix { $0 != 0 }.map { UInt8(bitPattern: $0) }
@@ -151,13 +151,11 @@ public struct Listener: ~Copyable {
             Int32(wanted.storage.ss_family),
             Int32(SOCK_STREAM.rawValue) | Int32(SOCK_CLOEXEC.rawValue), 0)
         guard fd >= 0 else { throw SystemError("socket", errno, hint: "raise ulimit -n") }
-        var on: Int32 = 1
         // A restart must not wait for the connections of the last run to leave TIME_WAIT. Two
         // listeners on one port stay impossible: SO_REUSEPORT is not set.
-        unsafe setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, socklen_t(MemoryLayout<Int32>.size))
+        SocketOption.enable(SO_REUSEADDR, level: SOL_SOCKET, on: fd)
         // Accepted sockets inherit TCP_NODELAY. We batch replies, so the kernel need not.
-        unsafe setsockopt(
-            fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, socklen_t(MemoryLayout<Int32>.size))
+        SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
         if let code = bind(fd, wanted, pause) {
             close(fd)
             throw SystemError("bind \(name)", code, hint: hint(forBindError: code))
@@ -167,15 +165,7 @@ public struct Listener: ~Copyable {
             close(fd)
             throw SystemError("listen on \(name)", code, hint: "choose another port")
         }
-        var address = SocketAddress(storage: sockaddr_storage(), length: 0)
-        var length = socklen_t(MemoryLayout<sockaddr_storage>.size)
-        unsafe withUnsafeMutablePointer(to: &address.storage) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { place in
-                _ = unsafe getsockname(fd, place, &length)
-            }
-        }
-        address.length = length
-        return Listener(fd: fd, address: address)
+        return Listener(fd: fd, address: SocketAddress.local(of: fd) ?? wanted)
     }
 
     /// Takes over the listening socket of an earlier process.
@@ -217,9 +207,8 @@ public struct Listener: ~Copyable {
         for port in ports {
             let fd = socket(Int32(host.storage.ss_family), Int32(kind), 0)
             guard fd >= 0 else { return nil }
-            var on: Int32 = 1
-            unsafe setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, 4)
-            unsafe setsockopt(fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, 4)
+            SocketOption.enable(SO_REUSEADDR, level: SOL_SOCKET, on: fd)
+            SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
             if host.with(port: port).bind(fd), Glibc.listen(fd, briefBacklog) == 0,
                 let bound = SocketAddress.local(of: fd)
             {
@@ -241,8 +230,7 @@ public struct Listener: ~Copyable {
 
     /// Makes TCP's urgent byte a part of the socket's input. Otherwise the kernel drops it.
     public static func keepUrgentByte(of fd: Int32) {
-        var on: Int32 = 1
-        unsafe setsockopt(fd, SOL_SOCKET, SO_OOBINLINE, &on, 4)
+        SocketOption.enable(SO_OOBINLINE, level: SOL_SOCKET, on: fd)
     }
 
     public static func sleep(milliseconds: Int) {
@@ -281,10 +269,8 @@ extension SocketAddress {
 
     /// Connects a socket, blocking until the attempt ends.
     public func connectStream(_ fd: Int32) -> Bool {
-        unsafe withUnsafePointer(to: storage) { pointer in
-            unsafe pointer.withMemoryRebound(to: sockaddr.self, capacity: 1) { address in
-                unsafe Glibc.connect(fd, address, length) == 0
-            }
+        unsafe withSockaddr { address in
+            unsafe Glibc.connect(fd, address, length) == 0
         }
     }
 }

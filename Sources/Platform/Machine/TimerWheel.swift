@@ -66,7 +66,7 @@ public struct TimerWheel: ~Copyable {
         self.capacity = capacity
         elapsed = min(nowMs >> TimerWheel.tickBits, TimerWheel.tickMax - 1)
         for head in 0..<UInt32(TimerWheel.headCount) {
-            unsafe entries[Int(head)] = Entry(next: head, prev: head, place: 0)
+            entries[Int(head)] = Entry(next: head, prev: head, place: 0)
         }
     }
 
@@ -74,7 +74,7 @@ public struct TimerWheel: ~Copyable {
     /// the current round, so that a faulty caller can't make that round endless.
     public mutating func schedule(_ id: UInt32, at deadlineMs: UInt64) {
         let index = self.index(id)
-        if unsafe entries[Int(index)].place != 0 { remove(index) }
+        if entries[Int(index)].place != 0 { remove(index) }
         let rounding = TimerWheel.tickMs - 1
         let tick = (deadlineMs >> TimerWheel.tickBits) + (deadlineMs & rounding == 0 ? 0 : 1)
         scheduledCount += 1
@@ -85,11 +85,11 @@ public struct TimerWheel: ~Copyable {
     /// there is none.
     public mutating func cancel(_ id: UInt32) {
         let index = self.index(id)
-        if unsafe entries[Int(index)].place != 0 { remove(index) }
+        if entries[Int(index)].place != 0 { remove(index) }
     }
 
     public func isScheduled(_ id: UInt32) -> Bool {
-        unsafe entries[Int(index(id))].place != 0
+        entries[Int(index(id))].place != 0
     }
 
     /// Advances the wheel to `nowMs`. `nextExpired` then returns the expired deadlines. A clock
@@ -107,7 +107,7 @@ public struct TimerWheel: ~Copyable {
     /// Removes the earliest expired deadline and returns its id. To limit the work of a turn, the
     /// caller may leave the rest for the next turn.
     public mutating func nextExpired() -> UInt32? {
-        let index = unsafe entries[Int(TimerWheel.expiredHead)].next
+        let index = entries[Int(TimerWheel.expiredHead)].next
         guard index != TimerWheel.expiredHead else { return nil }
         remove(index)
         return index - UInt32(TimerWheel.headCount)
@@ -119,7 +119,7 @@ public struct TimerWheel: ~Copyable {
     /// one it is the start of that deadline's slot, and the next result is more precise. So a
     /// timeout of a minute costs two wake-ups.
     public var nextDeadlineMs: UInt64? {
-        if unsafe entries[Int(TimerWheel.expiredHead)].next != TimerWheel.expiredHead {
+        if entries[Int(TimerWheel.expiredHead)].next != TimerWheel.expiredHead {
             return elapsed << TimerWheel.tickBits
         }
         return firstOccupied().map { $0.tick << TimerWheel.tickBits }
@@ -147,12 +147,12 @@ public struct TimerWheel: ~Copyable {
     /// Cascades a due slot into the lower levels. Expired entries go to the expired list.
     private mutating func empty(head: UInt32) {
         occupied[Int(head) / TimerWheel.slotsPerLevel] &= ~(1 << (UInt64(head) & 63))
-        var index = unsafe entries[Int(head)].next
-        unsafe entries[Int(head)].next = head
-        unsafe entries[Int(head)].prev = head
+        var index = entries[Int(head)].next
+        entries[Int(head)].next = head
+        entries[Int(head)].prev = head
         while index != head {
-            let next = unsafe entries[Int(index)].next
-            place(index, at: unsafe entries[Int(index)].tick)
+            let next = entries[Int(index)].next
+            place(index, at: entries[Int(index)].tick)
             index = next
         }
     }
@@ -167,18 +167,18 @@ public struct TimerWheel: ~Copyable {
             head = UInt32(level * TimerWheel.slotsPerLevel) + UInt32(slot)
             occupied[level] |= 1 << slot
         }
-        let last = unsafe entries[Int(head)].prev
-        unsafe entries[Int(index)] = Entry(
+        let last = entries[Int(head)].prev
+        entries[Int(index)] = Entry(
             next: head, prev: last, place: tick << 16 | UInt64(head + 1))
-        unsafe entries[Int(last)].next = index
-        unsafe entries[Int(head)].prev = index
+        entries[Int(last)].next = index
+        entries[Int(head)].prev = index
     }
 
     private mutating func remove(_ index: UInt32) {
-        let entry = unsafe entries[Int(index)]
-        unsafe entries[Int(entry.prev)].next = entry.next
-        unsafe entries[Int(entry.next)].prev = entry.prev
-        unsafe entries[Int(index)].place = 0
+        let entry = entries[Int(index)]
+        entries[Int(entry.prev)].next = entry.next
+        entries[Int(entry.next)].prev = entry.prev
+        entries[Int(index)].place = 0
         scheduledCount -= 1
         let head = Int(entry.head)
         if entry.prev == entry.next && entry.prev == entry.head

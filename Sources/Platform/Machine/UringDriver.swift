@@ -158,7 +158,7 @@ import Safety
         spareBuffers: consuming FreeList
     ) {
         unsafe bufferRing = ringPages.bound(to: io_uring_buf_ring.self)
-        unsafe self.ring = unsafe ring
+        unsafe self.ring = ring
         self.limits = limits
         self.features = features
         bufferMask = Int32(limits.receiveBufferCount - 1)
@@ -184,8 +184,8 @@ import Safety
     deinit {
         unsafe io_uring_queue_exit(ring)
         unsafe ring.deallocate()
-        for index in 0..<limits.socketsMax where unsafe endpoints[index].flags.contains(.open) {
-            unsafe Glibc.close(endpoints[index].fd)
+        for index in 0..<limits.socketsMax where endpoints[index].flags.contains(.open) {
+            Glibc.close(endpoints[index].fd)
         }
         unsafe taken.deallocate()
         unsafe wakeCount.deallocate()
@@ -195,7 +195,7 @@ import Safety
 
     mutating func accept(listener: UInt32, fd: Int32) {
         invariant(listener < UInt32(listenerFDs.count), "listener \(listener) is out of range")
-        unsafe listenerFDs[Int(listener)] = fd
+        listenerFDs[Int(listener)] = fd
         let sqe = unsafe nextSubmission()
         if features.contains(.multishotAccept) {
             unsafe io_uring_prep_multishot_accept(sqe, fd, nil, nil, Int32(SOCK_CLOEXEC.rawValue))
@@ -206,7 +206,7 @@ import Safety
     }
 
     mutating func stopAccepting(listener: UInt32) {
-        unsafe listenerFDs[Int(listener)] = -1
+        listenerFDs[Int(listener)] = -1
         let sqe = unsafe nextSubmission()
         let target = Operation(.accept, index: listener, generation: 0).rawValue
         unsafe io_uring_prep_cancel64(sqe, target, 0)
@@ -214,11 +214,11 @@ import Safety
     }
 
     mutating func open(_ index: UInt32, fd: Int32) {
-        unsafe invariant(
+        invariant(
             !endpoints[Int(index)].flags.contains(.open), "slot \(index) is opened twice")
-        unsafe endpoints[Int(index)].fd = fd
-        unsafe endpoints[Int(index)].generation &+= 1
-        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+        endpoints[Int(index)].fd = fd
+        endpoints[Int(index)].generation &+= 1
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
             .keptAfterClose
         )
         .union(
@@ -227,13 +227,13 @@ import Safety
 
     mutating func receive(_ index: UInt32) {
         guard
-            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
+            endpoints[Int(index)].flags.intersection([.open, .closing, .wantsReceive])
                 == .open
         else { return }
-        unsafe endpoints[Int(index)].flags.insert(.wantsReceive)
+        endpoints[Int(index)].flags.insert(.wantsReceive)
         // A receive that is still being cancelled is armed again after its last completion.
-        if unsafe !endpoints[Int(index)].flags.contains(.receiving),
-            unsafe !endpoints[Int(index)].flags.contains(.listed)
+        if !endpoints[Int(index)].flags.contains(.receiving),
+            !endpoints[Int(index)].flags.contains(.listed)
         {
             // A multishot receive can miss a reset that arrives with data just as it is armed. That
             // is when a new client sends, so the first receive is a single one.
@@ -244,21 +244,21 @@ import Safety
     /// A receive on a listening socket fails, but this one only once the socket is readable.
     mutating func awaitClient(_ index: UInt32) {
         guard
-            unsafe endpoints[Int(index)].flags.intersection([.open, .closing, .receiving]) == .open
+            endpoints[Int(index)].flags.intersection([.open, .closing, .receiving]) == .open
         else { return }
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_recv(sqe, endpoints[Int(index)].fd, nil, 0, 0)
         unsafe sqe.pointee.ioprio |= UInt16(IORING_RECVSEND_POLL_FIRST)
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
+            Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
             .rawValue
-        unsafe endpoints[Int(index)].flags.insert(.receiving)
+        endpoints[Int(index)].flags.insert(.receiving)
     }
 
     mutating func pause(_ index: UInt32) {
-        guard unsafe endpoints[Int(index)].flags.contains(.wantsReceive) else { return }
-        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
-        if unsafe endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
+        guard endpoints[Int(index)].flags.contains(.wantsReceive) else { return }
+        endpoints[Int(index)].flags.remove(.wantsReceive)
+        if endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
     }
 
     mutating func send(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
@@ -266,29 +266,29 @@ import Safety
         unsafe invariant(
             endpoint.pointee.flags.intersection([.open, .closing, .sending, .postponed]) == .open,
             "a second send, or one on a closed socket, for slot \(index)")
-        unsafe endpoint.pointee.sendBase = unsafe bytes
+        unsafe endpoint.pointee.sendBase = bytes
         unsafe endpoint.pointee.sendCount = count
         if unsafe longSends.admit(index, endpoint) { startSend(index) }
         return false
     }
 
     mutating func finishSending(_ index: UInt32) {
-        unsafe shutdown(endpoints[Int(index)].fd, Int32(SHUT_WR))
+        shutdown(endpoints[Int(index)].fd, Int32(SHUT_WR))
     }
 
     mutating func close(_ index: UInt32) {
-        guard unsafe endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
+        guard endpoints[Int(index)].flags.intersection([.open, .closing]) == .open else {
             return
         }
-        unsafe endpoints[Int(index)].flags.insert(.closing)
-        unsafe endpoints[Int(index)].flags.remove(.wantsReceive)
+        endpoints[Int(index)].flags.insert(.closing)
+        endpoints[Int(index)].flags.remove(.wantsReceive)
         // A blocked send is not in flight in the kernel.
-        if unsafe endpoints[Int(index)].flags.contains(.blocked) {
-            unsafe endpoints[Int(index)].flags.subtract([.sending, .blocked])
+        if endpoints[Int(index)].flags.contains(.blocked) {
+            endpoints[Int(index)].flags.subtract([.sending, .blocked])
         }
         // A send never waits in the kernel, so it needs no cancellation.
-        if unsafe endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
-        if unsafe endpoints[Int(index)].flags.contains(.watching) { cancel(.watch, of: index) }
+        if endpoints[Int(index)].flags.contains(.receiving) { cancel(.receive, of: index) }
+        if endpoints[Int(index)].flags.contains(.watching) { cancel(.watch, of: index) }
         closeIfReaped(index)
     }
 
@@ -457,7 +457,7 @@ import Safety
             batch.append(Completion(.sent, index: index, result: result))
         } else if unsafe Int(result) < endpoint.pointee.sendCount {
             unsafe endpoint.pointee.sendBase =
-                unsafe endpoint.pointee.sendBase.unsafelyUnwrapped + Int(result)
+                endpoint.pointee.sendBase.unsafelyUnwrapped + Int(result)
             unsafe endpoint.pointee.sendCount -= Int(result)
             // Send again: only a send that writes nothing guarantees a later writability event.
             submitSend(index)
@@ -473,36 +473,36 @@ import Safety
     /// reports when there is room. Once armed, the poll lasts as long as the socket: most sockets
     /// never need it, and a socket that fills its buffer once will do so again.
     private mutating func sendWhenWritable(_ index: UInt32) {
-        if unsafe endpoints[Int(index)].flags.contains(.writable) { return submitSend(index) }
-        unsafe endpoints[Int(index)].flags.insert(.blocked)
-        if unsafe !endpoints[Int(index)].flags.contains(.watching) { watch(index) }
+        if endpoints[Int(index)].flags.contains(.writable) { return submitSend(index) }
+        endpoints[Int(index)].flags.insert(.blocked)
+        if !endpoints[Int(index)].flags.contains(.watching) { watch(index) }
     }
 
     private mutating func watch(_ index: UInt32) {
-        unsafe endpoints[Int(index)].flags.insert(.watching)
+        endpoints[Int(index)].flags.insert(.watching)
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_poll_multishot(sqe, endpoints[Int(index)].fd, UInt32(POLLOUT))
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.watch, index: index, generation: endpoints[Int(index)].generation)
+            Operation(.watch, index: index, generation: endpoints[Int(index)].generation)
             .rawValue
     }
 
     private mutating func becameWritable(_ operation: Operation, more: Bool) {
         guard isCurrent(operation) else { return }
         let index = operation.index
-        if !more { unsafe endpoints[Int(index)].flags.remove(.watching) }
-        if unsafe endpoints[Int(index)].flags.contains(.closing) {
+        if !more { endpoints[Int(index)].flags.remove(.watching) }
+        if endpoints[Int(index)].flags.contains(.closing) {
             closeIfReaped(index)
-        } else if unsafe endpoints[Int(index)].flags.contains(.blocked) {
-            unsafe endpoints[Int(index)].flags.remove(.blocked)
+        } else if endpoints[Int(index)].flags.contains(.blocked) {
+            endpoints[Int(index)].flags.remove(.blocked)
             submitSend(index)
         } else {
-            unsafe endpoints[Int(index)].flags.insert(.writable)
+            endpoints[Int(index)].flags.insert(.writable)
         }
     }
 
     private mutating func accepted(listener: UInt32, result: Int32, more: Bool) {
-        let fd = unsafe listenerFDs[Int(listener)]
+        let fd = listenerFDs[Int(listener)]
         if result >= 0 {
             batch.append(Completion(.accepted, index: listener, result: result))
         }
@@ -545,14 +545,14 @@ import Safety
         unsafe sqe.pointee.flags |= UInt8(nt_sqe_buffer_select)
         unsafe sqe.pointee.buf_group = Self.bufferGroup
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
+            Operation(.receive, index: index, generation: endpoints[Int(index)].generation)
             .rawValue
-        unsafe endpoints[Int(index)].flags.insert(.receiving)
+        endpoints[Int(index)].flags.insert(.receiving)
     }
 
     @inline(__always)
     private mutating func startSend(_ index: UInt32) {
-        unsafe endpoints[Int(index)].flags.insert(.sending)
+        endpoints[Int(index)].flags.insert(.sending)
         submitSend(index)
     }
 
@@ -567,13 +567,13 @@ import Safety
             Int32(MSG_NOSIGNAL) | Int32(MSG_DONTWAIT))
         unsafe endpoint.pointee.flags.remove(.writable)
         unsafe sqe.pointee.user_data =
-            unsafe Operation(.send, index: index, generation: endpoint.pointee.generation).rawValue
+            Operation(.send, index: index, generation: endpoint.pointee.generation).rawValue
     }
 
     /// The kernel finds an operation by its user data in a hash table. To cancel by descriptor, it
     /// would search the operations of all sockets.
     private mutating func cancel(_ kind: Operation.Kind, of index: UInt32) {
-        let generation = unsafe endpoints[Int(index)].generation
+        let generation = endpoints[Int(index)].generation
         let target = Operation(kind, index: index, generation: generation)
         let sqe = unsafe nextSubmission()
         unsafe io_uring_prep_cancel64(sqe, target.rawValue, 0)
@@ -587,7 +587,7 @@ import Safety
     }
 
     private mutating func park(_ index: UInt32) {
-        unsafe endpoints[Int(index)].flags.insert(.listed)
+        endpoints[Int(index)].flags.insert(.listed)
         parked.append(index)
     }
 
@@ -595,9 +595,9 @@ import Safety
     private mutating func armParked() {
         var free = buffersOffered - buffersOut
         while free > 0, let index = parked.popFirst() {
-            unsafe endpoints[Int(index)].flags.remove(.listed)
-            guard unsafe endpoints[Int(index)].flags.contains(.wantsReceive),
-                unsafe !endpoints[Int(index)].flags.contains(.receiving)
+            endpoints[Int(index)].flags.remove(.listed)
+            guard endpoints[Int(index)].flags.contains(.wantsReceive),
+                !endpoints[Int(index)].flags.contains(.receiving)
             else { continue }
             arm(index)
             free -= 1
@@ -606,10 +606,10 @@ import Safety
 
     private mutating func closeIfReaped(_ index: UInt32) {
         let pending: Endpoint.Flags = [.receiving, .sending, .watching]
-        guard unsafe endpoints[Int(index)].flags.isDisjoint(with: pending) else { return }
-        unsafe Glibc.close(endpoints[Int(index)].fd)
+        guard endpoints[Int(index)].flags.isDisjoint(with: pending) else { return }
+        Glibc.close(endpoints[Int(index)].fd)
         // A parked socket's index stays in the queue and is skipped when its turn comes.
-        unsafe endpoints[Int(index)].flags = unsafe endpoints[Int(index)].flags.intersection(
+        endpoints[Int(index)].flags = endpoints[Int(index)].flags.intersection(
             .keptAfterClose)
         own.append(Completion(.closed, index: index))
     }

@@ -130,11 +130,11 @@ import Safety
         unsafe job.pointee.outcome = .pending
         unsafe job.pointee.next = nil
         if let last = unsafe last {
-            unsafe last.pointee.next = unsafe job
+            unsafe last.pointee.next = job
         } else {
-            unsafe first = unsafe job
+            unsafe first = job
         }
-        unsafe last = unsafe job
+        unsafe last = job
         queued += 1
         return true
     }
@@ -156,7 +156,7 @@ import Safety
         isEnding = true
         var cancelled: UnsafeMutablePointer<Job>?
         if isFirst && ending == .cancelQueued {
-            unsafe cancelled = unsafe first
+            unsafe cancelled = first
             unsafe first = nil
             unsafe last = nil
             queued = 0
@@ -165,7 +165,7 @@ import Safety
         unsafe pthread_mutex_unlock(mutex)
         guard isFirst else { return }
         while let job = unsafe cancelled {
-            unsafe cancelled = unsafe job.pointee.next
+            unsafe cancelled = job.pointee.next
             unsafe WorkerPool.comeBack(job, .cancelled)
         }
         for index in 0..<started { unsafe (threads + index).move().join() }
@@ -184,7 +184,7 @@ import Safety
         defer { unsafe pthread_mutex_unlock(mutex) }
         while unsafe first == nil && !isEnding { unsafe pthread_cond_wait(wakeUp, mutex) }
         guard let job = unsafe first else { return nil }
-        unsafe first = unsafe job.pointee.next
+        unsafe first = job.pointee.next
         if unsafe first == nil { unsafe last = nil }
         queued -= 1
         return unsafe job

@@ -41,9 +41,7 @@ internal import Machine
     func proceed(canRead: Bool, canWrite: Bool) -> Progress {
         if !isConnected {
             guard canWrite || canRead else { return .goesOn }
-            var code: Int32 = 0
-            var size = socklen_t(MemoryLayout<Int32>.size)
-            unsafe getsockopt(fd, SOL_SOCKET, SO_ERROR, &code, &size)
+            let code = SocketOption.takeError(of: fd)
             guard code == 0 else { return .closed(why: SystemError.text(of: code)) }
             isConnected = true
         }

@@ -71,9 +71,7 @@ public struct TLSOptions: Equatable, Sendable {
             unsafe SSL_ctrl(
                 session, SSL_CTRL_SET_TLSEXT_HOSTNAME, Int(TLSEXT_NAMETYPE_host_name), &text)
         }
-        var limit = timeval(tv_sec: Self.handshakeTimeoutSeconds, tv_usec: 0)
-        unsafe setsockopt(
-            socket, SOL_SOCKET, SO_RCVTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
+        SocketOption.setTimeout(SO_RCVTIMEO, seconds: Self.handshakeTimeoutSeconds, on: socket)
         unsafe SSL_set_fd(session, socket)
         repeat {
             ERR_clear_error()

@@ -121,11 +121,9 @@ public struct NodeClient {
                 description:
                     "\(address) is not on this machine: the admin's credential needs https://")
         }
-        var time = timeval(tv_sec: min(connectMsMax, silenceMsMax) / 1000, tv_usec: 0)
-        let size = socklen_t(MemoryLayout<timeval>.size)
-        unsafe setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &time, size)
-        time.tv_sec = silenceMsMax / 1000
-        unsafe setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &time, size)
+        SocketOption.setTimeout(
+            SO_SNDTIMEO, seconds: min(connectMsMax, silenceMsMax) / 1000, on: fd)
+        SocketOption.setTimeout(SO_RCVTIMEO, seconds: silenceMsMax / 1000, on: fd)
         guard socket.connectStream(fd) else { throw unanswered }
         guard isSecure else { return body }
         let check: TLSOptions.Check = isFromSettings ? .unlessLocal : .always

@@ -25,9 +25,7 @@ struct Exchange {
         let secure = peer.tls.map { SecureConnections($0, host: peer.host, count: 1) }
         try secure?.shakeHands(0, fd: fd)
         defer { close(fd) }
-        var limit = timeval(tv_sec: timeoutSeconds, tv_usec: 0)
-        unsafe setsockopt(
-            fd, SOL_SOCKET, SO_RCVTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
+        SocketOption.setTimeout(SO_RCVTIMEO, seconds: timeoutSeconds, on: fd)
         var text = [UInt8](repeating: 0, count: request.count)
         unsafe request.write(to: &text, key: 0)
         text = secure?.encrypted(0, text) ?? text

@@ -25,9 +25,7 @@ extension ListenerLoop {
         do throws(SystemError) {
             let fd = try peer.connect(number: link * plan.threads + plan.thread, waits: waits)
             try secure?.shakeHands(UInt32(link), fd: fd)
-            var on: Int32 = 1
-            unsafe setsockopt(
-                fd, SOL_SOCKET, Self.timestampNs, &on, socklen_t(MemoryLayout<Int32>.size))
+            SocketOption.enable(Self.timestampNs, level: SOL_SOCKET, on: fd)
             unsafe links[link].fd = fd
             unsafe links[link].isConnecting = !waits
             guard watch(link, EPOLL_CTL_ADD) else {
@@ -43,9 +41,7 @@ extension ListenerLoop {
     /// Takes the outcome of a connect that did not wait.
     mutating func connected(_ link: Int) {
         let fd = unsafe links[link].fd
-        var code: Int32 = 0
-        var size = socklen_t(MemoryLayout<Int32>.size)
-        unsafe getsockopt(fd, SOL_SOCKET, SO_ERROR, &code, &size)
+        let code = SocketOption.takeError(of: fd)
         guard code == 0 else { return failed(link) }
         unsafe links[link].isConnecting = false
         // The requests of many streams may not fit the socket's buffer, so their send must block.

@@ -74,16 +74,12 @@ struct Peer: Sendable {
             throw SystemError(
                 "socket", errno, hint: "raise ulimit -n, or ask for fewer connections")
         }
-        var on: Int32 = 1
-        let size = socklen_t(MemoryLayout<Int32>.size)
-        unsafe setsockopt(fd, Int32(IPPROTO_TCP), TCP_NODELAY, &on, size)
-        var limit = timeval(tv_sec: Self.connectTimeoutSeconds, tv_usec: 0)
-        unsafe setsockopt(
-            fd, SOL_SOCKET, SO_SNDTIMEO, &limit, socklen_t(MemoryLayout<timeval>.size))
+        SocketOption.enable(TCP_NODELAY, level: Int32(IPPROTO_TCP), on: fd)
+        SocketOption.setTimeout(SO_SNDTIMEO, seconds: Self.connectTimeoutSeconds, on: fd)
         if sources > 1 {
             // This delays the choice of a port until connect, so a port must be unique only per
             // server.
-            unsafe setsockopt(fd, Int32(IPPROTO_IP), Self.bindAddressNoPort, &on, size)
+            SocketOption.enable(Self.bindAddressNoPort, level: Int32(IPPROTO_IP), on: fd)
             var own = sockaddr_in()
             own.sin_family = sa_family_t(AF_INET)
             own.sin_addr.s_addr = (0x7f01_0001 + UInt32(number % sources)).bigEndian
@@ -109,9 +105,7 @@ struct Peer: Sendable {
     private static func isConnected(_ fd: Int32) -> Bool {
         var wanted = pollfd(fd: fd, events: Int16(POLLOUT), revents: 0)
         while unsafe poll(&wanted, 1, Int32(connectTimeoutSeconds * 1000)) < 0, errno == EINTR {}
-        var code: Int32 = 0
-        var size = socklen_t(MemoryLayout<Int32>.size)
-        unsafe getsockopt(fd, SOL_SOCKET, SO_ERROR, &code, &size)
+        let code = SocketOption.takeError(of: fd)
         errno = wanted.revents == 0 ? ETIMEDOUT : code
         return errno == 0
     }

@@ -1,0 +1,24 @@
+import CMachine
+import Glibc
+
+/// Options of a socket. The kernel's refusal of one is ignored.
+public enum SocketOption {
+    public static func enable(_ name: Int32, level: Int32, on fd: Int32) {
+        var on: Int32 = 1
+        unsafe setsockopt(fd, level, name, &on, socklen_t(MemoryLayout<Int32>.size))
+    }
+
+    /// `name` is `SO_SNDTIMEO` or `SO_RCVTIMEO`.
+    public static func setTimeout(_ name: Int32, seconds: Int, on fd: Int32) {
+        var limit = timeval(tv_sec: seconds, tv_usec: 0)
+        unsafe setsockopt(fd, SOL_SOCKET, name, &limit, socklen_t(MemoryLayout<timeval>.size))
+    }
+
+    /// The outcome of a connect that did not block: 0 or an `errno`.
+    public static func takeError(of fd: Int32) -> Int32 {
+        var code: Int32 = 0
+        var size = socklen_t(MemoryLayout<Int32>.size)
+        unsafe getsockopt(fd, SOL_SOCKET, SO_ERROR, &code, &size)
+        return code
+    }
+}
