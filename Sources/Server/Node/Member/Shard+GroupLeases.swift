@@ -157,7 +157,7 @@ extension Shard {
         resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
         // A plain write goes on without a slow lease, and a command may belong to another node now.
         wakeLines { line, _ in unsafe line.resp != nil }
-        unsafe resp.pointee.called += peers.leaseWaiters.woken
+        unsafe resp.called += peers.leaseWaiters.woken
         peers.leaseWaiters.woken = []
     }
 

@@ -168,7 +168,7 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runSteps(hasMajority: false)
         } else {
-            unsafe resp.pointee.called += peers.leaseWaiters.woken
+            unsafe resp.called += peers.leaseWaiters.woken
             peers.leaseWaiters.woken = []
         }
         wakeLines()

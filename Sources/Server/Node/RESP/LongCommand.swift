@@ -171,11 +171,11 @@ extension Shard {
             to: LongCommand(
                 head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
                 nowMs: turn.nowMs, countedIn: clientMemory))
-        unsafe resp.pointee.longCommands.append(place)
+        unsafe resp.longCommands.append(place)
     }
 
     var hasLongCommands: Bool {
-        mutating get { unsafe !resp.pointee.longCommands.isEmpty }
+        mutating get { unsafe !resp.longCommands.isEmpty }
     }
 
     /// Runs the slices of this turn.
@@ -183,47 +183,47 @@ extension Shard {
         guard hasLongCommands else { return }
         let startNs = Clock.monotonicNs()
         admitOtherUsers()
-        var place = unsafe resp.pointee.nextLongPlace
+        var place = unsafe resp.nextLongPlace
         repeat {
-            if unsafe place >= resp.pointee.runningLongCount { place = 0 }
-            let long = unsafe resp.pointee.longCommands[place]
+            if unsafe place >= resp.runningLongCount { place = 0 }
+            let long = unsafe resp.longCommands[place]
             unsafe endIfAbandoned(long)
             metrics.counters.longSteps &+= 1
             if unsafe continueCommand(long) {
-                unsafe resp.pointee.longCommands.remove(at: place)
-                unsafe resp.pointee.runningLongCount -= 1
+                unsafe resp.longCommands.remove(at: place)
+                unsafe resp.runningLongCount -= 1
                 unsafe end(long)
                 admitInOrder()
             } else {
                 place += 1
             }
         } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
-        unsafe resp.pointee.nextLongPlace = place
+        unsafe resp.nextLongPlace = place
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
     private mutating func admitInOrder() {
-        let least = unsafe min(resp.pointee.longCommands.count, Self.concurrentMax)
-        unsafe resp.pointee.runningLongCount = max(resp.pointee.runningLongCount, least)
+        let least = unsafe min(resp.longCommands.count, Self.concurrentMax)
+        unsafe resp.runningLongCount = max(resp.runningLongCount, least)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
     private mutating func admitOtherUsers() {
         admitInOrder()
         func user(_ place: Int) -> Principal {
-            unsafe resp.pointee.longCommands[place].pointee.head.context.asker.principal
+            unsafe resp.longCommands[place].pointee.head.context.asker.principal
         }
-        for place in unsafe resp.pointee.runningLongCount..<resp.pointee.longCommands.count {
-            let running = unsafe resp.pointee.runningLongCount
+        for place in unsafe resp.runningLongCount..<resp.longCommands.count {
+            let running = unsafe resp.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
                 unsafe transactions.blocksLongWriters
-                && resp.pointee.longCommands[place].pointee.head.context.ownsLocks
+                && resp.longCommands[place].pointee.head.context.ownsLocks
             if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
-            let long = unsafe resp.pointee.longCommands.remove(at: place)
-            unsafe resp.pointee.longCommands.insert(long, at: running)
-            unsafe resp.pointee.runningLongCount += 1
+            let long = unsafe resp.longCommands.remove(at: place)
+            unsafe resp.longCommands.insert(long, at: running)
+            unsafe resp.runningLongCount += 1
         }
     }
 

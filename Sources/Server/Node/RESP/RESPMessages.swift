@@ -47,7 +47,7 @@ extension Shard {
     mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
         let ticket = awaitAnswer(line, [], pauses: pauses)
         unsafe mail.pending.places[Int(line.lastPending)].command = line.lastCommand
-        if unsafe resp.pointee.mutes {
+        if unsafe resp.mutes {
             unsafe mail.pending.places[Int(line.lastPending)].isMuted = true
         }
         return ticket
@@ -60,21 +60,20 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords, to target: Int
     ) -> Bool {
-        let resp = unsafe resp
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
-        let mustSend = unsafe resp.pointee.mustSend
+        let mustSend = unsafe resp.mustSend
         guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
             return false
         }
         guard mail.pending.hasFreeForRequest else {
             guard mustSend else { return false }
-            unsafe resp.pointee.out.error(Self.busy)
+            unsafe resp.out.error(Self.busy)
             return true
         }
         if !isInline, !replyMemory.admits(packed) {
-            unsafe resp.pointee.out.error(RedisError.outOfRoom)
+            unsafe resp.out.error(RedisError.outOfRoom)
             return true
         }
         flushReplies(line)
@@ -178,11 +177,11 @@ extension Shard {
         if head.context.step == .borrow, isLongWithLent(head.facts, words, head.context) {
             return beginLong(head, words, from: shard)
         }
-        let resp = unsafe resp
-        let start = unsafe resp.pointee.out.count
+        let state = respState
+        let start = unsafe resp.out.count
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
-        unsafe resp.pointee.out.version = head.context.version
+        unsafe resp.out.version = head.context.version
         let range = store.journalRange
         store.journalRange = JournalRange(transaction: head.context.transaction)
         // An earlier step has reserved journal space for this one. Release it, so that this step
@@ -190,7 +189,7 @@ extension Shard {
         if head.context.ownsLocks { store.releaseJournalRoom(for: head.context.transaction) }
         scratch.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
-        unsafe execute(head.facts, words, head.context, into: &resp.pointee.out)
+        unsafe execute(head.facts, words, head.context, into: &state.value.out)
         scratch.mayWait = false
         if let wait = scratch.waits {
             scratch.waits = nil
@@ -202,18 +201,18 @@ extension Shard {
         let last = store.journalRange.last
         store.noteUncommitted(store.journalRange)
         store.journalRange = range
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
         if head.ticket != 0 {
             unsafe postReply(
-                reply, Self.parts(resp.pointee.out, from: start),
+                reply, Self.parts(resp.out, from: start),
                 telling: store.revealedWrite,
                 last: last, to: shard, ticket: head.ticket)
         }
         store.revealedWrite = revealedBefore
         if start == 0 {
-            unsafe resp.pointee.out.removeAll()
+            unsafe resp.out.removeAll()
         } else {
-            unsafe resp.pointee.out.rewind(to: start)
+            unsafe resp.out.rewind(to: start)
         }
         freeWords(head)
         serveWaiting()

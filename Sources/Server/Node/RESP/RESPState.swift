@@ -3,10 +3,14 @@ import Cluster
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
+import Synchronization
 import Wire
 
 /// The state that a shard needs to serve RESP. Its buffers are reused for every command.
 @safe struct RESPState: ~Copyable {
+    /// Makes the type address-only, so that reading a field never copies the others.
+    private let pinned = Atomic(false)
     let lookup = CommandLookup.make()
     let scratch = UnsafeMutablePointer<CommandScratch>.allocate(capacity: 1)
     var out: RESPWriter
@@ -83,5 +87,9 @@ import Wire
         nextID = UInt64(shard) + 1
         channels = Channels(hashing: hashing, namesOfNode: admin.subscribedNames)
         unsafe scratch.initialize(to: CommandScratch(lookup: lookup, tunables: admin.tunables))
+    }
+
+    func facts(of command: RESPCommand) -> CommandFacts? {
+        command.rawValue.withBytes { lookup.find($0) }
     }
 }

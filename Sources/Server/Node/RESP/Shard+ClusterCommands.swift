@@ -110,13 +110,13 @@ extension Shard {
             default: "CLUSTERDOWN"
             }
         let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
-        unsafe resp.pointee.out.add(error: reply)
+        unsafe resp.out.add(error: reply)
         return .isAnswered
     }
 
     /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
     mutating func withholdConfirmations(of groups: GroupSet?) {
-        for number in unsafe resp.pointee.sessions {
+        for number in unsafe resp.sessions {
             guard let session = unsafe transport.line(number).resp,
                 unsafe session.pointee.leaderWrites == .unconfirmed,
                 unsafe groups?.intersection(session.pointee.writtenGroups).isEmpty != true
@@ -139,8 +139,8 @@ extension Shard {
     /// Whether a long command that writes has been in progress since this time. Such a write needs
     /// this node to stay the write leader.
     mutating func hasLongWrite(since timeMs: UInt64) -> Bool {
-        unsafe resp.pointee.longCommands.indices.contains {
-            let long = unsafe resp.pointee.longCommands[$0]
+        unsafe resp.longCommands.indices.contains {
+            let long = unsafe resp.longCommands[$0]
             return unsafe long.pointee.head.facts.flags.contains(.write)
                 && long.pointee.sinceMs <= timeMs
         }
@@ -157,7 +157,7 @@ extension Shard {
         // The command itself reports bad arguments.
         guard let count = unsafe RESPNumber.integer(words[1]),
             let timeoutMs = unsafe RESPNumber.integer(words[2]), timeoutMs >= 0,
-            unsafe !resp.pointee.mutes, unsafe !resp.pointee.mustSend
+            unsafe !resp.mutes, unsafe !resp.mustSend
         else { return .proceed }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }

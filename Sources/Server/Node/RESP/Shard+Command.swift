@@ -14,9 +14,8 @@ extension Shard {
     mutating func command(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         if unsafe session.pointee.isUnusual {
-            if unsafe session.pointee.replies != .on, unsafe !resp.pointee.mutes {
+            if unsafe session.pointee.replies != .on, unsafe !resp.mutes {
                 return unsafe commandWithoutReply(line, session, words)
             }
             if unsafe session.pointee.logsRefusals, !metrics.notes.isOpen {
@@ -25,12 +24,12 @@ extension Shard {
         }
         unsafe session.pointee.lastMs = turn.nowMs
         if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
-            unsafe resp.pointee.out.error("NOAUTH the API key has expired")
+            unsafe resp.out.error("NOAUTH the API key has expired")
             countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             return true
         }
-        guard let facts = unsafe resp.pointee.lookup.find(words[0]) else {
+        guard let facts = unsafe resp.lookup.find(words[0]) else {
             if unsafe words[0].isOption("post") || words[0].isOption("host:") {
                 // Browsers let a web page send a form to this port, with Redis commands in the
                 // body. Close the connection before the body is parsed.
@@ -38,7 +37,7 @@ extension Shard {
                 return true
             }
             unsafe breakQueue(session)
-            unsafe resp.pointee.out.unknownCommand(words)
+            unsafe resp.out.unknownCommand(words)
             countWrittenError(line, of: nil)
             return true
         }
@@ -49,15 +48,15 @@ extension Shard {
                 return true
             }
             unsafe breakQueue(session)
-            unsafe resp.pointee.out.wrongArity(facts.command)
+            unsafe resp.out.wrongArity(facts.command)
             return true
         }
         if unsafe !session.pointee.isServed, !facts.flags.contains(.noAuth) {
-            unsafe resp.pointee.out.error(Self.denied)
+            unsafe resp.out.error(Self.denied)
             return true
         }
         if isLoading, !facts.flags.contains(.loading) {
-            unsafe resp.pointee.out.error("LOADING Redis is loading the dataset in memory")
+            unsafe resp.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
         if turn.isRestricted, unsafe isRefusedNow(line, session, facts) { return true }
@@ -65,7 +64,7 @@ extension Shard {
             let refusal = Call.wordsRefusal(facts, words)
         {
             unsafe breakQueue(session)
-            unsafe resp.pointee.out.error(refusal)
+            unsafe resp.out.error(refusal)
             return true
         }
         if !facts.hasOneKey, unsafe !mayRun(session, facts, words) {
@@ -74,7 +73,7 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasStorableKeys(facts, words) {
             unsafe breakQueue(session)
-            unsafe resp.pointee.out.error(
+            unsafe resp.out.error(
                 RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
             return true
         }
@@ -84,7 +83,7 @@ extension Shard {
         }
         if !facts.hasOneKey, !hasShortNames(facts, words) {
             unsafe breakQueue(session)
-            unsafe resp.pointee.out.error(RedisError.longPattern)
+            unsafe resp.out.error(RedisError.longPattern)
             return true
         }
         let hooks = nodeState.redisAdmin.hooks
@@ -101,13 +100,13 @@ extension Shard {
         {
             return true
         }
-        if unsafe resp.pointee.mutes, facts.flags.contains(.readonly) {
+        if unsafe resp.mutes, facts.flags.contains(.readonly) {
             // Skip the read: its only effect is the reply, which would be discarded.
             countCommand(facts)
             return true
         }
-        unsafe resp.pointee.served = line.number
-        defer { unsafe resp.pointee.served = nil }
+        unsafe resp.served = line.number
+        defer { unsafe resp.served = nil }
         return unsafe runCommand(line, session, facts, words)
     }
 
@@ -122,12 +121,12 @@ extension Shard {
             let target = unsafe store.shard(of: key, in: table)
             let context = unsafe session.pointee.context
             if target == number, !hasLocks, !isLong(facts, words, context) {
-                let resp = unsafe resp
-                unsafe resp.pointee.out.version = session.pointee.context.version
+                let state = respState
+                unsafe resp.out.version = session.pointee.context.version
                 if facts.command == .get, !isMeasured(facts) {
-                    unsafe executeGet(facts, words, context, into: &resp.pointee.out)
+                    unsafe executeGet(facts, words, context, into: &state.value.out)
                 } else {
-                    unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                    unsafe execute(facts, words, session.pointee.context, into: &state.value.out)
                 }
                 serveWaiting()
                 return true
@@ -145,16 +144,15 @@ extension Shard {
     private mutating func commandWithoutReply(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         flushReplies(line)
-        unsafe resp.pointee.mutes = true
-        unsafe resp.pointee.confirms = false
+        unsafe resp.mutes = true
+        unsafe resp.confirms = false
         let isTaken = unsafe command(line, session, words)
-        unsafe resp.pointee.mutes = false
+        unsafe resp.mutes = false
         guard isTaken else { return false }
         countWrittenError(line, of: line.lastCommand)
-        if unsafe session.pointee.replies != .on, unsafe !resp.pointee.confirms {
-            unsafe resp.pointee.out.removeAll()
+        if unsafe session.pointee.replies != .on, unsafe !resp.confirms {
+            unsafe resp.out.removeAll()
             store.revealedWrite = 0
         }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
@@ -169,13 +167,12 @@ extension Shard {
     private mutating func mayRun(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         var flags = facts.flags
         switch facts.command {
         case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
             .acl, .script, .function, .xgroup, .xinfo:
             guard words.count > 1 else { break }
-            guard let row = unsafe resp.pointee.out.subcommand(of: facts.command, words) else {
+            guard let row = unsafe resp.out.subcommand(of: facts.command, words) else {
                 return false
             }
             flags = row.flags
@@ -183,14 +180,14 @@ extension Shard {
         default: break
         }
         if let refusal = unsafe userRefusal(facts, words, session.pointee.context) {
-            unsafe resp.pointee.out.error(refusal)
+            unsafe resp.out.error(refusal)
             return false
         }
         if flags.contains(.scripting), nodeState.options.everybodyRunsScripts {
             return true
         }
         guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
-        unsafe resp.pointee.out.error(
+        unsafe resp.out.error(
             flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
         return false
     }
@@ -270,17 +267,16 @@ extension Shard {
     private mutating func mayWait(
         _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
         let context = unsafe session.pointee.context
         var count = 0
         for place in facts.keys(words) {
             count += 1
             guard count <= Self.waitedKeysMax else {
-                unsafe resp.pointee.out.error("ERR a blocking command takes at most 1024 keys")
+                unsafe resp.out.error("ERR a blocking command takes at most 1024 keys")
                 return false
             }
             if unsafe mayLock(words[place], context.table, context.asker) { continue }
-            unsafe resp.pointee.out.error(RedisError.noPermission)
+            unsafe resp.out.error(RedisError.noPermission)
             return false
         }
         return true
@@ -308,8 +304,7 @@ extension Shard {
     private mutating func refuseExec(_ session: UnsafeMutablePointer<RESPSession>) {
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()
-        let resp = unsafe resp
-        unsafe resp.pointee.out.error(
+        unsafe resp.out.error(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
@@ -332,7 +327,7 @@ extension Shard {
         default: unsafe breakQueue(session)
         }
         guard facts.command != .exec else { return false }
-        unsafe resp.pointee.out.error("OOM the node uses more memory than it can account for")
+        unsafe resp.out.error("OOM the node uses more memory than it can account for")
         return true
     }
 
@@ -345,7 +340,7 @@ extension Shard {
             return unsafe refuseForMemory(session, facts)
         }
         unsafe breakQueue(session)
-        unsafe resp.pointee.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
+        unsafe resp.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             line.flags.insert(.closeAfterReply)
         }
@@ -368,8 +363,8 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let resp = unsafe resp
-        unsafe resp.pointee.out.version = session.pointee.context.version
+        let state = respState
+        unsafe resp.out.version = session.pointee.context.version
         switch facts.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             countCommand(facts)
@@ -392,13 +387,13 @@ extension Shard {
             return unsafe coordinate(line, session, facts, words)
         case .ping where unsafe hasOverdueScript && mayAdminister(session):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
-            unsafe resp.pointee.out.error(Self.busyScript)
+            unsafe resp.out.error(Self.busyScript)
         case .publish
         where unsafe !session.pointee.context.hasWaited && Self.isTopicChannel(words[1]):
             return unsafe publishInTurn(line, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.
-            if unsafe !resp.pointee.mustSend, pauseForEarlier(line) { return false }
+            if unsafe !resp.mustSend, pauseForEarlier(line) { return false }
             countCommand(facts)
             unsafe save(line, session)
         case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
@@ -406,7 +401,7 @@ extension Shard {
             return unsafe runAnywhere(line, session, facts.unblocking, words)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
-            guard unsafe hasScript(facts, words, into: &resp.pointee.out) else { return true }
+            guard unsafe hasScript(facts, words, into: &state.value.out) else { return true }
             if unsafe runDirectly(line, session, facts, words) { return true }
             return unsafe coordinate(line, session, facts, words)
         default:
@@ -415,7 +410,7 @@ extension Shard {
             let mayWait = facts.flags.contains(.blocking)
             switch reach(of: facts, words, context) {
             case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
-                unsafe execute(facts, words, session.pointee.context, into: &resp.pointee.out)
+                unsafe execute(facts, words, session.pointee.context, into: &state.value.out)
                 serveWaiting()
                 if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
             case .here: return unsafe sendCommand(line, session, facts, words, to: number)

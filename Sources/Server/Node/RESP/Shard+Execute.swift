@@ -9,8 +9,8 @@ import Wire
 /// Executes commands on the shard that owns all of their keys. The reply goes into `out`.
 extension Shard {
     var scratch: CommandScratch {
-        unsafeAddress { unsafe UnsafePointer(resp.pointee.scratch) }
-        nonmutating unsafeMutableAddress { unsafe resp.pointee.scratch }
+        unsafeAddress { unsafe UnsafePointer(resp.scratch) }
+        nonmutating unsafeMutableAddress { unsafe resp.scratch }
     }
 
     mutating func execute(
@@ -115,13 +115,13 @@ extension Shard {
     ) -> Result {
         store.keyspace.writer = context.asker
         return unsafe withUnsafeMutablePointer(to: &out) {
-            body(unsafe Call(facts, words, context, storePlace, resp.pointee.scratch, into: $0))
+            body(unsafe Call(facts, words, context, storePlace, resp.scratch, into: $0))
         }
     }
 
     /// A call that only answers questions about a command.
     func inspect(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Call {
-        unsafe Call(facts, words, context, storePlace, resp.pointee.scratch)
+        unsafe Call(facts, words, context, storePlace, resp.scratch)
     }
 
     /// The table that COPY or MOVE writes to; nil: the command fails.
@@ -136,7 +136,7 @@ extension Shard {
         if facts.command == .pubsub,
             unsafe !words[1].isOption("numsub") && !words[1].isOption("shardnumsub")
         {
-            return unsafe resp.pointee.channels.nameCount * (1 + words[words.count - 1].count / 8)
+            return unsafe resp.channels.nameCount * (1 + words[words.count - 1].count / 8)
         }
         return inspect(facts, words, context).effortUs()
     }

@@ -34,9 +34,8 @@ extension Shard {
         let table = unsafe store.table(
             UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount),
             adding: true)
-        let resp = unsafe resp
-        let id = unsafe resp.pointee.nextID
-        unsafe resp.pointee.nextID += UInt64(nodeState.shardCount)
+        let id = unsafe resp.nextID
+        unsafe resp.nextID += UInt64(nodeState.shardCount)
         let session = UnsafeMutablePointer<RESPSession>.allocate(capacity: 1)
         let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(line)
         unsafe session.initialize(
@@ -50,7 +49,7 @@ extension Shard {
         unsafe session.pointee.limits.allowsInline = allowsInline
         unsafe session.pointee.logsRefusals = logsRefusals
         unsafe applyLogin(line, &session.pointee)
-        unsafe resp.pointee.sessions.append(line.number)
+        unsafe resp.sessions.append(line.number)
         return unsafe session
     }
 
@@ -82,11 +81,10 @@ extension Shard {
         line.session = .unknown
         unsafe session.deinitialize(count: 1)
         unsafe session.deallocate()
-        let resp = unsafe resp
-        if let place = unsafe resp.pointee.sessions.firstIndex(of: line.number) {
-            let last = unsafe resp.pointee.sessions.count - 1
-            unsafe resp.pointee.sessions.swapAt(place, last)
-            unsafe resp.pointee.sessions.removeLast()
+        if let place = unsafe resp.sessions.firstIndex(of: line.number) {
+            let last = unsafe resp.sessions.count - 1
+            unsafe resp.sessions.swapAt(place, last)
+            unsafe resp.sessions.removeLast()
         }
     }
 
@@ -101,13 +99,12 @@ extension Shard {
         if unsafe session.pointee.arriving != nil {
             return unsafe continueArriving(line, session, bytes, count)
         }
-        let resp = unsafe resp
         var used = 0
         working: while used < count {
             let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
             var parser = RESPRequestParser()
             switch unsafe parser.parse(
-                rest, session.pointee.limits, into: &resp.pointee.arguments)
+                rest, session.pointee.limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
@@ -115,13 +112,13 @@ extension Shard {
                 used += unsafe continueArriving(line, session, bytes + used, rest.count)
                 break working
             case .violation(let violation):
-                unsafe violation.write(into: &resp.pointee.out)
+                unsafe violation.write(into: &resp.out)
                 countWrittenError(line, of: nil)
                 line.flags.insert(.closeAfterReply)
                 used = count
                 break working
             case .command(let size):
-                let words = unsafe resp.pointee.arguments.words(
+                let words = unsafe resp.arguments.words(
                     of: rest.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, nodeState.shardCount == 1 {
                     unsafe prefetchRecords(rest, session.pointee.context.table)
@@ -166,10 +163,10 @@ extension Shard {
     private mutating func mayContinue(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
     ) -> Bool {
-        if unsafe resp.pointee.out.count > Self.gatheredBytesMax { return false }
-        if unsafe !resp.pointee.out.isPlain {
+        if unsafe resp.out.count > Self.gatheredBytesMax { return false }
+        if unsafe !resp.out.isPlain {
             countWrittenError(line, of: line.lastCommand)
-            if unsafe !resp.pointee.out.inserts.isEmpty { return false }
+            if unsafe !resp.out.inserts.isEmpty { return false }
         }
         if line.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
             return !line.flags.contains(.closeAfterReply)
@@ -184,7 +181,6 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
         _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> Int {
-        let resp = unsafe resp
         let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
         if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes, count) }
         if arriving.count + count > arriving.capacity {
@@ -208,7 +204,7 @@ extension Shard {
             exemptFromShare(line, bytes: count, missing: missing)
             return count
         case .violation(let violation):
-            unsafe violation.write(into: &resp.pointee.out)
+            unsafe violation.write(into: &resp.out)
             countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             flushReplies(line)
@@ -216,9 +212,9 @@ extension Shard {
         case .command(let size):
             line.turnRequests &-= 1
             let words = arriving.words
-            unsafe resp.pointee.mustSend = true
+            unsafe resp.mustSend = true
             let isDone = unsafe words.count == 0 || command(line, session, words)
-            unsafe resp.pointee.mustSend = false
+            unsafe resp.mustSend = false
             beginNextCommand(line)
             flushReplies(line)
             let left = here.count - size
@@ -244,9 +240,8 @@ extension Shard {
     private mutating func refuseArriving(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
     ) {
-        let resp = unsafe resp
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
-        if unsafe session.pointee.replies == .on { unsafe resp.pointee.out.error(refusal) }
+        if unsafe session.pointee.replies == .on { unsafe resp.out.error(refusal) }
         if logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
         if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
         unsafe breakQueue(session)
@@ -335,8 +330,7 @@ extension Shard {
                 return setDeadline(line, .body, after: settings.bodyTimeoutMs)
             }
         }
-        let resp = unsafe resp
-        unsafe resp.pointee.out.error("ERR The command took too long to arrive")
+        unsafe resp.out.error("ERR The command took too long to arrive")
         countWrittenError(line, of: nil)
         line.flags.insert(.closeAfterReply)
         flushReplies(line)
@@ -345,11 +339,10 @@ extension Shard {
 
     mutating func refuseCommands(_ line: Line, _ count: Int) -> Int {
         line.flags.insert(.closeAfterReply)
-        let resp = unsafe resp
         if line.flags.contains(.needsTLS) {
-            unsafe resp.pointee.out.error("ERR this node answers over TLS only")
+            unsafe resp.out.error("ERR this node answers over TLS only")
         } else {
-            unsafe resp.pointee.out.error("ERR max number of clients reached")
+            unsafe resp.out.error("ERR max number of clients reached")
         }
         countWrittenError(line, of: nil)
         flushReplies(line)
@@ -361,22 +354,22 @@ extension Shard {
     /// Hands the collected replies to the connection. Replies that reveal a write are held back
     /// until the write is durable.
     mutating func flushReplies(_ line: Line) {
-        let resp = unsafe resp
-        guard unsafe resp.pointee.out.count > 0 else { return }
-        if unsafe !resp.pointee.out.isPlain { countWrittenError(line, of: line.lastCommand) }
-        if unsafe resp.pointee.out.count > RESPWriter.keptBytesMax {
-            unsafe moveToClientMemory(&resp.pointee.out, from: 0, isNeeded: true)
+        let state = respState
+        guard unsafe resp.out.count > 0 else { return }
+        if unsafe !resp.out.isPlain { countWrittenError(line, of: line.lastCommand) }
+        if unsafe resp.out.count > RESPWriter.keptBytesMax {
+            unsafe moveToClientMemory(&state.value.out, from: 0, isNeeded: true)
         }
         let revealed = store.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
             guard mail.pending.hasFree else {
                 store.revealedWrite = 0
-                unsafe resp.pointee.out.removeAll()
+                unsafe resp.out.removeAll()
                 return close(line)
             }
             let ticket = awaitAnswer(line, [])
             unsafe delayReply(
-                resp.pointee.out.written, Self.parts(resp.pointee.out), telling: revealed,
+                resp.out.written, Self.parts(resp.out), telling: revealed,
                 to: number, ticket: ticket)
         } else if line.flags.contains(.defersReplies),
             !mail.pending.hasFree
@@ -388,13 +381,13 @@ extension Shard {
                 line.revealedTurn = turn.number
             }
             let isSent =
-                unsafe resp.pointee.out.isPlain
-                ? append(line, resp.pointee.out.written, isNeeded: true)
-                : append(line, resp.pointee.out.written, Self.parts(resp.pointee.out))
+                unsafe resp.out.isPlain
+                ? append(line, resp.out.written, isNeeded: true)
+                : append(line, resp.out.written, Self.parts(resp.out))
             if !isSent { close(line) }
         }
         store.revealedWrite = 0
-        unsafe resp.pointee.out.removeAll()
+        unsafe resp.out.removeAll()
     }
 
     /// Continues the commands that earlier turns have begun. Called before the commit point.
@@ -412,7 +405,7 @@ extension Shard {
     var hasCommandWork: Bool {
         mutating get {
             unsafe hasLongCommands || hasTransactionWork || hasWaitingWork || hasDecided()
-                || resp.pointee.channels.hasLeaving || hasFollowers
+                || resp.channels.hasLeaving || hasFollowers
         }
     }
 }

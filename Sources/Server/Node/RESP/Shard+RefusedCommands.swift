@@ -15,7 +15,7 @@ extension Shard {
         flushReplies(line)
         guard line.state == .open else { return true }
         var note = unsafe RequestNote(principal: principalName(session.pointee.context.asker))
-        if let facts = unsafe resp.pointee.lookup.find(words[0]), facts.takes(words.count) {
+        if let facts = unsafe resp.lookup.find(words[0]), facts.takes(words.count) {
             note.method = unsafe RequestNote.shown(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
             if key > 0, key < words.count {
@@ -24,7 +24,7 @@ extension Shard {
         }
         beginNote(note, line)
         let isTaken = unsafe command(line, session, words)
-        unsafe write(note, line, reply: resp.pointee.out.written)
+        unsafe write(note, line, reply: resp.out.written)
         endNote(line)
         return isTaken
     }

@@ -14,28 +14,28 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
-        let resp = unsafe resp
+        let state = respState
         switch facts.command {
-        case .select: unsafe select(session, words, into: &resp.pointee.out)
+        case .select: unsafe select(session, words, into: &state.value.out)
         case .readonly, .readwrite:
             unsafe session.pointee.readsLocally = facts.command == .readonly
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
         case .quit:
             // The session exists until the client closes, but it must get no more redirected
             // notifications.
             let id = unsafe session.pointee.id
             nodeState.redisAdmin.clients.withLock { $0[id] = nil }
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
             line.flags.insert(.closeAfterReply)
-        case .reset: unsafe reset(line, session, into: &resp.pointee.out)
+        case .reset: unsafe reset(line, session, into: &state.value.out)
         case .auth: unsafe auth(line, session, words)
         case .hello: unsafe hello(line, session, words)
         case .client: unsafe client(line, session, words)
-        case .monitor: unsafe monitor(line, session, into: &resp.pointee.out)
+        case .monitor: unsafe monitor(line, session, into: &state.value.out)
         case .acl:
             unsafe ACLCommand.run(
                 words, user: session.pointee.user, mayAdminister: mayAdminister(session),
-                lookup: resp.pointee.lookup, into: &resp.pointee.out)
+                lookup: resp.lookup, into: &resp.out)
         default: invariant(false, "not a command about the session")
         }
     }
@@ -80,10 +80,10 @@ extension Shard {
     private mutating func auth(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let resp = unsafe resp
+        let state = respState
         switch words.count {
         case 2 where unsafe APIKey.digest(of: words[1].bytes) != nil:
-            unsafe logIn(line, session, apiKey: words[1], into: &resp.pointee.out)
+            unsafe logIn(line, session, apiKey: words[1], into: &state.value.out)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
             var admin = Array("admin".utf8)
@@ -92,11 +92,11 @@ extension Shard {
                     line, session, name: UnsafeRawBufferPointer(name), secret: words[1])
             }
         case 2:
-            unsafe resp.pointee.out.error(
+            unsafe resp.out.error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3: unsafe logIn(line, session, name: words[1], secret: words[2])
-        default: unsafe resp.pointee.out.error(RedisError.syntax)
+        default: unsafe resp.out.error(RedisError.syntax)
         }
     }
 
@@ -144,7 +144,7 @@ extension Shard {
         // shard 0.
         guard name.count <= OwnerNumbers.nameBytesMax, secret.count <= Self.secretBytesMax else {
             unsafe session.pointee.helloAsked = nil
-            return unsafe resp.pointee.out.error(Self.wrongPassword)
+            return unsafe resp.out.error(Self.wrongPassword)
         }
         flushReplies(line)
         unsafe session.pointee.userAsked = unsafe Array(name)
@@ -173,11 +173,11 @@ extension Shard {
         guard let session = unsafe line.resp else { return }
         let hello = unsafe session.pointee.helloAsked
         unsafe session.pointee.helloAsked = nil
-        unsafe resp.pointee.out.version = session.pointee.context.version
+        unsafe resp.out.version = session.pointee.context.version
         switch verdict {
         case .accepted:
             guard case .user = caller else {
-                unsafe resp.pointee.out.error(Self.wrongPassword)
+                unsafe resp.out.error(Self.wrongPassword)
                 break
             }
             unsafe session.pointee.user = unsafe session.pointee.userAsked
@@ -199,12 +199,12 @@ extension Shard {
             if let hello {
                 unsafe greet(session, version: hello.version, name: hello.name)
             } else {
-                unsafe resp.pointee.out.ok()
+                unsafe resp.out.ok()
             }
-        case .refused: unsafe resp.pointee.out.error(Self.wrongPassword)
-        case .busy: unsafe resp.pointee.out.error("ERR Too many logins are in progress, try again")
+        case .refused: unsafe resp.out.error(Self.wrongPassword)
+        case .busy: unsafe resp.out.error("ERR Too many logins are in progress, try again")
         case .throttled:
-            unsafe resp.pointee.out.error("ERR Too many logins have failed, try later")
+            unsafe resp.out.error("ERR Too many logins have failed, try later")
         }
         flushReplies(line)
         makeRunnable(line)
@@ -218,11 +218,11 @@ extension Shard {
         var version = unsafe session.pointee.context.version
         if words.count > 1 {
             guard let number = unsafe RESPNumber.integer(words[1]) else {
-                return unsafe resp.pointee.out.error(
+                return unsafe resp.out.error(
                     "ERR Protocol version is not an integer or out of range")
             }
             guard number == 2 || number == 3 else {
-                return unsafe resp.pointee.out.error("NOPROTO unsupported protocol version")
+                return unsafe resp.out.error("NOPROTO unsupported protocol version")
             }
             version = UInt8(number)
         }
@@ -236,12 +236,12 @@ extension Shard {
                 place += 3
             } else if unsafe words[place].isOption("setname"), left >= 1 {
                 guard unsafe Self.isName(words[place + 1]) else {
-                    return unsafe resp.pointee.out.error(Self.badName)
+                    return unsafe resp.out.error(Self.badName)
                 }
                 name = unsafe Array(words[place + 1])
                 place += 2
             } else {
-                return unsafe resp.pointee.out.error(
+                return unsafe resp.out.error(
                     "ERR Syntax error in HELLO option '", word: words[place], "'")
             }
         }
@@ -251,7 +251,7 @@ extension Shard {
                 line, session, name: words[login], secret: words[login + 1])
         }
         guard unsafe session.pointee.isServed else {
-            return unsafe resp.pointee.out.error(
+            return unsafe resp.out.error(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time"
             )
         }
@@ -263,22 +263,22 @@ extension Shard {
     ) {
         unsafe session.pointee.context.version = version
         if let name { unsafe session.pointee.name = name }
-        unsafe resp.pointee.out.version = version
-        unsafe resp.pointee.out.map(7)
-        unsafe resp.pointee.out.bulk("server")
-        unsafe resp.pointee.out.bulk("redis")
-        unsafe resp.pointee.out.bulk("version")
-        unsafe resp.pointee.out.bulk(RedisInfo.redisVersion)
-        unsafe resp.pointee.out.bulk("proto")
-        unsafe resp.pointee.out.integer(Int(version))
-        unsafe resp.pointee.out.bulk("id")
-        unsafe resp.pointee.out.integer(Int64(session.pointee.id))
-        unsafe resp.pointee.out.bulk("mode")
-        unsafe resp.pointee.out.bulk(mode)
-        unsafe resp.pointee.out.bulk("role")
-        unsafe resp.pointee.out.bulk("master")
-        unsafe resp.pointee.out.bulk("modules")
-        unsafe resp.pointee.out.array(0)
+        unsafe resp.out.version = version
+        unsafe resp.out.map(7)
+        unsafe resp.out.bulk("server")
+        unsafe resp.out.bulk("redis")
+        unsafe resp.out.bulk("version")
+        unsafe resp.out.bulk(RedisInfo.redisVersion)
+        unsafe resp.out.bulk("proto")
+        unsafe resp.out.integer(Int(version))
+        unsafe resp.out.bulk("id")
+        unsafe resp.out.integer(Int64(session.pointee.id))
+        unsafe resp.out.bulk("mode")
+        unsafe resp.out.bulk(mode)
+        unsafe resp.out.bulk("role")
+        unsafe resp.out.bulk("master")
+        unsafe resp.out.bulk("modules")
+        unsafe resp.out.array(0)
     }
 
     var mode: String { redirects ? "cluster" : "standalone" }

@@ -96,8 +96,8 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ line: Line, _ context: RESPContext
     ) -> HookVerdict {
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
-        let resp = unsafe resp
-        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+        let state = respState
+        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &state.value.out) {
             return .isAnswered
         }
         var queue = CommandQueue()
@@ -303,18 +303,18 @@ extension Shard {
     }
 
     private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
-        unsafe resp.pointee.out.add(error: Self.reply(to: failure))
+        unsafe resp.out.add(error: Self.reply(to: failure))
         return .isAnswered
     }
 
     mutating func refuseCommand(_ error: StaticString) -> HookVerdict {
-        unsafe resp.pointee.out.error(error)
+        unsafe resp.out.error(error)
         return .isAnswered
     }
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
     private mutating func waitForSlot() -> HookVerdict {
-        unsafe resp.pointee.mustSend ? refuseCommand(Self.busy) : .waits
+        unsafe resp.mustSend ? refuseCommand(Self.busy) : .waits
     }
 }

@@ -45,7 +45,7 @@ import Wire
     /// State that all HTTP connections share.
     var http: HTTPState
     /// State that all RESP connections share.
-    let resp: UnsafeMutablePointer<RESPState>
+    let respState: Immortal<RESPState>
     var metrics: Metrics
 
     var nodeState: NodeState { @_transparent _read { yield sharedState.value } }
@@ -54,6 +54,12 @@ import Wire
         unsafeAddress { unsafe UnsafePointer(storePlace) }
         nonmutating unsafeMutableAddress { unsafe storePlace }
     }
+    /// To lend `resp.out` to a mutating function of the shard, go through a copy of `respState`.
+    var resp: RESPState {
+        @_transparent _read { yield respState.value }
+        @_transparent nonmutating _modify { yield &respState.value }
+    }
+
     var log: Logger { store.log }
 
     static let respListener: UInt32 = 1
@@ -120,9 +126,8 @@ import Wire
         live = unsafe Live(start, store.pointee.events)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
-        unsafe resp = .allocate(capacity: 1)
-        unsafe resp.initialize(
-            to: RESPState(
+        respState = Immortal(
+RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
                 admin: start.state.value.redisAdmin,
                 countedIn: start.state.value.clientMemory))

@@ -311,8 +311,7 @@ extension Shard {
             transactions.passesLocks = false
             unsafe message.deallocate()
             if isLoopOver(&count, &endNs) {
-                let resp = unsafe resp
-                unsafe resp.pointee.continues = true
+                unsafe resp.continues = true
                 break
             }
         }

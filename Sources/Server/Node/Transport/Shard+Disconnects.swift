@@ -81,7 +81,7 @@ extension Shard {
         case .awaitedTables:
             disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
         case .patterns:
-            disconnect(unsafe resp.pointee.channels.excessOfPatterns, in: name) { _, line in
+            disconnect(unsafe resp.channels.excessOfPatterns, in: name) { _, line in
                 unsafe line.resp?.pointee.subscriptionCount ?? 0
             }
         case .ftpPorts:

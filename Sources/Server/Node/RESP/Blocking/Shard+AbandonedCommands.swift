@@ -54,8 +54,8 @@ extension Shard {
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
         endWaiting(about.ticket, of: shard)
-        for place in unsafe resp.pointee.longCommands.indices {
-            let long = unsafe resp.pointee.longCommands[place]
+        for place in unsafe resp.longCommands.indices {
+            let long = unsafe resp.longCommands[place]
             if unsafe long.pointee.asker == shard && long.pointee.head.ticket == about.ticket {
                 unsafe long.pointee.work = .abandoned
             }

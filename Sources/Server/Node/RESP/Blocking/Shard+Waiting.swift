@@ -81,15 +81,15 @@ extension Shard {
 
     /// Notes a change that may unblock a waiting client.
     mutating func noteForWaiting(_ changed: ChangedKey) {
-        store.hasBlockedClients = unsafe !resp.pointee.waiting.isEmpty
+        store.hasBlockedClients = unsafe !resp.waiting.isEmpty
         if !store.hasBlockedClients { store.hasBlockedConsumers = false }
-        unsafe resp.pointee.waiting.note(.init(table: changed.table, name: changed.key))
+        unsafe resp.waiting.note(.init(table: changed.table, name: changed.key))
     }
 
     private mutating func block(_ client: WaitingClients.Client) {
         store.hasBlockedClients = true
         if client.group != nil { store.hasBlockedConsumers = true }
-        unsafe resp.pointee.waiting.add(client)
+        unsafe resp.waiting.add(client)
         // The key's group may have left while the command was on its way here.
         if store.mapView != nil { releaseIfMoved(client) }
     }
@@ -98,17 +98,17 @@ extension Shard {
     /// first.
     @inline(__always)
     mutating func serveWaiting() {
-        if unsafe resp.pointee.waiting.hasChanged { serveLines() }
+        if unsafe resp.waiting.hasChanged { serveLines() }
     }
 
     @inline(never)
     private mutating func serveLines() {
-        guard unsafe !resp.pointee.isServingWaiting, store.journalRange.transaction == 0 else {
+        guard unsafe !resp.isServingWaiting, store.journalRange.transaction == 0 else {
             return
         }
-        unsafe resp.pointee.isServingWaiting = true
+        unsafe resp.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
-        while let key = unsafe resp.pointee.waiting.nextChanged() {
+        while let key = unsafe resp.waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
@@ -119,14 +119,14 @@ extension Shard {
                 locked.append(key)
             }
         }
-        for key in locked { unsafe resp.pointee.waiting.note(key) }
-        unsafe resp.pointee.isServingWaiting = false
+        for key in locked { unsafe resp.waiting.note(key) }
+        unsafe resp.isServingWaiting = false
     }
 
     /// In a cluster, only the write leader hands out elements. Any node serves readers.
     private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
         if !store.isInCluster || store.isStrong(key.table) { return true }
-        if unsafe resp.pointee.waiting.hasOnlyReaders(key) { return true }
+        if unsafe resp.waiting.hasOnlyReaders(key) { return true }
         if case .here = requestLease(leaseGroup(of: RecordName(table: key.table, key: key.name))) {
             return true
         }
@@ -139,8 +139,8 @@ extension Shard {
         if store.isStrong(key.table) { return }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
-        for number in unsafe resp.pointee.waiting.line(key) {
-            guard let client = unsafe resp.pointee.waiting[number] else { continue }
+        for number in unsafe resp.waiting.line(key) {
+            guard let client = unsafe resp.waiting[number] else { continue }
             let found = unsafe key.name.withUnsafeBytes { name in
                 unsafe store.keyspace.get(
                     Key(key.table, name, store.keyspace.hashing), at: turn.wallMs)
@@ -153,14 +153,14 @@ extension Shard {
             guard count > promised else { return }
             if let command = client.command {
                 if runBlocked(command, for: client) {
-                    unsafe resp.pointee.waiting.remove(number)
+                    unsafe resp.waiting.remove(number)
                     countWaiting(-1)
                 }
                 continue
             }
             promised += 1
             if client.isCalled { continue }
-            unsafe resp.pointee.waiting.call(number)
+            unsafe resp.waiting.call(number)
             sendWaitNotice(.call, client.ticket, [], to: client.asker)
         }
     }
@@ -175,18 +175,18 @@ extension Shard {
         if !isStream, !store.hasBlockedConsumers { return }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()
-        for number in unsafe resp.pointee.waiting.line(key) {
-            guard let client = unsafe resp.pointee.waiting[number], client.kind == .log,
+        for number in unsafe resp.waiting.line(key) {
+            guard let client = unsafe resp.waiting[number], client.kind == .log,
                 client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
             else { continue }
             if let command = client.command {
                 if runBlocked(command, for: client) {
-                    unsafe resp.pointee.waiting.remove(number)
+                    unsafe resp.waiting.remove(number)
                     countWaiting(-1)
                     continue
                 }
             } else if !client.isCalled {
-                unsafe resp.pointee.waiting.call(number)
+                unsafe resp.waiting.call(number)
                 sendWaitNotice(.call, client.ticket, [], to: client.asker)
             }
             if let group = client.group { doneGroups.insert(group) }
@@ -197,35 +197,35 @@ extension Shard {
     private mutating func runBlocked(
         _ command: CommandQueue, for client: WaitingClients.Client
     ) -> Bool {
-        let resp = unsafe resp
-        let start = unsafe resp.pointee.out.count
+        let state = respState
+        let start = unsafe resp.out.count
         let revealedBefore = store.revealedWrite
-        let (version, mayWait) = unsafe (resp.pointee.out.version, scratch.mayWait)
+        let (version, mayWait) = unsafe (resp.out.version, scratch.mayWait)
         let commandClient = store.commandClient
         store.revealedWrite = 0
         scratch.mayWait = true
         let entry = command.entries[0]
-        unsafe resp.pointee.out.version = entry.context.version
+        unsafe resp.out.version = entry.context.version
         command.withWords(0) { words in
-            unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
+            unsafe execute(entry.facts, words, entry.context, into: &state.value.out)
         }
         let isServed = scratch.waits == nil
         (scratch.waits, scratch.retriedWords) = (nil, nil)
         if isServed {
-            let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
+            let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
             unsafe postReply(
-                reply, Self.parts(resp.pointee.out, from: start),
+                reply, Self.parts(resp.out, from: start),
                 telling: store.revealedWrite,
                 to: client.asker, ticket: client.ticket)
         }
         store.commandClient = commandClient
         scratch.mayWait = mayWait
         store.revealedWrite = revealedBefore
-        unsafe resp.pointee.out.version = version
+        unsafe resp.out.version = version
         if start == 0 {
-            unsafe resp.pointee.out.removeAll()
+            unsafe resp.out.removeAll()
         } else {
-            unsafe resp.pointee.out.rewind(to: start)
+            unsafe resp.out.rewind(to: start)
         }
         return isServed
     }
@@ -237,7 +237,7 @@ extension Shard {
     private mutating func sendWaitNotice(
         _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
     ) {
-        guard let facts = unsafe Self.facts(.unwatch, resp) else { return }
+        guard let facts = unsafe resp.facts(of: .unwatch) else { return }
         var context = RESPContext(table: 0)
         context.step = step
         let words = [Array("wait".utf8), Array("\(number)".utf8), Array("\(ticket)".utf8)] + keys
@@ -268,13 +268,13 @@ extension Shard {
         case .leave:
             endWaiting(
                 ticket, of: Int(asker), error: words.count > 3 ? unsafe Array(words[3]) : nil)
-        default: unsafe resp.pointee.called.append(ticket)
+        default: unsafe resp.called.append(ticket)
         }
     }
 
     /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
     mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
-        guard let client = unsafe resp.pointee.waiting.remove(asker: asker, ticket: ticket),
+        guard let client = unsafe resp.waiting.remove(asker: asker, ticket: ticket),
             // The client's reply slot stays reserved until it gets a reply.
             client.command != nil
         else { return }
@@ -356,7 +356,7 @@ extension Shard {
         let ticket = unsafe transaction.pointee.ticket
         let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
         countWaiting(1)
-        unsafe resp.pointee.parked[ticket] = ParkedCommand(
+        unsafe resp.parked[ticket] = ParkedCommand(
             queue: transaction.pointee.queue, shards: transaction.pointee.waitsOn,
             untilMs: untilMs, held: transaction.pointee.heldForWaiting)
         guard untilMs > 0 else { return }
@@ -378,16 +378,16 @@ extension Shard {
     /// out.
     mutating func tendWaiting() {
         resumePaused()
-        if unsafe resp.pointee.waiting.hasLeaving {
-            unsafe resp.pointee.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
+        if unsafe resp.waiting.hasLeaving {
+            unsafe resp.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
         }
         serveWaiting()
-        if unsafe !resp.pointee.called.isEmpty {
-            let called = unsafe resp.pointee.called
-            unsafe resp.pointee.called = []
+        if unsafe !resp.called.isEmpty {
+            let called = unsafe resp.called
+            unsafe resp.called = []
             for ticket in called { tryAgain(ticket) }
         }
-        while let client = unsafe resp.pointee.waiting.nextDue(at: turn.nowMs) {
+        while let client = unsafe resp.waiting.nextDue(at: turn.nowMs) {
             if client.asker == Self.ownClock {
                 endParked(client.ticket)
             } else {
@@ -398,17 +398,17 @@ extension Shard {
 
     var waitingDueMs: UInt64? {
         mutating get {
-            let due = unsafe resp.pointee.waiting.dueMs
+            let due = unsafe resp.waiting.dueMs
             guard let endsMs = pauseEndsMs else { return due }
             return min(due ?? endsMs, endsMs)
         }
     }
     var hasWaitingWork: Bool {
-        mutating get { unsafe !resp.pointee.called.isEmpty || resp.pointee.waiting.hasLeaving }
+        mutating get { unsafe !resp.called.isEmpty || resp.waiting.hasLeaving }
     }
 
     private mutating func tryAgain(_ ticket: UInt64) {
-        guard let parked = unsafe resp.pointee.parked[ticket] else { return }
+        guard let parked = unsafe resp.parked[ticket] else { return }
         switch parked.queue.writes
             ? requestLeases(leases(of: parked.queue), isPlain: false) : (.here, nil)
         {
@@ -417,11 +417,11 @@ extension Shard {
         case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
         }
         guard mail.pending.hasFreeForRequest else {
-            return unsafe resp.pointee.called.append(ticket)
+            return unsafe resp.called.append(ticket)
         }
-        unsafe resp.pointee.parked[ticket] = nil
+        unsafe resp.parked[ticket] = nil
         countWaiting(-1)
-        unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        unsafe resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
         guard !begin(again: parked, ticket) else { return }
         leaveLines(ticket, parked.shards)
         answerWaiting(
@@ -469,11 +469,11 @@ extension Shard {
     /// does not wait.
     @discardableResult
     private mutating func endParked(_ ticket: UInt64, error: String? = nil) -> Bool {
-        guard let parked = unsafe resp.pointee.parked.removeValue(forKey: ticket) else {
+        guard let parked = unsafe resp.parked.removeValue(forKey: ticket) else {
             return false
         }
         countWaiting(-1)
-        unsafe resp.pointee.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        unsafe resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
         leaveLines(ticket, parked.shards)
         let version = parked.queue.entries[0].context.version
         answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))

@@ -26,7 +26,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
-        unsafe resp.pointee.confirms = true
+        unsafe resp.confirms = true
         let kind: Channels.Kind =
             switch facts.command {
             case .psubscribe, .punsubscribe: .pattern
@@ -36,7 +36,7 @@ extension Shard {
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             if !mayListen(line, as: payer(of: line)) {
                 line.flags.insert(.closeAfterReply)
-                return unsafe resp.pointee.out.error("ERR max number of clients reached")
+                return unsafe resp.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
                 unsafe addSubscription(line, session, words[place], kind)
@@ -50,7 +50,7 @@ extension Shard {
         guard words.count == 1 else { return }
         let own = unsafe Self.own(session, kind)
         if own.count == 0 { unsafe confirm(session, facts.command, nil) }
-        while let name = unsafe resp.pointee.channels.firstName(of: own.subscriber) {
+        while let name = unsafe resp.channels.firstName(of: own.subscriber) {
             unsafe name.withUnsafeBytes { name in
                 unsafe removeSubscription(session, name, kind)
                 unsafe confirm(session, facts.command, name)
@@ -64,33 +64,33 @@ extension Shard {
     ) {
         var own = unsafe Self.own(session, kind)
         let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
-        let cost = unsafe resp.pointee.channels.cost(
+        let cost = unsafe resp.channels.cost(
             of: own.subscriber, name, kind: kind)
         if let cost {
             let count = unsafe session.pointee.subscriptionCount
             guard count < Self.subscriptionsMax, own.compared < Self.comparedMax || !isCompared
             else {
-                return unsafe resp.pointee.out.error("ERR Too many subscriptions")
+                return unsafe resp.out.error("ERR Too many subscriptions")
             }
             let held = unsafe session.pointee.subscriptionMemory ?? memory(forRedis: line)
             unsafe session.pointee.subscriptionMemory = held
             replyMemory.dropUnusedTexts(for: cost)
             guard held.grow(by: cost) else {
                 if !held.isOverShare { replyMemory.callForRoom() }
-                return unsafe resp.pointee.out.error(RedisError.outOfRoom)
+                return unsafe resp.out.error(RedisError.outOfRoom)
             }
             let user = unsafe session.pointee.context.asker
             if isCompared, user.isOrdinaryUser,
-                unsafe !resp.pointee.channels.add(pattern: name, for: user.principal)
+                unsafe !resp.channels.add(pattern: name, for: user.principal)
             {
                 held.shrink(by: cost)
-                return unsafe resp.pointee.out.error(
+                return unsafe resp.out.error(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
             if own.subscriber == Channels.none {
-                own.subscriber = unsafe resp.pointee.channels.addSubscriber(line.number)
+                own.subscriber = unsafe resp.channels.addSubscriber(line.number)
             }
-            unsafe resp.pointee.channels.subscribe(own.subscriber, to: name, kind: kind)
+            unsafe resp.channels.subscribe(own.subscriber, to: name, kind: kind)
             own.count += 1
             if isCompared { own.compared += 1 }
             unsafe keep(own, kind, session)
@@ -109,7 +109,7 @@ extension Shard {
         _ kind: Channels.Kind
     ) {
         var own = unsafe Self.own(session, kind)
-        let freed = unsafe resp.pointee.channels.unsubscribe(
+        let freed = unsafe resp.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
         unsafe session.pointee.subscriptionMemory?.shrink(by: freed)
@@ -141,11 +141,11 @@ extension Shard {
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
     mutating func dropSubscriptions(_ session: UnsafeMutablePointer<RESPSession>) {
-        unsafe resp.pointee.channels.leave(session.pointee.channels.subscriber)
-        unsafe resp.pointee.channels.leave(session.pointee.patterns.subscriber)
+        unsafe resp.channels.leave(session.pointee.channels.subscriber)
+        unsafe resp.channels.leave(session.pointee.patterns.subscriber)
         unsafe session.pointee.channels = Channels.Own()
         unsafe session.pointee.patterns = Channels.Own()
-        unsafe resp.pointee.channels.leave(session.pointee.shardedChannels.subscriber)
+        unsafe resp.channels.leave(session.pointee.shardedChannels.subscriber)
         unsafe session.pointee.shardedChannels = Channels.Own()
         unsafe session.pointee.subscriptionMemory = nil
         endSubscriptions()
@@ -153,25 +153,25 @@ extension Shard {
 
     /// Removes some of the subscriptions whose connections are closed.
     mutating func endSubscriptions() {
-        guard unsafe resp.pointee.channels.hasLeaving else { return }
-        unsafe resp.pointee.channels.takeApart(most: Self.endedPerTurn)
+        guard unsafe resp.channels.hasLeaving else { return }
+        unsafe resp.channels.takeApart(most: Self.endedPerTurn)
     }
 
     private mutating func confirm(
         _ session: UnsafeMutablePointer<RESPSession>, _ command: RESPCommand,
         _ name: UnsafeRawBufferPointer?
     ) {
-        unsafe resp.pointee.out.version = session.pointee.context.version
-        unsafe resp.pointee.out.push(3)
-        unsafe resp.pointee.out.bulk(command.rawValue)
+        unsafe resp.out.version = session.pointee.context.version
+        unsafe resp.out.push(3)
+        unsafe resp.out.bulk(command.rawValue)
         if let name = unsafe name {
-            unsafe resp.pointee.out.bulk(name)
+            unsafe resp.out.bulk(name)
         } else {
-            unsafe resp.pointee.out.null()
+            unsafe resp.out.null()
         }
         // Sharded channels are counted separately.
         let isSharded = command == .ssubscribe || command == .sunsubscribe
-        unsafe resp.pointee.out.integer(
+        unsafe resp.out.integer(
             isSharded
                 ? session.pointee.shardedChannels.count
                 : session.pointee.channels.count + session.pointee.patterns.count)
@@ -186,15 +186,15 @@ extension Shard {
             .quit, .reset:
             return true
         case .ping:
-            unsafe resp.pointee.out.array(2)
-            unsafe resp.pointee.out.bulk("pong")
+            unsafe resp.out.array(2)
+            unsafe resp.out.bulk("pong")
             if words.count > 1 {
-                unsafe resp.pointee.out.bulk(words[1])
+                unsafe resp.out.bulk(words[1])
             } else {
-                unsafe resp.pointee.out.bulk("")
+                unsafe resp.out.bulk("")
             }
         default:
-            unsafe resp.pointee.out.error(
+            unsafe resp.out.error(
                 "ERR Can't execute '", facts.command.rawValue,
                 "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
@@ -238,10 +238,10 @@ extension Shard {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
-        var next = unsafe resp.pointee.channels.firstSubscription(of: channel, kind: .sharded)
+        var next = unsafe resp.channels.firstSubscription(of: channel, kind: .sharded)
         while next != Channels.none {
-            let index = unsafe resp.pointee.channels.connection(of: next)
-            next = unsafe resp.pointee.channels.subscription(after: next)
+            let index = unsafe resp.channels.connection(of: next)
+            next = unsafe resp.channels.subscription(after: next)
             guard index != Channels.none else { continue }
             push(to: transport.line(index)) { out in
                 out.push(3)
@@ -271,14 +271,14 @@ extension Shard {
         visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Asker) -> Bool
     ) -> Int {
-        guard unsafe !resp.pointee.channels.isEmpty else { return 0 }
+        guard unsafe !resp.channels.isEmpty else { return 0 }
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
-        var next = unsafe resp.pointee.channels.firstSubscription(of: channel)
+        var next = unsafe resp.channels.firstSubscription(of: channel)
         while next != Channels.none {
-            let index = unsafe resp.pointee.channels.connection(of: next)
-            next = unsafe resp.pointee.channels.subscription(after: next)
+            let index = unsafe resp.channels.connection(of: next)
+            next = unsafe resp.channels.subscription(after: next)
             guard index != Channels.none, case let reader = asker(on: transport.line(index)),
                 mayRead(&self, reader)
             else {
@@ -293,17 +293,17 @@ extension Shard {
             }
             delivered += 1
         }
-        guard unsafe resp.pointee.channels.patternCount > 0 else { return delivered }
+        guard unsafe resp.channels.patternCount > 0 else { return delivered }
         turn.isClockDue = true
         var patterns: [UInt32] = []
-        unsafe resp.pointee.channels.findPatterns(for: channel, into: &patterns)
+        unsafe resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
-            let pattern = unsafe resp.pointee.channels.pattern(number)
+            let pattern = unsafe resp.channels.pattern(number)
             guard unsafe Glob.matches(pattern, channel) else { continue }
-            next = unsafe resp.pointee.channels.firstSubscription(ofPattern: number)
+            next = unsafe resp.channels.firstSubscription(ofPattern: number)
             while next != Channels.none {
-                let index = unsafe resp.pointee.channels.connection(of: next)
-                next = unsafe resp.pointee.channels.subscription(after: next)
+                let index = unsafe resp.channels.connection(of: next)
+                next = unsafe resp.channels.subscription(after: next)
                 guard index != Channels.none, case let reader = asker(on: transport.line(index)),
                     mayRead(&self, reader)
                 else {
@@ -341,11 +341,11 @@ extension Shard {
             recordEnding(line, because: "The client was too slow for its Redis channels")
             return abort(line)
         }
-        unsafe resp.pointee.pushed.removeAll()
-        unsafe resp.pointee.pushed.version = session.pointee.context.version
-        unsafe write(&resp.pointee.pushed)
+        unsafe resp.pushed.removeAll()
+        unsafe resp.pushed.version = session.pointee.context.version
+        unsafe write(&resp.pushed)
         _ = writer(line)
-        if unsafe !append(line, resp.pointee.pushed.written) { close(line) }
+        if unsafe !append(line, resp.pushed.written) { close(line) }
     }
 
     // MARK: PUBSUB
@@ -357,7 +357,7 @@ extension Shard {
             let start = out.count
             var count = 0
             let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
-            unsafe resp.pointee.channels.forEachChannel(kind: kind) { channel in
+            unsafe resp.channels.forEachChannel(kind: kind) { channel in
                 guard unsafe words.count < 3 || Glob.matches(words[2], channel) else { return }
                 unsafe out.bulk(channel)
                 count += 1
@@ -369,16 +369,16 @@ extension Shard {
             for place in 2..<max(2, words.count) {
                 unsafe out.bulk(words[place])
                 unsafe out.integer(
-                    resp.pointee.channels.listenerCount(of: words[place], kind: kind))
+                    resp.channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
             guard nodeState.shardCount > 1 else {
-                return out.integer(unsafe resp.pointee.channels.patternCount)
+                return out.integer(unsafe resp.channels.patternCount)
             }
             // Each shard lists its patterns instead of counting them, because two shards may have
             // the same pattern.
-            unsafe out.array(resp.pointee.channels.patternCount)
-            unsafe resp.pointee.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
+            unsafe out.array(resp.channels.patternCount)
+            unsafe resp.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
         default: out.help(.pubsub)
         }
     }

@@ -46,7 +46,7 @@ extension Shard {
         }
         if let delay {
             countRefusedMessage(of: asker, delay)
-            unsafe resp.pointee.out.error(Self.topicIsFull)
+            unsafe resp.out.error(Self.topicIsFull)
             return true
         }
         unsafe session.pointee.context.hasWaited = true
@@ -121,7 +121,7 @@ extension Shard {
     mutating func deliverToChannel(
         _ message: TopicMessage, in table: TableNumber, by owner: Principal
     ) {
-        guard unsafe !resp.pointee.channels.isEmpty else { return }
+        guard unsafe !resp.channels.isEmpty else { return }
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         unsafe (start + message.key).withUnsafeBytes { channel in
             let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])

@@ -79,7 +79,7 @@ extension Shard {
     mutating func invalidate(_ changed: ChangedKey, writer: UInt64) {
         guard mayBeCached(changed.table) else { return }
         let hash = unsafe changed.key.withUnsafeBytes { unsafe trackedHash($0) }
-        unsafe resp.pointee.invalidated.append(changed, hash: hash, writer: writer)
+        unsafe resp.invalidated.append(changed, hash: hash, writer: writer)
     }
 
     /// A notification names no database, so equal keys of all databases count as one.
@@ -143,13 +143,13 @@ extension Shard {
     /// Notifies the clients of all shards of the keys that changed in this turn.
     @inline(__always)
     mutating func sendInvalidations() {
-        if unsafe !resp.pointee.invalidated.isEmpty { sendInvalidatedKeys() }
+        if unsafe !resp.invalidated.isEmpty { sendInvalidatedKeys() }
     }
 
     @inline(never)
     private mutating func sendInvalidatedKeys() {
-        let keys = unsafe resp.pointee.invalidated
-        unsafe resp.pointee.invalidated = InvalidatedKeys()
+        let keys = unsafe resp.invalidated
+        unsafe resp.invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
         for shard in 0..<nodeState.shardCount where shard != number {
             post(box, to: shard)
@@ -169,7 +169,7 @@ extension Shard {
     }
 
     private mutating func sendInvalidation(_ invalidated: InvalidatedKeys) {
-        let trackers = unsafe resp.pointee.trackers
+        let trackers = unsafe resp.trackers
         for index in trackers {
             let line = transport.line(index)
             guard let session = unsafe line.resp, let tracking = unsafe session.pointee.tracking,
@@ -332,7 +332,7 @@ extension Shard {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
             if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
             unsafe session.pointee.tracking = tracking
-            unsafe resp.pointee.trackers.insert(line.number)
+            unsafe resp.trackers.insert(line.number)
             countTrackers(1)
         }
         out.ok()
@@ -341,7 +341,7 @@ extension Shard {
     mutating func stopTracking(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.tracking != nil else { return }
         unsafe session.pointee.tracking = nil
-        unsafe resp.pointee.trackers.remove(line.number)
+        unsafe resp.trackers.remove(line.number)
         countTrackers(-1)
     }
 

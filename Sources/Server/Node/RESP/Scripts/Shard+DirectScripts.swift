@@ -39,14 +39,14 @@ extension Shard {
         }
         store.journalRange = JournalRange(transaction: context.transaction)
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
-        unsafe resp.pointee.out.version = context.version
+        unsafe resp.out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             store.releaseJournalRoom(reservedBytes)
             store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
-            unsafe resp.pointee.out.add(reply: run.machine.replyBytes)
-            unsafe resp.pointee.machines.give(run.machine)
+            unsafe resp.out.add(reply: run.machine.replyBytes)
+            unsafe resp.machines.give(run.machine)
             serveWaiting()
         } else {
             run.unhandled = event
@@ -116,16 +116,16 @@ extension Shard {
     private mutating func executeAndResume(
         _ run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords
     ) -> ScriptMachine.Event {
-        let resp = unsafe resp
+        let state = respState
         var context = run.context
         context.version = run.machine.version
         if facts.flags.contains(.write) { run.noteWrite() }
-        let start = unsafe resp.pointee.out.count
-        defer { unsafe resp.pointee.out.rewind(to: start) }
-        unsafe resp.pointee.out.version = context.version
-        unsafe execute(facts, words, context, into: &resp.pointee.out)
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
-        let parts = unsafe Self.parts(resp.pointee.out, from: start)
+        let start = unsafe resp.out.count
+        defer { unsafe resp.out.rewind(to: start) }
+        unsafe resp.out.version = context.version
+        unsafe execute(facts, words, context, into: &state.value.out)
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
+        let parts = unsafe Self.parts(resp.out, from: start)
         if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
         let whole = unsafe LongText(Array(reply), parts).flattened(
             heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
@@ -152,7 +152,7 @@ extension Shard {
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: memory(for: run.context.asker))
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = unsafe resp.pointee.mutes
+        transaction.isMuted = unsafe resp.mutes
         transaction.asker = run.context.asker
         transaction.lockSets = lockSet.isEmpty ? [] : [(number, lockSet)]
         transaction.scanned.command = .max

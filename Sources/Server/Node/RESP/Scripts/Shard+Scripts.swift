@@ -90,7 +90,7 @@ extension Shard {
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
         let word = unsafe words[1]
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
-        if let (last, known) = unsafe resp.pointee.lastScript, known == forgotten {
+        if let (last, known) = unsafe resp.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
             if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
                 return .success(last)
@@ -110,7 +110,7 @@ extension Shard {
         }
         guard let found else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
         let now = nodeState.scripts.forgotten.load(ordering: .relaxed)
-        unsafe resp.pointee.lastScript = (found, now)
+        unsafe resp.lastScript = (found, now)
         return .success(found)
     }
 
@@ -271,7 +271,7 @@ extension Shard {
                 _ = unsafe transaction.pointee.heldReplies.grow(by: reply.count, isNeeded: true)
                 unsafe transaction.pointee.replies[number] = reply
                 unsafe transaction.pointee.script = nil
-                unsafe resp.pointee.machines.give(run.machine)
+                unsafe resp.machines.give(run.machine)
                 return true
             }
         }
@@ -333,7 +333,7 @@ extension Shard {
         let owner = context.asker.principal
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         let machine =
-            unsafe resp.pointee.machines.take(owner, forgotten: forgotten)
+            unsafe resp.machines.take(owner, forgotten: forgotten)
             ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
         guard let machine else {
             replyMemory.callForRoom()
@@ -388,7 +388,7 @@ extension Shard {
     /// Decides how to handle the command that a script has called.
     mutating func verdict(_ run: ScriptRun) -> ScriptVerdict {
         let words = run.machine.words
-        let facts = unsafe resp.pointee.lookup.find(words[0])
+        let facts = unsafe resp.lookup.find(words[0])
         if run.machine.asksForPermission {
             guard let facts else {
                 return .refused("Invalid command passed to redis.acl_check_cmd()")

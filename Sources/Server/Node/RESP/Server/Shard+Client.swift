@@ -9,42 +9,42 @@ extension Shard {
     mutating func client(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) {
-        let resp = unsafe resp
+        let state = respState
         let name = unsafe words[1]
-        guard let row = unsafe resp.pointee.out.subcommand(of: .client, words) else { return }
+        guard let row = unsafe resp.out.subcommand(of: .client, words) else { return }
         switch row.name {
-        case "id": unsafe resp.pointee.out.integer(Int64(session.pointee.id))
+        case "id": unsafe resp.out.integer(Int64(session.pointee.id))
         case "getname":
             if unsafe session.pointee.name.isEmpty {
-                unsafe resp.pointee.out.null()
+                unsafe resp.out.null()
             } else {
                 unsafe session.pointee.name.withUnsafeBytes {
-                    unsafe resp.pointee.out.bulk($0)
+                    unsafe resp.out.bulk($0)
                 }
             }
         case "setname":
             guard unsafe Self.isName(words[2]) else {
-                return unsafe resp.pointee.out.error(Self.badName)
+                return unsafe resp.out.error(Self.badName)
             }
             unsafe session.pointee.name = unsafe Array(words[2])
-            unsafe resp.pointee.out.ok()
-        case "setinfo": unsafe setInfo(session, words, into: &resp.pointee.out)
+            unsafe resp.out.ok()
+        case "setinfo": unsafe setInfo(session, words, into: &state.value.out)
         case "getredir":
-            unsafe resp.pointee.out.integer(session.pointee.shownRedirect)
-        case "tracking": unsafe track(line, session, words, into: &resp.pointee.out)
-        case "caching": unsafe cache(session, words, into: &resp.pointee.out)
-        case "trackinginfo": unsafe trackingInfo(session, into: &resp.pointee.out)
+            unsafe resp.out.integer(session.pointee.shownRedirect)
+        case "tracking": unsafe track(line, session, words, into: &state.value.out)
+        case "caching": unsafe cache(session, words, into: &state.value.out)
+        case "trackinginfo": unsafe trackingInfo(session, into: &state.value.out)
         case "no-evict", "no-touch":
             let word = unsafe words[2]
             guard unsafe word.isOption("on") || word.isOption("off") else {
-                return unsafe resp.pointee.out.error(RedisError.syntax)
+                return unsafe resp.out.error(RedisError.syntax)
             }
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
         case "reply":
             let word = unsafe words[2]
             if unsafe word.isOption("on") {
                 unsafe session.pointee.replies = .on
-                unsafe resp.pointee.out.ok()
+                unsafe resp.out.ok()
             } else if unsafe word.isOption("off") {
                 unsafe session.pointee.replies = .off
             } else if unsafe word.isOption("skip") {
@@ -54,16 +54,16 @@ extension Shard {
                 case .off, .skipNext: break
                 }
             } else {
-                unsafe resp.pointee.out.error(RedisError.syntax)
+                unsafe resp.out.error(RedisError.syntax)
             }
         case "info":
             let text = unsafe clientLine(line, session)
-            unsafe resp.pointee.out.verbatim("txt", text + "\n")
-        case "pause", "unpause": unsafe pauseClients(words, into: &resp.pointee.out)
+            unsafe resp.out.verbatim("txt", text + "\n")
+        case "pause", "unpause": unsafe pauseClients(words, into: &state.value.out)
         case "list", "kill", "unblock":
-            unsafe listOrKillClients(session, words, into: &resp.pointee.out)
-        case "help": unsafe resp.pointee.out.help(.client)
-        default: unsafe resp.pointee.out.unknownSubcommand(.client, name)
+            unsafe listOrKillClients(session, words, into: &state.value.out)
+        case "help": unsafe resp.out.help(.client)
+        default: unsafe resp.out.unknownSubcommand(.client, name)
         }
     }
 

@@ -30,8 +30,8 @@ extension Shard {
 
     private mutating func clientList(_ filter: ClientFilter, asker: UInt64) -> String {
         var text = ""
-        for place in unsafe 0..<resp.pointee.sessions.count {
-            let index = unsafe resp.pointee.sessions[place]
+        for place in unsafe 0..<resp.sessions.count {
+            let index = unsafe resp.sessions[place]
             guard let session = unsafe transport.line(index).resp,
                 unsafe filter.matches(session, asker: asker)
             else { continue }
@@ -42,8 +42,8 @@ extension Shard {
 
     private mutating func killClients(_ filter: ClientFilter, asker: UInt64) -> Int {
         var killed = 0
-        for place in unsafe 0..<resp.pointee.sessions.count {
-            let line = unsafe transport.line(resp.pointee.sessions[place])
+        for place in unsafe 0..<resp.sessions.count {
+            let line = unsafe transport.line(resp.sessions[place])
             guard line.state == .open, let session = unsafe line.resp,
                 unsafe filter.matches(session, asker: asker)
             else { continue }

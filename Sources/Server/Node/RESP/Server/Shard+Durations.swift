@@ -34,7 +34,7 @@ extension Shard {
             timeS: turn.wallMs / 1000, durationUs: Int64(us),
             words: SlowLog.shortened(SlowLog.withoutSecrets(facts, words)))
         // The client's details are unknown if it is connected to another shard.
-        if let line = unsafe resp.pointee.served, let session = unsafe transport.line(line).resp {
+        if let line = unsafe resp.served, let session = unsafe transport.line(line).resp {
             entry.address = unsafe session.pointee.address
             entry.name = unsafe session.pointee.name
         }

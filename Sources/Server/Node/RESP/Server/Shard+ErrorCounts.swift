@@ -21,10 +21,7 @@ extension Shard {
         guard RESPText.kind(of: reply) == .error,
             let (code, reason) = RESPText.refusal(Array(reply.prefix(Self.errorBytesMax)))
         else { return }
-        let lookup = unsafe resp.pointee.lookup
-        let facts = command.flatMap { command in
-            unsafe Array(command.rawValue.utf8).withUnsafeBytes { unsafe lookup.find($0) }
-        }
+        let facts = command.flatMap { resp.facts(of: $0) }
         let isRejected =
             Self.rejections.contains(code) || reason.starts(with: "wrong number of arg".utf8)
         metrics.shown.countError(of: facts, isRejected: isRejected)
@@ -41,7 +38,7 @@ extension Shard {
     /// Counts the error that the present command has written, if there is one.
     @inline(never)
     mutating func countWrittenError(_ line: Line, of command: RESPCommand?) {
-        guard let reply = unsafe resp.pointee.out.takeError(bytesMax: Self.errorBytesMax) else {
+        guard let reply = unsafe resp.out.takeError(bytesMax: Self.errorBytesMax) else {
             return
         }
         countError(reply, of: command, line)

@@ -20,8 +20,8 @@ extension Shard {
         if hooks.contains(.trackers) { unsafe trackReads(session, facts, words) }
         if hooks.contains(.paused), unsafe isPaused(session, facts, words) {
             // A command that was copied out of the input cannot be retried.
-            if unsafe resp.pointee.mustSend {
-                unsafe resp.pointee.out.error("ERR the node is paused, try again")
+            if unsafe resp.mustSend {
+                unsafe resp.out.error("ERR the node is paused, try again")
                 return .isAnswered
             }
             unsafe pause(line, session)
@@ -31,14 +31,14 @@ extension Shard {
             if facts.command == .exec {
                 unsafe session.pointee.queue = nil
                 unsafe session.pointee.unwatch()
-                unsafe resp.pointee.out.error(
+                unsafe resp.out.error(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
             } else {
                 if unsafe session.pointee.queue != nil {
                     unsafe session.pointee.queue?.isBroken = true
                 }
-                unsafe resp.pointee.out.error(
+                unsafe resp.out.error(
                     RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
             }
             return .isAnswered
@@ -102,22 +102,22 @@ extension Shard {
     private mutating func pause(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe !session.pointee.isPaused else { return }
         unsafe session.pointee.isPaused = true
-        unsafe resp.pointee.paused.append(line.number)
+        unsafe resp.paused.append(line.number)
         nodeState.blockedClients.add(1, ordering: .relaxed)
     }
 
     /// When the connections that CLIENT PAUSE delays will resume; nil: there are none.
     var pauseEndsMs: UInt64? {
         mutating get {
-            guard unsafe !resp.pointee.paused.isEmpty else { return nil }
+            guard unsafe !resp.paused.isEmpty else { return nil }
             return nodeState.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
         }
     }
 
     mutating func resumePaused() {
         guard let endsMs = pauseEndsMs, turn.nowMs >= endsMs else { return }
-        let paused = unsafe resp.pointee.paused
-        unsafe resp.pointee.paused = []
+        let paused = unsafe resp.paused
+        unsafe resp.paused = []
         nodeState.blockedClients.subtract(paused.count, ordering: .relaxed)
         for number in paused {
             let line = transport.line(number)
@@ -166,7 +166,7 @@ extension Shard {
     ) {
         if unsafe !session.pointee.isMonitor {
             unsafe session.pointee.isMonitor = true
-            unsafe resp.pointee.monitors.insert(line.number)
+            unsafe resp.monitors.insert(line.number)
             let redisAdmin = nodeState.redisAdmin
             redisAdmin.monitors.add(1, ordering: .relaxed)
             redisAdmin.set(.monitors, true)
@@ -177,7 +177,7 @@ extension Shard {
     mutating func stopMonitoring(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard unsafe session.pointee.isMonitor else { return }
         unsafe session.pointee.isMonitor = false
-        unsafe resp.pointee.monitors.remove(line.number)
+        unsafe resp.monitors.remove(line.number)
         let redisAdmin = nodeState.redisAdmin
         if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
             redisAdmin.set(.monitors, false)
@@ -213,7 +213,7 @@ extension Shard {
             bytes.append(UInt8(ascii: "\""))
         }
         bytes += [0x0D, 0x0A]
-        guard let publish = unsafe Self.facts(.publish, resp) else { return }
+        guard let publish = unsafe resp.facts(of: .publish) else { return }
         var context = context
         context.transaction = 0
         context.step = .monitor
@@ -242,7 +242,7 @@ extension Shard {
     /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
     /// commands contain their private data.
     mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
-        let monitors = unsafe resp.pointee.monitors
+        let monitors = unsafe resp.monitors
         for number in monitors {
             guard let session = unsafe transport.line(number).resp else { continue }
             let asker = unsafe session.pointee.context.asker

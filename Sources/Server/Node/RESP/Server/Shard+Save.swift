@@ -15,28 +15,28 @@ extension Shard {
     mutating func save(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
-            return unsafe resp.pointee.out.error(Self.isSaving)
+            return unsafe resp.out.error(Self.isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
-        if unsafe resp.pointee.mutes { return }
+        if unsafe resp.mutes { return }
         flushReplies(line)
         guard line.state == .open else { return }
         let ticket = awaitAnswer(line, [], pauses: true)
-        unsafe resp.pointee.saves.append(SaveWaiter(ticket: ticket, dump: dump))
+        unsafe resp.saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 
     /// Replies to the clients whose dumps have ended.
     mutating func answerSaves() {
-        guard unsafe !resp.pointee.saves.isEmpty, let dumper = store.durability.dumper else {
+        guard unsafe !resp.saves.isEmpty, let dumper = store.durability.dumper else {
             return
         }
         let ended = unsafe store.durability.signals.pointee.dumpsEnded.load(ordering: .acquiring)
-        let waiters = unsafe resp.pointee.saves
-        unsafe resp.pointee.saves.removeAll()
+        let waiters = unsafe resp.saves
+        unsafe resp.saves.removeAll()
         let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
         for waiter in waiters {
             guard waiter.dump <= ended else {
-                unsafe resp.pointee.saves.append(waiter)
+                unsafe resp.saves.append(waiter)
                 continue
             }
             answerWaiting(waiter.ticket, reply)

@@ -32,7 +32,7 @@ extension Shard {
         guard facts.command != .publish, isRedirected(slot.table), let mapView = store.mapView,
             let primary = mapView.firstReplica(of: slot.group), primary != mapView.me
         else { return nil }
-        let settling = unsafe resp.pointee.settling
+        let settling = unsafe resp.settling
         if turn.nowMs < settling.untilMs, settling.groups.has(slot.group) { return nil }
         if unsafe session.pointee.readsLocally, mapView.served.has(slot.group),
             unsafe !mayWrite(session, facts)
@@ -53,13 +53,13 @@ extension Shard {
             let moved = unsafe redirection(slot, session, facts)
         else { return nil }
         unsafe breakQueue(session)
-        unsafe moved.withUnsafeBytes { unsafe resp.pointee.out.add(reply: $0) }
+        unsafe moved.withUnsafeBytes { unsafe resp.out.add(reply: $0) }
         return .isAnswered
     }
 
     mutating func noteNewPrimaries(of groups: GroupSet) {
-        let before = unsafe resp.pointee.settling
-        unsafe resp.pointee.settling = (
+        let before = unsafe resp.settling
+        unsafe resp.settling = (
             turn.nowMs < before.untilMs ? before.groups.union(groups) : groups,
             turn.nowMs + Self.settlingMs
         )

@@ -102,17 +102,17 @@ extension Shard {
     /// Calls `step` once this node has every write that a living member has acknowledged. After a
     /// move many guests ask at once, so they share the queries.
     private mutating func catchUp(_ step: @escaping (inout Shard, Bool) -> Void) {
-        unsafe resp.pointee.catchUps.append(step)
-        if unsafe resp.pointee.catchUps.count == 1 { askForAllWrites() }
+        unsafe resp.catchUps.append(step)
+        if unsafe resp.catchUps.count == 1 { askForAllWrites() }
     }
 
     private mutating func askForAllWrites() {
-        let count = unsafe resp.pointee.catchUps.count
+        let count = unsafe resp.catchUps.count
         askPeers(.allWrites) { shard, result in
-            let steps = unsafe shard.resp.pointee.catchUps.prefix(count)
+            let steps = unsafe shard.resp.catchUps.prefix(count)
             for step in steps { step(&shard, result != nil) }
-            unsafe shard.resp.pointee.catchUps.removeFirst(count)
-            if unsafe !shard.resp.pointee.catchUps.isEmpty { shard.askForAllWrites() }
+            unsafe shard.resp.catchUps.removeFirst(count)
+            if unsafe !shard.resp.catchUps.isEmpty { shard.askForAllWrites() }
         }
     }
 
@@ -133,7 +133,7 @@ extension Shard {
             || old?.map.exceptions != mapView.map.exceptions
         {
             forgetTracked()
-            for client in unsafe resp.pointee.waiting.all { releaseIfMoved(client) }
+            for client in unsafe resp.waiting.all { releaseIfMoved(client) }
         }
         let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
         if !changed.isEmpty { noteNewPrimaries(of: changed) }

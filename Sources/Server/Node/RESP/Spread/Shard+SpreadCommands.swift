@@ -56,7 +56,7 @@ extension Shard {
         -> HookVerdict
     {
         if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
-        unsafe reply.withUnsafeBytes { unsafe resp.pointee.out.add(reply: $0) }
+        unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0) }
         return .isAnswered
     }
 
@@ -94,8 +94,8 @@ extension Shard {
             passing.note(group, on: me, writes: writes)
             return nil
         }
-        let resp = unsafe resp
-        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &resp.pointee.out) {
+        let state = respState
+        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &state.value.out) {
             return .isAnswered
         }
         let request = PassedRequest()
@@ -192,7 +192,7 @@ extension Shard {
     ) -> HookVerdict? {
         let (settings, step) = (unsafe settings(of: session), Int(facts.keyStep))
         guard (words.count - 1) % step == 0 else {
-            unsafe resp.pointee.out.wrongArity(facts.command)
+            unsafe resp.out.wrongArity(facts.command)
             return .isAnswered
         }
         guard words.count / step <= Self.splitKeysMax else {
@@ -289,7 +289,7 @@ extension Shard {
         let guests = passing.guests.filter(\.hasWritten)
         guard !guests.isEmpty, passing.receiptsMax == nil,
             let wanted = unsafe RESPNumber.integer(words[1]),
-            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, unsafe !resp.pointee.mutes
+            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, unsafe !resp.mutes
         else { return nil }
         for guest in guests {
             let request = PassedRequest()

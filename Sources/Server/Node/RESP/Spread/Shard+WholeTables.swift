@@ -179,14 +179,14 @@ extension Shard {
             return refuseCommand(RedisError.noPermission)
         }
         // A walk goes on after its client has left, so connections do not bound their number.
-        guard unsafe resp.pointee.tableWalks < Self.tableWalksMax else {
+        guard unsafe resp.tableWalks < Self.tableWalksMax else {
             return refuseCommand(Self.busy)
         }
         guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
         countCommand(facts)
-        unsafe resp.pointee.tableWalks += 1
+        unsafe resp.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixTally]) in
-            unsafe shard.resp.pointee.tableWalks -= 1
+            unsafe shard.resp.tableWalks -= 1
             let tally = PrefixTally(joining: parts)
             if let failure = tally.failure {
                 return answer(&shard, RESPText.error("ERR \(failure.sentence)"))

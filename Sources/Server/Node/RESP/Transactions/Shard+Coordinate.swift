@@ -26,16 +26,16 @@ extension Shard {
         _ words: RESPWords
     ) -> Bool {
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
-            unsafe resp.pointee.out.wrongArity(facts.command)
+            unsafe resp.out.wrongArity(facts.command)
             return true
         }
         if hasOverdueScript {
-            unsafe resp.pointee.out.error(Self.busyScript)
+            unsafe resp.out.error(Self.busyScript)
             return true
         }
         guard let queue = unsafe makeQueue(session, facts, words) else {
             replyMemory.callForRoom()
-            unsafe resp.pointee.out.error(RedisError.outOfRoom)
+            unsafe resp.out.error(RedisError.outOfRoom)
             return true
         }
         return begin(line, .single, queue, watched: [])
@@ -63,17 +63,17 @@ extension Shard {
         _ line: Line, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
         watched: [WatchedKey]
     ) -> Bool {
-        let resp = unsafe resp
+        let state = respState
         guard mail.pending.hasFreeForRequest else {
-            guard unsafe resp.pointee.mustSend else { return false }
-            unsafe resp.pointee.out.error(Self.busy)
+            guard unsafe resp.mustSend else { return false }
+            unsafe resp.out.error(Self.busy)
             return true
         }
         var reservedBytes = 0
         if queue.writes {
             reservedBytes = TransactionEnd.bytes(others: nodeState.shardCount - 1)
             guard store.reserveJournal(reservedBytes) else {
-                unsafe refuseUnjournaled(kind, into: &resp.pointee.out)
+                unsafe refuseUnjournaled(kind, into: &state.value.out)
                 return true
             }
         }
@@ -90,7 +90,7 @@ extension Shard {
                 id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
                 heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: line))))
         unsafe place.pointee.reservedBytes = reservedBytes
-        unsafe place.pointee.isMuted = unsafe resp.pointee.mutes
+        unsafe place.pointee.isMuted = unsafe resp.mutes
         if let session = unsafe line.resp {
             unsafe place.pointee.asker = unsafe session.pointee.context.asker
         }
@@ -258,37 +258,37 @@ extension Shard {
         guard unsafe transaction.pointee.pending == 0, unsafe !transaction.pointee.isStalled
         else { return }
         unsafe transaction.pointee.isStalled = true
-        unsafe resp.pointee.stalled.append(transaction)
+        unsafe resp.stalled.append(transaction)
     }
 
     /// Pauses a transaction that has used up its time. It continues in the next turn.
     mutating func pause(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
         unsafe stall(transaction)
-        unsafe resp.pointee.continues = true
+        unsafe resp.continues = true
     }
 
     /// Whether a transaction ran out of time in the last turn before it was done.
-    var hasTransactionWork: Bool { mutating get { unsafe resp.pointee.continues } }
+    var hasTransactionWork: Bool { mutating get { unsafe resp.continues } }
 
     /// Continues the transactions that found no free reply slot or ran out of time. If this turn
     /// has no time for some of them, they go first in the next turn.
     @inline(__always)
     mutating func resumeTransactions() {
-        unsafe resp.pointee.continues = false
+        unsafe resp.continues = false
         if hasLocks { continueUnlocked() }
-        if unsafe !resp.pointee.stalled.isEmpty { resumeStalledTransactions() }
+        if unsafe !resp.stalled.isEmpty { resumeStalledTransactions() }
     }
 
     @inline(never)
     private mutating func resumeStalledTransactions() {
-        let stalled = unsafe resp.pointee.stalled
-        unsafe resp.pointee.stalled.removeAll()
+        let stalled = unsafe resp.stalled
+        unsafe resp.stalled.removeAll()
         let startNs = Clock.monotonicNs()
         turn.shareStartNs = startNs
         for place in unsafe stalled.indices {
             guard !isTurnOver(since: startNs) else {
-                unsafe resp.pointee.stalled.insert(contentsOf: stalled[place...], at: 0)
-                unsafe resp.pointee.continues = true
+                unsafe resp.stalled.insert(contentsOf: stalled[place...], at: 0)
+                unsafe resp.continues = true
                 break
             }
             let transaction = unsafe stalled[place]
@@ -375,7 +375,7 @@ extension Shard {
         unsafe transaction.pointee.parts = watched.map {
             RESPTransaction.Part(shard: shard(of: $0), words: [])
         }
-        guard let facts = unsafe Self.facts(.watch, resp) else { return }
+        guard let facts = unsafe resp.facts(of: .watch) else { return }
         let isWatch = unsafe transaction.pointee.kind == .watch
         unsafe transaction.pointee.isSending = true
         for number in watched.indices {
@@ -401,12 +401,7 @@ extension Shard {
         unsafe continueTransaction(transaction)
     }
 
-    static func facts(
-        _ command: RESPCommand, _ state: UnsafeMutablePointer<RESPState>
-    ) -> CommandFacts? {
-        var name = command.rawValue
-        return name.withUTF8 { unsafe state.pointee.lookup.find(UnsafeRawBufferPointer($0)) }
-    }
+    
 
     /// Sends the commands that can be sent now, and ends the transaction once all replies have
     /// arrived.
@@ -571,33 +566,33 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) {
-        let resp = unsafe resp
-        let start = unsafe resp.pointee.out.count
-        unsafe resp.pointee.out.version = entry.context.version
+        let state = respState
+        let start = unsafe resp.out.count
+        unsafe resp.out.version = entry.context.version
         switch entry.facts.command {
-        case .unwatch: unsafe resp.pointee.out.ok()
+        case .unwatch: unsafe resp.out.ok()
         case .select, .client, .hello, .acl:
             if let line = unsafe line(of: transaction.pointee.ticket),
                 let session = unsafe line.resp
             {
                 unsafe sessionCommand(line, session, entry.facts, words)
             } else {
-                unsafe resp.pointee.out.ok()
+                unsafe resp.out.ok()
             }
         default:
             scratch.isInTransaction = unsafe transaction.pointee.kind == .exec
-            unsafe execute(entry.facts, words, entry.context, into: &resp.pointee.out)
+            unsafe execute(entry.facts, words, entry.context, into: &state.value.out)
             scratch.isInTransaction = false
         }
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...])
-        let parts = unsafe Self.parts(resp.pointee.out, from: start)
+        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
+        let parts = unsafe Self.parts(resp.out, from: start)
         if parts.isEmpty {
             unsafe transaction.pointee.replies[number] = unsafe keep(
                 reply, of: transaction, isNeeded: false)
         } else {
             unsafe transaction.pointee.longReplies[number] = LongText(Array(reply), parts)
         }
-        unsafe resp.pointee.out.rewind(to: start)
+        unsafe resp.out.rewind(to: start)
     }
 
     // MARK: Watched keys

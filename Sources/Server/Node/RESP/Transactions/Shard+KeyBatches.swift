@@ -51,7 +51,7 @@ extension Shard {
             var (stepContext, one) = (context, entry)
             if batches.checks {
                 stepContext.step = .allow
-            } else if isSetting, let facts = unsafe Self.facts(.mset, resp) {
+            } else if isSetting, let facts = unsafe resp.facts(of: .mset) {
                 // MSETNX continues as MSET. The first round has checked that no key exists, and a
                 // second check would fail for a key that is named twice.
                 one.facts = facts

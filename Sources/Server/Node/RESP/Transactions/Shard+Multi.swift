@@ -13,22 +13,22 @@ extension Shard {
         switch facts.command {
         case .multi:
             if unsafe session.pointee.queue != nil {
-                unsafe resp.pointee.out.error("ERR MULTI calls can not be nested")
+                unsafe resp.out.error("ERR MULTI calls can not be nested")
                 return true
             }
             unsafe session.pointee.queue = CommandQueue(heldBy: memory(forRedis: line))
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
         case .discard:
             guard unsafe session.pointee.queue != nil else {
-                unsafe resp.pointee.out.error("ERR DISCARD without MULTI")
+                unsafe resp.out.error("ERR DISCARD without MULTI")
                 return true
             }
             unsafe session.pointee.queue = nil
             unsafe session.pointee.unwatch()
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
         case .unwatch:
             unsafe session.pointee.unwatch()
-            unsafe resp.pointee.out.ok()
+            unsafe resp.out.ok()
         case .watch: return unsafe watch(line, session, words)
         default: return unsafe exec(line, session)
         }
@@ -44,19 +44,19 @@ extension Shard {
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
             unsafe session.pointee.queue?.isBroken = true
-            unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
+            unsafe resp.out.error("ERR Command not allowed inside a transaction")
             return true
         case .hello:
             for place in 2..<max(2, words.count) where unsafe words[place].isOption("auth") {
                 unsafe session.pointee.queue?.isBroken = true
-                unsafe resp.pointee.out.error("ERR Command not allowed inside a transaction")
+                unsafe resp.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
         case .select where unsafe RESPDatabases.isName(words[1]):
             unsafe session.pointee.queue?.selectsByName += 1
             if unsafe session.pointee.queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 unsafe session.pointee.queue?.isBroken = true
-                unsafe resp.pointee.out.error(
+                unsafe resp.out.error(
                     "ERR a transaction selects at most 1024 tables by name")
                 return true
             }
@@ -67,7 +67,7 @@ extension Shard {
             unsafe session.pointee.queue?.entries.count == Weighing.commandsMax
         {
             unsafe session.pointee.queue?.isBroken = true
-            unsafe resp.pointee.out.error("ERR a transaction takes at most 250000 commands")
+            unsafe resp.out.error("ERR a transaction takes at most 250000 commands")
             return true
         }
         replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
@@ -84,17 +84,17 @@ extension Shard {
             refuseToHold(unsafe session.pointee.queue?.held)
             return true
         }
-        unsafe resp.pointee.out.simple("QUEUED")
+        unsafe resp.out.simple("QUEUED")
         return true
     }
 
     private mutating func refuseToHold(_ held: HeldBytes?) {
         if held?.isOverShare == true {
-            return unsafe resp.pointee.out.error(
+            return unsafe resp.out.error(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
         replyMemory.callForRoom()
-        unsafe resp.pointee.out.error(RedisError.outOfRoom)
+        unsafe resp.out.error(RedisError.outOfRoom)
     }
 
     // MARK: WATCH
@@ -103,7 +103,7 @@ extension Shard {
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
     ) -> Bool {
         if unsafe session.pointee.queue != nil {
-            unsafe resp.pointee.out.error("ERR WATCH inside MULTI is not allowed")
+            unsafe resp.out.error("ERR WATCH inside MULTI is not allowed")
             return true
         }
         let context = unsafe session.pointee.context
@@ -116,7 +116,7 @@ extension Shard {
             if unsafe store.shard(of: words[place], in: context.table) != number { isLocal = false }
         }
         guard isLocal else {
-            let facts = unsafe resp.pointee.lookup.find(words[0])
+            let facts = unsafe resp.lookup.find(words[0])
             guard let facts else { return true }
             var queue = CommandQueue()
             queue.append(facts, context, words)
@@ -127,13 +127,13 @@ extension Shard {
             let key = unsafe words[place]
             guard key.count <= Key.bytesMax else { continue }
             guard let stamp = unsafe store.stamp(key, context.table, for: context.asker) else {
-                unsafe resp.pointee.out.error(RedisError.noPermission)
+                unsafe resp.out.error(RedisError.noPermission)
                 return true
             }
             unsafe watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
         unsafe session.pointee.watched += watched
-        unsafe resp.pointee.out.ok()
+        unsafe resp.out.ok()
         return true
     }
 
@@ -158,9 +158,9 @@ extension Shard {
     private mutating func exec(
         _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
     ) -> Bool {
-        let resp = unsafe resp
+        let state = respState
         guard var queue = unsafe session.pointee.queue else {
-            unsafe resp.pointee.out.error("ERR EXEC without MULTI")
+            unsafe resp.out.error("ERR EXEC without MULTI")
             return true
         }
         let watched = unsafe session.pointee.watched
@@ -168,7 +168,7 @@ extension Shard {
         unsafe session.pointee.queue = nil
         unsafe session.pointee.unwatch()
         if queue.isBroken {
-            unsafe resp.pointee.out.error(
+            unsafe resp.out.error(
                 "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
@@ -200,13 +200,13 @@ extension Shard {
                 unsafe store.stamp($0, one.table, for: session.pointee.context.asker)
             }
             if stamp != one.stamp {
-                unsafe resp.pointee.out.version = session.pointee.context.version
-                unsafe resp.pointee.out.nullArray()
+                unsafe resp.out.version = session.pointee.context.version
+                unsafe resp.out.nullArray()
                 return true
             }
         }
-        unsafe resp.pointee.out.version = session.pointee.context.version
-        unsafe resp.pointee.out.array(queue.entries.count)
+        unsafe resp.out.version = session.pointee.context.version
+        unsafe resp.out.array(queue.entries.count)
         scratch.isInTransaction = true
         defer { scratch.isInTransaction = false }
         let writes = queue.writes
@@ -217,14 +217,14 @@ extension Shard {
                 switch facts.command {
                 case .select, .client, .hello, .acl:
                     unsafe sessionCommand(line, session, facts, words)
-                case .unwatch: unsafe resp.pointee.out.ok()
+                case .unwatch: unsafe resp.out.ok()
                 default:
-                    unsafe resp.pointee.out.version = session.pointee.context.version
+                    unsafe resp.out.version = session.pointee.context.version
                     unsafe execute(
-                        facts, words, session.pointee.context, into: &resp.pointee.out)
+                        facts, words, session.pointee.context, into: &state.value.out)
                 }
             }
-            if unsafe !resp.pointee.out.isPlain { countWrittenError(line, of: facts.command) }
+            if unsafe !resp.out.isPlain { countWrittenError(line, of: facts.command) }
         }
         if writes { store.endAtomicWrites() }
         scratch.isInTransaction = false

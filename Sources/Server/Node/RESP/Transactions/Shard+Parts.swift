@@ -247,13 +247,13 @@ extension Shard {
     mutating func written(
         _ version: UInt8, _ write: (inout Shard, inout RESPWriter) -> Void
     ) -> [UInt8] {
-        let resp = unsafe resp
-        let start = unsafe resp.pointee.out.count
-        unsafe resp.pointee.out.version = version
-        unsafe write(&self, &resp.pointee.out)
+        let state = respState
+        let start = unsafe resp.out.count
+        unsafe resp.out.version = version
+        unsafe write(&self, &state.value.out)
         let bytes = unsafe Array(
-            UnsafeRawBufferPointer(rebasing: resp.pointee.out.written[start...]))
-        unsafe resp.pointee.out.rewind(to: start)
+            UnsafeRawBufferPointer(rebasing: resp.out.written[start...]))
+        unsafe resp.out.rewind(to: start)
         return bytes
     }
 
@@ -301,7 +301,7 @@ extension Shard {
         _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext
     ) -> Bool {
-        guard let sizes = unsafe Self.facts(.dbsize, resp) else { return true }
+        guard let sizes = unsafe resp.facts(of: .dbsize) else { return true }
         let null = RESPText.null(version: context.version)
         switch unsafe transaction.pointee.step {
         case 0:
@@ -399,7 +399,7 @@ extension Shard {
             guard isRename, RESPText.number(reply) == 1 else {
                 return unsafe answered(transaction, number, reply)
             }
-            guard let del = unsafe Self.facts(.del, resp) else { return true }
+            guard let del = unsafe resp.facts(of: .del) else { return true }
             let shard = unsafe store.shard(of: words[1], in: context.table)
             unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
             unsafe transaction.pointee.step = 3
@@ -433,11 +433,11 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        guard let index = unsafe Self.facts(.lindex, resp),
-            let length = unsafe Self.facts(.llen, resp),
-            let push = unsafe Self.facts(toFront ? .lpush : .rpush, resp),
-            let pop = unsafe Self.facts(fromFront ? .lpop : .rpop, resp),
-            let undo = unsafe Self.facts(toFront ? .lpop : .rpop, resp)
+        guard let index = unsafe resp.facts(of: .lindex),
+            let length = unsafe resp.facts(of: .llen),
+            let push = unsafe resp.facts(of: toFront ? .lpush : .rpush),
+            let pop = unsafe resp.facts(of: fromFront ? .lpop : .rpop),
+            let undo = unsafe resp.facts(of: toFront ? .lpop : .rpop)
         else { return true }
         switch unsafe transaction.pointee.step {
         case 0:

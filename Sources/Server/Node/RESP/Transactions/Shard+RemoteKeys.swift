@@ -140,9 +140,9 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        guard let count = unsafe Self.facts(.scard, resp),
-            let look = unsafe Self.facts(.sismember, resp),
-            let add = unsafe Self.facts(.sadd, resp), let remove = unsafe Self.facts(.srem, resp)
+        guard let count = unsafe resp.facts(of: .scard),
+            let look = unsafe resp.facts(of: .sismember),
+            let add = unsafe resp.facts(of: .sadd), let remove = unsafe resp.facts(of: .srem)
         else { return true }
         let none = RESPText.integer(0)
         switch unsafe transaction.pointee.step {

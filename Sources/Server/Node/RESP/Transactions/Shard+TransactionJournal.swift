@@ -64,7 +64,7 @@ extension Shard {
             }
             return unsafe end(transaction, reply)
         }
-        unsafe resp.pointee.decided.append(transaction)
+        unsafe resp.decided.append(transaction)
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
@@ -84,7 +84,7 @@ extension Shard {
 
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
-        guard let first = unsafe resp.pointee.decided.first else { return false }
+        guard let first = unsafe resp.decided.first else { return false }
         return unsafe first.pointee.decided <= store.commitPoint.safe || hasJournalFailed
     }
 
@@ -98,8 +98,8 @@ extension Shard {
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
     /// continue, so this must happen before the turn's commit point.
     mutating func endDecided() {
-        while hasDecided(), let first = unsafe resp.pointee.decided.first {
-            _ = unsafe resp.pointee.decided.removeFirst()
+        while hasDecided(), let first = unsafe resp.decided.first {
+            _ = unsafe resp.decided.removeFirst()
             if unsafe first.pointee.decided <= store.commitPoint.safe {
                 unsafe end(first, first.pointee.reply)
             } else {

@@ -93,7 +93,7 @@ extension Shard {
         weighing.doubtUs += sent.bytes / 256
         if !facts.hasKeys, !facts.flags.contains(.fast) { weighing.doubtUs += 1000 }
         if facts.command == .publish {
-            weighing.doubtUs += unsafe min(1000, 10 * resp.pointee.channels.patternCount)
+            weighing.doubtUs += unsafe min(1000, 10 * resp.channels.patternCount)
         }
         if facts.command == .keys { weighing.doubtUs += effort(facts, words, entry.context) }
         guard queue.isCostly, !isDivided(facts, words) || facts.flags.contains(.denyoom),
@@ -203,7 +203,7 @@ extension Shard {
         }
         let user = unsafe transaction.pointee.asker.principal
         let waitsIfLong =
-            unsafe transactions.blocksLongWriters || resp.pointee.longUsers.contains(user)
+            unsafe transactions.blocksLongWriters || resp.longUsers.contains(user)
         guard unsafe transaction.pointee.writes,
             unsafe transactions.blocksAllWriters || transaction.pointee.isLong && waitsIfLong
         else {
@@ -212,7 +212,7 @@ extension Shard {
             return true
         }
         unsafe transaction.pointee.lockedCount = 0
-        unsafe resp.pointee.waitingWriters.append(transaction)
+        unsafe resp.waitingWriters.append(transaction)
         for (shard, _) in unsafe transaction.pointee.lockSets {
             unsafe askRelease(transaction.pointee.id, of: shard)
         }
@@ -252,7 +252,7 @@ extension Shard {
         transactions.longWriters += 1
         let asker = unsafe transaction.pointee.asker
         if asker.isOrdinaryUser, unsafe !transaction.pointee.queue.runsScripts {
-            unsafe resp.pointee.longUsers.insert(asker.principal)
+            unsafe resp.longUsers.insert(asker.principal)
         }
     }
 
@@ -266,11 +266,11 @@ extension Shard {
         guard unsafe transaction.pointee.isLong else { return }
         if isWriter {
             transactions.longWriters -= 1
-            unsafe resp.pointee.longUsers.remove(user)
+            unsafe resp.longUsers.remove(user)
         }
-        for place in unsafe resp.pointee.waitingWriters.indices
-        where unsafe resp.pointee.waitingWriters[place].pointee.asker.principal == user {
-            let next = unsafe resp.pointee.waitingWriters.remove(at: place)
+        for place in unsafe resp.waitingWriters.indices
+        where unsafe resp.waitingWriters[place].pointee.asker.principal == user {
+            let next = unsafe resp.waitingWriters.remove(at: place)
             return unsafe pause(next)
         }
     }
@@ -279,8 +279,8 @@ extension Shard {
     mutating func unblockWriters() {
         transactions.blocksLongWriters = false
         transactions.blocksAllWriters = false
-        let waiting = unsafe resp.pointee.waitingWriters
-        unsafe resp.pointee.waitingWriters.removeAll()
+        let waiting = unsafe resp.waitingWriters
+        unsafe resp.waitingWriters.removeAll()
         for place in unsafe waiting.indices { unsafe pause(waiting[place]) }
     }
 }
