@@ -55,7 +55,7 @@ import Wire
     /// A request about many keys, of which this is one part.
     case manyKeys(UnsafeMutablePointer<ManyKeysRequest>, slot: UInt32)
     /// A transaction over several shards, of which this is one part.
-    case transaction(UnsafeMutablePointer<RESPTransaction>, slot: UInt32)
+    case transaction(SlotID<RESPTransaction>, slot: UInt32)
     /// The closure of `ticket(then:)`. A cold path uses this, and adds no case.
     case closure
 }

@@ -341,23 +341,9 @@ extension Shard {
         _ last: CommitPosition, from shard: Int
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        if case .transaction(let transaction, let part) = mail.pending.recipient(place) {
-            let slot = Int(part)
+        if case .transaction(let id, let slot) = mail.pending.recipient(place) {
             mail.pending.give(place)
-            if last > 0 { unsafe transaction.pointee.note(last, of: shard) }
-            if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
-                return unsafe transactionReplied(
-                    transaction, slot, keep(bytes, of: transaction, isNeeded: last > 0))
-            }
-            if unsafe transaction.pointee.passesOn(slot) {
-                unsafe transaction.pointee.longReplies[slot] = LongText(Array(bytes), parts)
-                return unsafe transactionReplied(transaction, slot, [])
-            }
-            let all = unsafe LongText(Array(bytes), parts).flattened(
-                heldBy: transaction.pointee.heldReplies, isNeeded: last > 0)
-            if all == nil { replyMemory.callForRoom() }
-            return unsafe transactionReplied(
-                transaction, slot, all ?? RESPText.error(RedisError.outOfRoom))
+            return deliverToTransaction(id, slot: Int(slot), bytes, parts, last, from: shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if unsafe bytes.first == UInt8(ascii: "-"),
@@ -377,5 +363,26 @@ extension Shard {
             if isMuted { return }
             if unsafe !shard.append(line, bytes, parts) { shard.close(line) }
         }
+    }
+
+    @inline(never)
+    private mutating func deliverToTransaction(
+        _ id: SlotID<RESPTransaction>, slot: Int, _ bytes: UnsafeRawBufferPointer,
+        _ parts: [LongText.Part], _ last: CommitPosition, from shard: Int
+    ) {
+        let transaction = resp.coordinated[id]
+        if last > 0 { transaction.note(last, of: shard) }
+        if Self.isInline(bytes, parts) {
+            let reply = keep(bytes, of: transaction, isNeeded: last > 0)
+            return transactionReplied(transaction, slot, reply)
+        }
+        if transaction.passesOn(slot) {
+            transaction.longReplies[slot] = LongText(Array(bytes), parts)
+            return transactionReplied(transaction, slot, [])
+        }
+        let all = LongText(Array(bytes), parts).flattened(
+            heldBy: transaction.heldReplies, isNeeded: last > 0)
+        if all == nil { replyMemory.callForRoom() }
+        transactionReplied(transaction, slot, all ?? RESPTransaction.outOfRoom)
     }
 }

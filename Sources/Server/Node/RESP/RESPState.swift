@@ -34,10 +34,12 @@ import Wire
     var channels: Channels
     /// A buffer to write a subscriber's message in.
     var pushed = RESPWriter(capacity: 1024)
+    /// The transactions that this shard coordinates, from their beginning to their end.
+    var coordinated = Slab<RESPTransaction>(countMax: Int(Int32.max))
     /// The users, apart from the admin, whose long transaction is writing.
     var longUsers = Set<Principal>()
     /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
-    var waitingWriters: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    var waitingWriters: [RESPTransaction] = unsafe []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.
     var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
     /// How many commands at the start of `longCommands` are running.
@@ -49,7 +51,7 @@ import Wire
     /// A transaction has used up its time in this turn, and continues in the next one.
     var continues = false
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
-    var stalled: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    var stalled: [RESPTransaction] = unsafe []
     /// Connections that wait for the reply to SAVE.
     var saves: [SaveWaiter] = []
     /// A message to another shard must be sent now, even if the mailbox is full: the command's
@@ -59,7 +61,7 @@ import Wire
     var mutes = false
     /// Transactions that are complete, in the order of their end records in the journal. The client
     /// gets the reply once the end record is durable.
-    var decided: [UnsafeMutablePointer<RESPTransaction>] = unsafe []
+    var decided: [RESPTransaction] = unsafe []
     /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
     var confirms = false
     /// Connections of this shard that sent CLIENT TRACKING ON.

@@ -126,14 +126,14 @@ extension Shard {
     }
 
     /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
-    mutating func pinLease(for transaction: UnsafeMutablePointer<RESPTransaction>) {
-        guard store.isInCluster, unsafe transaction.pointee.writes else { return }
-        unsafe transaction.pointee.leaseRound = peers.groupWaiters.beginTransaction()
+    mutating func pinLease(for transaction: RESPTransaction) {
+        guard store.isInCluster, unsafe transaction.writes else { return }
+        unsafe transaction.leaseRound = peers.groupWaiters.beginTransaction()
     }
 
     @inline(never)
-    mutating func unpinLease(for transaction: UnsafeMutablePointer<RESPTransaction>) {
-        unsafe peers.groupWaiters.endTransaction(of: transaction.pointee.leaseRound)
+    mutating func unpinLease(for transaction: RESPTransaction) {
+        unsafe peers.groupWaiters.endTransaction(of: transaction.leaseRound)
     }
 
     /// Whether a long command that writes has been in progress since this time. Such a write needs

@@ -71,10 +71,11 @@ extension Shard {
     private mutating func isAbandoned(_ ticket: UInt64, _ isOld: Bool) -> Bool {
         var ticket = ticket
         if let place = mail.pending.place(of: ticket),
-            case .transaction(let transaction, _) = mail.pending.recipient(place)
+            case .transaction(let id, _) = mail.pending.recipient(place)
         {
-            if unsafe transaction.pointee.hasBegunWriting { return false }
-            ticket = unsafe transaction.pointee.ticket
+            let transaction = resp.coordinated[id]
+if unsafe transaction.hasBegunWriting { return false }
+            ticket = unsafe transaction.ticket
         }
         guard let line = line(of: ticket) else { return true }
         return isOld && line.flags.contains(.peerEnded)

@@ -298,18 +298,18 @@ extension Shard {
     /// are still locked, so that no element is missed. Then the transaction ends, and the client
     /// keeps waiting.
     mutating func wait(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords, _ keys: [Int],
         _ nothing: [UInt8]
     ) -> Bool {
-        guard unsafe transaction.pointee.kind == .single, facts.flags.contains(.blocking) else {
+        guard unsafe transaction.kind == .single, facts.flags.contains(.blocking) else {
             return unsafe answered(transaction, number, nothing)
         }
-        if unsafe transaction.pointee.waitsUntilMs == nil {
+        if unsafe transaction.waitsUntilMs == nil {
             let ms = timeoutMs(facts, words)
-            unsafe transaction.pointee.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
+            unsafe transaction.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
         }
-        let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
+        let untilMs = unsafe transaction.waitsUntilMs ?? 0
         if untilMs != 0, untilMs <= turn.nowMs {
             let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
             return unsafe answered(transaction, number, Array(nothing.utf8))
@@ -317,7 +317,7 @@ extension Shard {
         guard let held = holdForWaiting(words, of: context.asker) else {
             return unsafe answered(transaction, number, RESPTransaction.outOfRoom)
         }
-        unsafe transaction.pointee.heldForWaiting = held
+        unsafe transaction.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
             let shard = unsafe store.shard(of: words[place], in: context.table)
@@ -327,12 +327,12 @@ extension Shard {
                 parts.append(RESPTransaction.Part(shard: shard, words: [place]))
             }
         }
-        unsafe transaction.pointee.parts = parts
-        unsafe transaction.pointee.isParked = true
-        unsafe transaction.pointee.waitsOn = parts.map(\.shard)
+        unsafe transaction.parts = parts
+        unsafe transaction.isParked = true
+        unsafe transaction.waitsOn = parts.map(\.shard)
         var asked = context
         asked.step = .wait
-        let ticket = unsafe transaction.pointee.ticket
+        let ticket = unsafe transaction.ticket
         let name = waitedGroup(facts, words) ?? Array("wait".utf8)
         let head = [name, Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
@@ -352,13 +352,13 @@ extension Shard {
     }
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.
-    mutating func park(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        let ticket = unsafe transaction.pointee.ticket
-        let untilMs = unsafe transaction.pointee.waitsUntilMs ?? 0
+    mutating func park(_ transaction: RESPTransaction) {
+        let ticket = unsafe transaction.ticket
+        let untilMs = unsafe transaction.waitsUntilMs ?? 0
         countWaiting(1)
         unsafe resp.parked[ticket] = ParkedCommand(
-            queue: transaction.pointee.queue, shards: transaction.pointee.waitsOn,
-            untilMs: untilMs, held: transaction.pointee.heldForWaiting)
+            queue: transaction.queue, shards: transaction.waitsOn,
+            untilMs: untilMs, held: transaction.heldForWaiting)
         guard untilMs > 0 else { return }
         block(
             WaitingClients.Client(

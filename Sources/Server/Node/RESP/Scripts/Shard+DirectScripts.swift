@@ -148,7 +148,7 @@ extension Shard {
         if line.state == .open, !mail.pending.hasFree { close(line) }
         let ticket =
             line.state == .open ? awaitAnswer(line, [], pauses: true) : PendingReplies.noTicket
-        var transaction = RESPTransaction(
+        let transaction = RESPTransaction(
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: memory(for: run.context.asker))
         transaction.reservedBytes = reservedBytes
@@ -162,10 +162,9 @@ extension Shard {
         transaction.hasBegunWriting = run.hasWritten
         if range.last > 0 { transaction.note(range.last, of: number) }
         transaction.isLong = true
-        let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
-        unsafe place.initialize(to: transaction)
-        unsafe beginWriter(place)
-        unsafe pinLease(for: place)
-        unsafe continueTransaction(place)
+        register(transaction)
+beginWriter(transaction)
+pinLease(for: transaction)
+continueTransaction(transaction)
     }
 }

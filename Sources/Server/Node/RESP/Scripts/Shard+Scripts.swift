@@ -169,11 +169,11 @@ extension Shard {
     /// Whether the transaction has locked the keys of a script's command.
     private mutating func hasLockedKeys(
         _ facts: CommandFacts, _ words: RESPWords, _ table: TableNumber,
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> Bool {
         if facts.command.writesUnnamedRecords {
-            return unsafe transaction.pointee.lockSets.count == nodeState.shardCount
-                && transaction.pointee.lockSets.allSatisfy { $0.lockSet.isAll }
+            return unsafe transaction.lockSets.count == nodeState.shardCount
+                && transaction.lockSets.allSatisfy { $0.lockSet.isAll }
         }
         switch facts.command {
         case .keys, .scan, .dbsize, .randomkey: return true
@@ -183,7 +183,7 @@ extension Shard {
             let key = unsafe words[place]
             let shard = unsafe store.shard(of: key, in: table)
             let hash = unsafe store.keyspace.hashing.hash(table, key)
-            let isLocked = unsafe transaction.pointee.lockSets.contains {
+            let isLocked = unsafe transaction.lockSets.contains {
                 $0.shard == shard && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
             }
             if !isLocked { return false }
@@ -193,18 +193,18 @@ extension Shard {
 
     /// Restarts the script with everything locked. It has written nothing yet.
     private mutating func lockEverything(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) {
-        unsafe transaction.pointee.script = nil
+        unsafe transaction.script = nil
         // It is admitted anew, and may then have to wait for a snapshot.
         unsafe endWriter(transaction)
-        for (shard, _) in unsafe transaction.pointee.lockSets {
-            unsafe askRelease(transaction.pointee.id, of: shard)
+        for (shard, _) in unsafe transaction.lockSets {
+            unsafe askRelease(transaction.id, of: shard)
         }
-        unsafe transaction.pointee.lockSets = (0..<nodeState.shardCount).map {
+        unsafe transaction.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet(isAll: true))
         }
-        unsafe transaction.pointee.lockedCount = 0
+        unsafe transaction.lockedCount = 0
         unsafe pause(transaction)
     }
 
@@ -213,15 +213,15 @@ extension Shard {
     /// Runs a script up to its next command, or handles the reply to that. True: the script's reply
     /// is complete.
     mutating func sendScript(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> Bool {
-        guard unsafe transaction.pointee.pending == 0 else { return false }
+        guard unsafe transaction.pending == 0 else { return false }
         let run: ScriptRun
         var event: ScriptMachine.Event
-        if let begun = unsafe transaction.pointee.script, let unhandled = begun.unhandled.take() {
+        if let begun = unsafe transaction.script, let unhandled = begun.unhandled.take() {
             (run, event) = (begun, unhandled)
-        } else if let begun = unsafe transaction.pointee.script {
+        } else if let begun = unsafe transaction.script {
             run = begun
             if let facts = run.calls, !run.isSent {
                 run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
@@ -240,7 +240,7 @@ extension Shard {
                 return true
             }
             run = begun
-            unsafe transaction.pointee.script = run
+            unsafe transaction.script = run
             run.machine.beginSlice()
             event = run.machine.run(run.text.bytes)
         }
@@ -253,7 +253,7 @@ extension Shard {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
                     if store.hasTrackers {
-                        let ticket = unsafe transaction.pointee.ticket
+                        let ticket = unsafe transaction.ticket
                         trackReads(ofScript: ticket, facts, run.machine.words)
                     }
                     run.calls = facts
@@ -268,9 +268,9 @@ extension Shard {
             case .outOfRoom: return unsafe abandon(transaction, number, RedisError.outOfRoom)
             case .ended:
                 let reply = run.machine.reply
-                _ = unsafe transaction.pointee.heldReplies.grow(by: reply.count, isNeeded: true)
-                unsafe transaction.pointee.replies[number] = reply
-                unsafe transaction.pointee.script = nil
+                _ = unsafe transaction.heldReplies.grow(by: reply.count, isNeeded: true)
+                unsafe transaction.replies[number] = reply
+                unsafe transaction.script = nil
                 unsafe resp.machines.give(run.machine)
                 return true
             }
@@ -279,28 +279,28 @@ extension Shard {
 
     /// Ends a script in the middle: its interpreter is freed, and its changes stay.
     private mutating func abandon(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ why: StaticString
+        _ transaction: RESPTransaction, _ number: Int, _ why: StaticString
     ) -> Bool {
-        unsafe transaction.pointee.script = nil
-        unsafe transaction.pointee.replies[number] = RESPText.error(why)
+        unsafe transaction.script = nil
+        unsafe transaction.replies[number] = RESPText.error(why)
         return true
     }
 
     /// Starts a script. nil: the script cannot start, and the reply is an error.
     private mutating func beginScript(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> ScriptRun? {
         var mayAdminister = false
-        if let session = unsafe line(of: transaction.pointee.ticket)?.resp {
+        if let session = unsafe line(of: transaction.ticket)?.resp {
             mayAdminister = unsafe self.mayAdminister(session)
         }
         var context = entry.context
-        context.transaction = unsafe transaction.pointee.id
+        context.transaction = unsafe transaction.id
         switch beginScript(entry.facts.command, words, context, mayAdminister: mayAdminister) {
         case .success(let run): return run
         case .failure(let mistake):
-            unsafe transaction.pointee.replies[number] = RESPText.error(mistake.text)
+            unsafe transaction.replies[number] = RESPText.error(mistake.text)
             return nil
         }
     }
@@ -369,7 +369,7 @@ extension Shard {
     /// Decides how to handle the script's command in a transaction. nil: the script must restart
     /// with everything locked.
     private mutating func verdict(
-        _ run: ScriptRun, _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ run: ScriptRun, _ transaction: RESPTransaction
     ) -> ScriptVerdict? {
         let verdict = verdict(run)
         guard case .command(let facts) = verdict else { return verdict }
@@ -381,7 +381,7 @@ extension Shard {
             return .answer(RESPText.error(RedisError.strongLog))
         }
         if unsafe hasLockedKeys(facts, words, run.context.table, transaction) { return verdict }
-        if unsafe transaction.pointee.kind == .single && !run.hasWritten { return nil }
+        if unsafe transaction.kind == .single && !run.hasWritten { return nil }
         return .refused("the script used an undeclared key after a write")
     }
 
@@ -462,14 +462,14 @@ extension Shard {
     /// Sends the script's command, or the next part of it. False: sending must continue later.
     private mutating func sendCommand(
         _ facts: CommandFacts, of run: ScriptRun,
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
+        _ transaction: RESPTransaction, _ number: Int
     ) -> Bool {
         let words = run.machine.words
         var context = run.context
         context.version = run.machine.version
         if facts.flags.contains(.write) || facts.command == .publish {
             run.noteWrite()
-            unsafe transaction.pointee.hasBegunWriting = true
+            unsafe transaction.hasBegunWriting = true
         }
         let entry = CommandQueue.Entry(facts: facts, context: context)
         if isDivided(facts, words) {
@@ -480,12 +480,12 @@ extension Shard {
 
     /// Takes the reply to the script's command, and releases its client memory.
     private mutating func takeReply(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int
+        _ transaction: RESPTransaction, _ number: Int
     ) -> [UInt8] {
-        let held = unsafe transaction.pointee.heldReplies
-        var reply = unsafe transaction.pointee.replies[number]
-        unsafe transaction.pointee.replies[number] = []
-        if let long = unsafe transaction.pointee.longReplies.removeValue(forKey: number) {
+        let held = unsafe transaction.heldReplies
+        var reply = unsafe transaction.replies[number]
+        unsafe transaction.replies[number] = []
+        if let long = unsafe transaction.longReplies.removeValue(forKey: number) {
             reply = long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfRoom
         }
         held.shrink(by: reply.count + RESPTransaction.replyHeadBytes)

@@ -46,7 +46,7 @@ extension Shard {
 
     /// Without `reply`, the client gets the replies to the single commands.
     mutating func countErrors(
-        of transaction: borrowing RESPTransaction, _ reply: [UInt8]?, _ line: Line
+        of transaction: RESPTransaction, _ reply: [UInt8]?, _ line: Line
     ) {
         if let reply { return countError(reply, of: line.lastCommand, line) }
         for (entry, reply) in zip(transaction.queue.entries, transaction.replies)

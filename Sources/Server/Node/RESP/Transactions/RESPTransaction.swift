@@ -2,11 +2,12 @@ import Buffers
 import Journal
 import Keyspace
 import RedisCommands
+import Safety
 import Wire
 
 /// A transaction over several shards, as its coordinator sees it: MULTI/EXEC, or one command with
 /// many keys. See docs/reference/transactions.md.
-@safe struct RESPTransaction: ~Copyable {
+final class RESPTransaction {
     enum Kind {
         /// One command.
         case single
@@ -17,6 +18,8 @@ import Wire
 
     let id: UInt64
     let kind: Kind
+    /// Its place in `RESPState.coordinated`, by which pending replies name it; `null` after its end.
+    var slotID = SlotID<RESPTransaction>.null
     /// The slot of the client's pending reply.
     let ticket: UInt64
     var queue: CommandQueue
@@ -101,7 +104,7 @@ import Wire
     }
 
     /// Notes the position of a participant's last record.
-    mutating func note(_ last: CommitPosition, of shard: Int) {
+    func note(_ last: CommitPosition, of shard: Int) {
         guard let place = lasts.firstIndex(where: { $0.shard == shard }) else {
             return lasts.append(TransactionEnd.Participant(shard: shard, last: last))
         }
@@ -140,5 +143,22 @@ import Wire
         self.watched = watched
         writes = queue.writes
         replies = Array(repeating: [], count: queue.entries.count)
+    }
+
+    var hasEnded: Bool { slotID == .null }
+
+    /// Hands over the replies, and frees the other memory. Callers may refer to the transaction for
+    /// a little longer, but the client's reply needs that memory now.
+    func end() -> TransactionReplies {
+        let all = TransactionReplies(short: replies, long: longReplies, held: heldReplies)
+        slotID = .null
+        replies = []
+        longReplies = [:]
+        queue = CommandQueue()
+        watched = []
+        lockSets = []
+        script = nil
+        heldForWaiting = nil
+        return all
     }
 }

@@ -84,30 +84,37 @@ extension Shard {
         }
         let ticket = awaitAnswer(line, [], pauses: true)
         let id = store.nextTransaction()
-        let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: RESPTransaction(
+        let transaction = RESPTransaction(
                 id: id, kind: kind, ticket: ticket, queue: queue, watched: watched,
-                heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: line))))
-        unsafe place.pointee.reservedBytes = reservedBytes
-        unsafe place.pointee.isMuted = unsafe resp.mutes
+                heldReplies: HeldBytes(countedIn: clientMemory, for: payer(of: line)))
+register(transaction)
+        unsafe transaction.reservedBytes = reservedBytes
+        unsafe transaction.isMuted = unsafe resp.mutes
         if let session = unsafe line.resp {
-            unsafe place.pointee.asker = unsafe session.pointee.context.asker
+            unsafe transaction.asker = unsafe session.pointee.context.asker
         }
         if kind == .watch {
-            unsafe lockNext(place)
+            unsafe lockNext(transaction)
         } else {
-            unsafe beginLocking(place)
+            unsafe beginLocking(transaction)
         }
         return true
     }
 
-    private mutating func beginLocking(_ place: UnsafeMutablePointer<RESPTransaction>) {
-        unsafe pinLease(for: place)
-        unsafe place.pointee.lockSets = (0..<nodeState.shardCount).map {
+    /// Keeps a new transaction until it ends.
+    mutating func register(_ transaction: RESPTransaction) {
+        guard let id = resp.coordinated.insert(transaction) else {
+            invariantBroken("more transactions than memory has room for")
+        }
+        transaction.slotID = id
+    }
+
+    private mutating func beginLocking(_ transaction: RESPTransaction) {
+        unsafe pinLease(for: transaction)
+        unsafe transaction.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet())
         }
-        unsafe findLockSets(place)
+        unsafe findLockSets(transaction)
     }
 
     /// Retries a blocked command. False: the journal has no room for the transaction's end record.
@@ -115,16 +122,15 @@ extension Shard {
         let others = nodeState.shardCount - 1
         let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
         guard reservedBytes == 0 || store.reserveJournal(reservedBytes) else { return false }
-        let place = UnsafeMutablePointer<RESPTransaction>.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: RESPTransaction(
+        let transaction = RESPTransaction(
                 id: store.nextTransaction(), kind: .single, ticket: ticket, queue: parked.queue,
-                watched: [], heldReplies: memory(for: parked.queue.entries[0].context.asker)))
-        unsafe place.pointee.reservedBytes = reservedBytes
-        unsafe place.pointee.asker = parked.queue.entries[0].context.asker
-        unsafe place.pointee.waitsUntilMs = parked.untilMs
-        unsafe place.pointee.waitsOn = parked.shards
-        unsafe beginLocking(place)
+                watched: [], heldReplies: memory(for: parked.queue.entries[0].context.asker))
+register(transaction)
+transaction.reservedBytes = reservedBytes
+        unsafe transaction.asker = parked.queue.entries[0].context.asker
+        unsafe transaction.waitsUntilMs = parked.untilMs
+        unsafe transaction.waitsOn = parked.shards
+        unsafe beginLocking(transaction)
         return true
     }
 
@@ -132,47 +138,47 @@ extension Shard {
 
     /// Collects the keys of the transaction's commands by shard. There may be a million, so this
     /// can take several turns.
-    private mutating func findLockSets(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        let queue = unsafe transaction.pointee.queue
-        while unsafe transaction.pointee.scanned.command < queue.entries.count {
-            let number = unsafe transaction.pointee.scanned.command
+    private mutating func findLockSets(_ transaction: RESPTransaction) {
+        let queue = unsafe transaction.queue
+        while unsafe transaction.scanned.command < queue.entries.count {
+            let number = unsafe transaction.scanned.command
             let entry = queue.entries[number]
             let isAll = queue.withWords(number) { words in
                 unsafe findLockSets(transaction, entry.facts, words, entry.context)
             }
-            if isAll { unsafe transaction.pointee.scanned = (number + 1, 0) }
-            if unsafe transaction.pointee.scanned.command < queue.entries.count,
+            if isAll { unsafe transaction.scanned = (number + 1, 0) }
+            if unsafe transaction.scanned.command < queue.entries.count,
                 !isAll || number & 31 == 31, isShareOver()
             {
                 return unsafe pause(transaction)
             }
         }
-        for one in unsafe transaction.pointee.watched {
+        for one in unsafe transaction.watched {
             unsafe one.key.withUnsafeBytes { unsafe addLock($0, one.table, transaction) }
         }
-        unsafe transaction.pointee.scanned.command = .max
-        unsafe transaction.pointee.lockSets.removeAll { $0.lockSet.isEmpty }
+        unsafe transaction.scanned.command = .max
+        unsafe transaction.lockSets.removeAll { $0.lockSet.isEmpty }
         unsafe lockNext(transaction)
     }
 
     /// Collects some of a command's keys. True: these were the last.
     private mutating func findLockSets(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ facts: CommandFacts,
         _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         if facts.command.runsScript,
             unsafe !locksDeclaredKeys(
-                facts, words, isAlone: transaction.pointee.kind == .single)
+                facts, words, isAlone: transaction.kind == .single)
         {
-            for shard in unsafe transaction.pointee.lockSets.indices {
-                unsafe transaction.pointee.lockSets[shard].lockSet.isAll = true
+            for shard in unsafe transaction.lockSets.indices {
+                unsafe transaction.lockSets[shard].lockSet.isAll = true
             }
             return true
         }
         switch facts.command {
         case .flushdb, .flushall:
-            for shard in unsafe transaction.pointee.lockSets.indices {
-                unsafe transaction.pointee.lockSets[shard].lockSet.isAll = true
+            for shard in unsafe transaction.lockSets.indices {
+                unsafe transaction.lockSets[shard].lockSet.isAll = true
             }
             return true
         case .object where words.count == 3:
@@ -180,19 +186,19 @@ extension Shard {
             return true
         default: break
         }
-        if unsafe transaction.pointee.scanned.word == 0, words.count > Self.keysPerStep {
-            let shards = unsafe transaction.pointee.lockSets.count
+        if unsafe transaction.scanned.word == 0, words.count > Self.keysPerStep {
+            let shards = unsafe transaction.lockSets.count
             let keys = words.count / Int(max(1, facts.keyStep)) / shards
-            for shard in unsafe transaction.pointee.lockSets.indices {
+            for shard in unsafe transaction.lockSets.indices {
                 guard
-                    unsafe transaction.pointee.lockSets[shard].lockSet.keys.reserve(keys + keys / 8)
+                    unsafe transaction.lockSets[shard].lockSet.keys.reserve(keys + keys / 8)
                 else { return false }
             }
         }
         var left = Self.keysPerStep
-        for place in unsafe facts.keys(words).dropped(before: transaction.pointee.scanned.word) {
+        for place in unsafe facts.keys(words).dropped(before: transaction.scanned.word) {
             guard left > 0 else {
-                unsafe transaction.pointee.scanned.word = place
+                unsafe transaction.scanned.word = place
                 return false
             }
             left -= 1
@@ -208,25 +214,25 @@ extension Shard {
 
     private mutating func addLock(
         _ key: UnsafeRawBufferPointer, _ table: TableNumber,
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) {
-        let (user, number) = unsafe (transaction.pointee.asker, transaction.pointee.scanned.command)
+        let (user, number) = unsafe (transaction.asker, transaction.scanned.command)
         if user.isOrdinaryUser, unsafe !mayLock(key, table, user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
-            if unsafe number < transaction.pointee.queue.entries.count {
-                unsafe transaction.pointee.queue.entries[number].context.asker = user.adding(
+            if unsafe number < transaction.queue.entries.count {
+                unsafe transaction.queue.entries[number].context.asker = user.adding(
                     .writesNothing)
             }
             return
         }
         let shard = unsafe store.shard(of: key, in: table)
         let hash = unsafe store.keyspace.hashing.hash(table, key)
-        unsafe transaction.pointee.lockSets[shard].lockSet.keys.insert(hash)
+        unsafe transaction.lockSets[shard].lockSet.keys.insert(hash)
     }
 
-    mutating func lockNext(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        let lockedCount = unsafe transaction.pointee.lockedCount
-        guard unsafe lockedCount < transaction.pointee.lockSets.count else {
+    mutating func lockNext(_ transaction: RESPTransaction) {
+        let lockedCount = unsafe transaction.lockedCount
+        guard unsafe lockedCount < transaction.lockSets.count else {
             return unsafe locksGranted(transaction)
         }
         guard mail.pending.hasFree(PendingReplies.keptForLockOwners + 1) else {
@@ -235,34 +241,34 @@ extension Shard {
         guard
             let ticket = unsafe takePlace(transaction, RESPTransaction.grantSlot)
         else { return }
-        let (shard, lockSet) = unsafe transaction.pointee.lockSets[lockedCount]
+        let (shard, lockSet) = unsafe transaction.lockSets[lockedCount]
         unsafe requestLocks(
-            lockSet, for: transaction.pointee.id, of: shard, ticket: ticket,
-            user: transaction.pointee.asker)
+            lockSet, for: transaction.id, of: shard, ticket: ticket,
+            user: transaction.asker)
     }
 
     /// Reserves a slot for a pending reply. If none is free, the transaction tries again next turn.
     mutating func takePlace(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ slot: Int
+        _ transaction: RESPTransaction, _ slot: Int
     ) -> UInt64? {
         guard mail.pending.hasFree else {
             unsafe stall(transaction)
             return nil
         }
-        return unsafe mail.pending.ticket(for: .transaction(transaction, slot: UInt32(slot)))
+        return unsafe mail.pending.ticket(for: .transaction(transaction.slotID, slot: UInt32(slot)))
     }
 
     /// Pauses a transaction until the next reply arrives, or until the next turn if no reply is
     /// pending.
-    mutating func stall(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        guard unsafe transaction.pointee.pending == 0, unsafe !transaction.pointee.isStalled
+    mutating func stall(_ transaction: RESPTransaction) {
+        guard unsafe transaction.pending == 0, unsafe !transaction.isStalled
         else { return }
-        unsafe transaction.pointee.isStalled = true
+        unsafe transaction.isStalled = true
         unsafe resp.stalled.append(transaction)
     }
 
     /// Pauses a transaction that has used up its time. It continues in the next turn.
-    mutating func pause(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+    mutating func pause(_ transaction: RESPTransaction) {
         unsafe stall(transaction)
         unsafe resp.continues = true
     }
@@ -292,12 +298,12 @@ extension Shard {
                 break
             }
             let transaction = unsafe stalled[place]
-            unsafe transaction.pointee.isStalled = false
-            if unsafe transaction.pointee.scanned.command < transaction.pointee.queue.entries.count,
-                unsafe transaction.pointee.kind != .watch
+            unsafe transaction.isStalled = false
+            if unsafe transaction.scanned.command < transaction.queue.entries.count,
+                unsafe transaction.kind != .watch
             {
                 unsafe findLockSets(transaction)
-            } else if unsafe transaction.pointee.lockedCount < transaction.pointee.lockSets.count {
+            } else if unsafe transaction.lockedCount < transaction.lockSets.count {
                 unsafe lockNext(transaction)
             } else {
                 unsafe continueTransaction(transaction)
@@ -308,36 +314,38 @@ extension Shard {
 
     /// Handles a reply: a lock grant, or the reply to a whole command or to a part of one.
     mutating func transactionReplied(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ slot: Int, _ reply: [UInt8]
+        _ transaction: RESPTransaction, _ slot: Int, _ reply: [UInt8]
     ) {
         if slot == RESPTransaction.grantSlot {
-            unsafe transaction.pointee.lockedCount += 1
-            if !reply.isEmpty { unsafe transaction.pointee.locksForeignKeys = true }
+            invariant(transaction.lockedCount < transaction.lockSets.count, "a lock was granted that nobody asked for")
+unsafe transaction.lockedCount += 1
+            if !reply.isEmpty { unsafe transaction.locksForeignKeys = true }
             return unsafe lockNext(transaction)
         }
-        unsafe transaction.pointee.pending -= 1
-        if unsafe transaction.pointee.weighing != nil {
-            unsafe transaction.pointee.weighing?.add(reply)
+        invariant(transaction.pending > 0, "a transaction got a reply that it did not await")
+unsafe transaction.pending -= 1
+        if unsafe transaction.weighing != nil {
+            unsafe transaction.weighing?.add(reply)
         } else if slot >= RESPTransaction.partSlot {
             let part = slot - RESPTransaction.partSlot
-            unsafe transaction.pointee.parts[part].reply = reply
+            unsafe transaction.parts[part].reply = reply
         } else {
-            unsafe transaction.pointee.replies[slot] = reply
+            unsafe transaction.replies[slot] = reply
         }
-        if unsafe !transaction.pointee.isSending { unsafe continueTransaction(transaction) }
+        if unsafe !transaction.isSending { unsafe continueTransaction(transaction) }
     }
 
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
     /// the place of the reply.
     mutating func keep(
-        _ bytes: UnsafeRawBufferPointer, of transaction: UnsafeMutablePointer<RESPTransaction>,
+        _ bytes: UnsafeRawBufferPointer, of transaction: RESPTransaction,
         isNeeded: Bool
     ) -> [UInt8] {
         if unsafe bytes.isEmpty { return [] }
         // The shortest replies are always stored: there is at most one for each queued command, and
         // the queue is limited.
         let isNeeded = isNeeded || bytes.count <= RESPTransaction.replyHeadBytes
-        let isHeld = unsafe transaction.pointee.heldReplies.grow(
+        let isHeld = unsafe transaction.heldReplies.grow(
             by: RESPTransaction.replyHeadBytes + bytes.count, isNeeded: isNeeded)
         guard isHeld else {
             replyMemory.callForRoom()
@@ -349,35 +357,35 @@ extension Shard {
     // MARK: Executing
 
     /// All locks are granted. The commands are weighed first, and then the watched keys are checked.
-    private mutating func locksGranted(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        unsafe transaction.pointee.lockedSinceMs = turn.nowMs
-        switch unsafe transaction.pointee.kind {
+    private mutating func locksGranted(_ transaction: RESPTransaction) {
+        unsafe transaction.lockedSinceMs = turn.nowMs
+        switch unsafe transaction.kind {
         case .single, .exec:
-            unsafe transaction.pointee.weighing = Weighing()
+            unsafe transaction.weighing = Weighing()
             unsafe continueTransaction(transaction)
         case .watch:
-            let queue = unsafe transaction.pointee.queue
+            let queue = unsafe transaction.queue
             let table = queue.entries[0].context.table
             let keys = queue.withWords(0) { words in
                 (1..<words.count).filter { unsafe words[$0].count <= Key.bytesMax }.map {
                     unsafe WatchedKey(table: table, key: Array(words[$0]), stamp: 0)
                 }
             }
-            unsafe transaction.pointee.watched = keys
-            unsafe transaction.pointee.step = -1
+            unsafe transaction.watched = keys
+            unsafe transaction.step = -1
             unsafe askStamps(transaction, keys)
         }
     }
 
     private mutating func askStamps(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ watched: [WatchedKey]
+        _ transaction: RESPTransaction, _ watched: [WatchedKey]
     ) {
-        unsafe transaction.pointee.parts = watched.map {
+        unsafe transaction.parts = watched.map {
             RESPTransaction.Part(shard: shard(of: $0), words: [])
         }
         guard let facts = unsafe resp.facts(of: .watch) else { return }
-        let isWatch = unsafe transaction.pointee.kind == .watch
-        unsafe transaction.pointee.isSending = true
+        let isWatch = unsafe transaction.kind == .watch
+        unsafe transaction.isSending = true
         for number in watched.indices {
             // If no slot is free for the reply, the key counts as changed.
             guard mail.pending.hasFree(isWatch ? PendingReplies.keptForLockOwners + 1 : 1) else {
@@ -386,18 +394,18 @@ extension Shard {
             guard
                 let ticket = unsafe takePlace(transaction, RESPTransaction.partSlot + number)
             else { continue }
-            unsafe transaction.pointee.pending += 1
+            unsafe transaction.pending += 1
             var context = RESPContext(table: watched[number].table)
-            context.asker = unsafe transaction.pointee.asker
-            context.transaction = unsafe transaction.pointee.id
+            context.asker = unsafe transaction.asker
+            context.transaction = unsafe transaction.id
             context.step = .stamp
             PackedCommand([Array("watch".utf8), watched[number].key]).withWords { words in
                 unsafe post(
-                    facts, words, context, to: transaction.pointee.parts[number].shard,
+                    facts, words, context, to: transaction.parts[number].shard,
                     ticket: ticket)
             }
         }
-        unsafe transaction.pointee.isSending = false
+        unsafe transaction.isSending = false
         unsafe continueTransaction(transaction)
     }
 
@@ -405,57 +413,58 @@ extension Shard {
 
     /// Sends the commands that can be sent now, and ends the transaction once all replies have
     /// arrived.
-    mutating func continueTransaction(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        // The transaction may have ended on return.
-        let first = unsafe transaction.pointee.queue.entries.first
-        let command = unsafe transaction.pointee.kind == .single ? first?.facts.command : nil
+    mutating func continueTransaction(_ transaction: RESPTransaction) {
+        invariant(!transaction.hasEnded, "a transaction continues after its end")
+// The transaction may have ended on return.
+        let first = unsafe transaction.queue.entries.first
+        let command = unsafe transaction.kind == .single ? first?.facts.command : nil
         let (asker, start) = (
-            unsafe first?.context.asker ?? transaction.pointee.asker, Clock.ticks()
+            unsafe first?.context.asker ?? transaction.asker, Clock.ticks()
         )
         defer { charge(asker, since: start, for: command ?? .exec) }
-        if unsafe transaction.pointee.weighing != nil {
+        if unsafe transaction.weighing != nil {
             guard unsafe weigh(transaction), unsafe admit(transaction) else { return }
-            let watched = unsafe transaction.pointee.watched
+            let watched = unsafe transaction.watched
             if !watched.isEmpty {
-                unsafe transaction.pointee.step = -1
+                unsafe transaction.step = -1
                 return unsafe askStamps(transaction, watched)
             }
         }
-        if unsafe transaction.pointee.step == -1 {
-            guard unsafe transaction.pointee.pending == 0 else { return }
+        if unsafe transaction.step == -1 {
+            guard unsafe transaction.pending == 0 else { return }
             guard unsafe handleStamps(transaction) else { return }
         }
-        unsafe transaction.pointee.isSending = true
-        let count = unsafe transaction.pointee.queue.entries.count
-        if unsafe transaction.pointee.next < count, unsafe isAbandoned(transaction) {
-            unsafe transaction.pointee.isAbandoned = true
-            unsafe transaction.pointee.next = count
+        unsafe transaction.isSending = true
+        let count = unsafe transaction.queue.entries.count
+        if unsafe transaction.next < count, unsafe isAbandoned(transaction) {
+            unsafe transaction.isAbandoned = true
+            unsafe transaction.next = count
         }
-        sending: while unsafe transaction.pointee.next < count {
-            let number = unsafe transaction.pointee.next
-            let entry = unsafe transaction.pointee.queue.entries[number]
-            let queue = unsafe transaction.pointee.queue
+        sending: while unsafe transaction.next < count {
+            let number = unsafe transaction.next
+            let entry = unsafe transaction.queue.entries[number]
+            let queue = unsafe transaction.queue
             var isDone = true
             if let refusal = unsafe lateRefusal(transaction, entry.facts) {
-                unsafe transaction.pointee.replies[number] = RESPText.error(refusal)
+                unsafe transaction.replies[number] = RESPText.error(refusal)
             } else {
                 isDone = queue.withWords(number) { unsafe sendOne(transaction, number, entry, $0) }
             }
-            if isDone { unsafe transaction.pointee.next += 1 }
-            if unsafe transaction.pointee.next < count, isShareOver() {
+            if isDone { unsafe transaction.next += 1 }
+            if unsafe transaction.next < count, isShareOver() {
                 // If a reply is pending, its arrival continues the transaction.
-                if unsafe transaction.pointee.pending == 0 { unsafe pause(transaction) }
+                if unsafe transaction.pending == 0 { unsafe pause(transaction) }
                 break sending
             }
             if isDone { continue }
-            if unsafe transaction.pointee.pending > 0 || transaction.pointee.isStalled {
+            if unsafe transaction.pending > 0 || transaction.isStalled {
                 break sending
             }
             // Otherwise all parts ran on this shard, and their replies have already arrived.
         }
-        unsafe transaction.pointee.isSending = false
-        if unsafe transaction.pointee.next == count, unsafe transaction.pointee.pending == 0,
-            unsafe !transaction.pointee.isStalled
+        unsafe transaction.isSending = false
+        if unsafe transaction.next == count, unsafe transaction.pending == 0,
+            unsafe !transaction.isStalled
         {
             unsafe finish(transaction)
         }
@@ -464,46 +473,46 @@ extension Shard {
     /// Whether the client is gone before the transaction has written anything. The remaining
     /// commands are then skipped, so that others get the locks.
     private mutating func isAbandoned(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> Bool {
-        if unsafe transaction.pointee.hasBegunWriting { return false }
-        guard let line = unsafe line(of: transaction.pointee.ticket) else { return true }
+        if unsafe transaction.hasBegunWriting { return false }
+        guard let line = unsafe line(of: transaction.ticket) else { return true }
         return unsafe line.flags.contains(.peerEnded)
-            && turn.nowMs &- transaction.pointee.lockedSinceMs > Self.halfOpenMsMax
+            && turn.nowMs &- transaction.lockedSinceMs > Self.halfOpenMsMax
     }
 
     /// Why a command of a running MULTI is refused: it does far more than the weighing foresaw. A
     /// write is refused only to protect the disk, as when the disk is full.
     private mutating func lateRefusal(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts
+        _ transaction: RESPTransaction, _ facts: CommandFacts
     ) -> StaticString? {
-        guard unsafe transaction.pointee.kind == .exec && transaction.pointee.step == 0,
-            unsafe transaction.pointee.batches == nil, unsafe !transaction.pointee.lockSets.isEmpty
+        guard unsafe transaction.kind == .exec && transaction.step == 0,
+            unsafe transaction.batches == nil, unsafe !transaction.lockSets.isEmpty
         else { return nil }
-        if facts.mayJournalMuch, unsafe store.isHeldBack(transaction.pointee.asker, isMidway: true)
+        if facts.mayJournalMuch, unsafe store.isHeldBack(transaction.asker, isMidway: true)
         {
             return Store.heldBack
         }
         guard facts.flags.contains(.readonly),
-            unsafe turn.nowMs &- transaction.pointee.lockedSinceMs > Self.readingMsMax
+            unsafe turn.nowMs &- transaction.lockedSinceMs > Self.readingMsMax
         else { return nil }
         return "ERR the transaction has held its locks for too long and may not read more"
     }
 
     /// Sends one command of the transaction. False: it must wait for pending replies.
     private mutating func sendOne(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> Bool {
         var context = entry.context
-        context.transaction = unsafe transaction.pointee.id
+        context.transaction = unsafe transaction.id
         context.isWeighed =
-            unsafe transaction.pointee.kind == .exec && !transaction.pointee.queue.runsScripts
+            unsafe transaction.kind == .exec && !transaction.queue.runsScripts
         if entry.facts.flags.contains(.write) {
-            unsafe transaction.pointee.hasBegunWriting = true
+            unsafe transaction.hasBegunWriting = true
         }
         // An earlier FUNCTION may still be on its way to another shard.
-        if entry.facts.command == .function, unsafe transaction.pointee.pending > 0 { return false }
+        if entry.facts.command == .function, unsafe transaction.pending > 0 { return false }
         if entry.facts.command.runsScript {
             return unsafe sendScript(transaction, number, entry, words)
         }
@@ -514,7 +523,7 @@ extension Shard {
     }
 
     mutating func sendOne(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         switch reach(of: entry.facts, words, context) {
@@ -527,7 +536,7 @@ extension Shard {
         case .many:
             // The parts depend on the effects of earlier commands, and later commands on the
             // effects of the parts.
-            guard unsafe transaction.pointee.pending == 0 else { return false }
+            guard unsafe transaction.pending == 0 else { return false }
             // The parts of a step are sent together or not at all.
             guard mail.pending.hasFree(nodeState.shardCount) else {
                 unsafe stall(transaction)
@@ -546,24 +555,24 @@ extension Shard {
     }
 
     private mutating func sendWhole(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords, _ target: Int
     ) -> Bool {
         let mayBeLong = entry.facts.flags.contains(.walks) || entry.facts.command == .keys
         let isCostly = entry.facts.flags.contains(.costly)
         let window =
             mayBeLong ? Self.longWindowMax : isCostly ? Self.costlyWindowMax : Self.windowMax
-        guard unsafe transaction.pointee.pending < window,
+        guard unsafe transaction.pending < window,
             let ticket = unsafe takePlace(transaction, number)
         else { return false }
-        unsafe transaction.pointee.pending += 1
+        unsafe transaction.pending += 1
         post(entry.facts, words, context, to: target, ticket: ticket)
         return true
     }
 
     /// Executes a command without keys on the coordinator itself.
     private mutating func answerHere(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) {
         let state = respState
@@ -572,7 +581,7 @@ extension Shard {
         switch entry.facts.command {
         case .unwatch: unsafe resp.out.ok()
         case .select, .client, .hello, .acl:
-            if let line = unsafe line(of: transaction.pointee.ticket),
+            if let line = unsafe line(of: transaction.ticket),
                 let session = unsafe line.resp
             {
                 unsafe sessionCommand(line, session, entry.facts, words)
@@ -580,17 +589,17 @@ extension Shard {
                 unsafe resp.out.ok()
             }
         default:
-            scratch.isInTransaction = unsafe transaction.pointee.kind == .exec
+            scratch.isInTransaction = unsafe transaction.kind == .exec
             unsafe execute(entry.facts, words, entry.context, into: &state.value.out)
             scratch.isInTransaction = false
         }
         let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
         let parts = unsafe Self.parts(resp.out, from: start)
         if parts.isEmpty {
-            unsafe transaction.pointee.replies[number] = unsafe keep(
+            unsafe transaction.replies[number] = unsafe keep(
                 reply, of: transaction, isNeeded: false)
         } else {
-            unsafe transaction.pointee.longReplies[number] = LongText(Array(reply), parts)
+            unsafe transaction.longReplies[number] = LongText(Array(reply), parts)
         }
         unsafe resp.out.rewind(to: start)
     }
@@ -600,30 +609,30 @@ extension Shard {
     /// Handles the stamps of the watched keys: WATCH stores them, EXEC compares them. False: a key
     /// has changed, and the transaction was aborted.
     private mutating func handleStamps(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> Bool {
-        let watched = unsafe transaction.pointee.watched
-        let stamps = unsafe transaction.pointee.parts.map { part in
+        let watched = unsafe transaction.watched
+        let stamps = unsafe transaction.parts.map { part in
             RESPText.bulkNumber(part.reply)
         }
         let refusal = unsafe firstError(transaction)
-        unsafe transaction.pointee.parts = []
-        unsafe transaction.pointee.step = 0
-        if unsafe transaction.pointee.kind == .watch {
+        unsafe transaction.parts = []
+        unsafe transaction.step = 0
+        if unsafe transaction.kind == .watch {
             if let refusal {
-                unsafe transaction.pointee.replies[0] = refusal
-                unsafe transaction.pointee.next = 1
+                unsafe transaction.replies[0] = refusal
+                unsafe transaction.next = 1
                 return true
             }
-            if let session = unsafe line(of: transaction.pointee.ticket)?.resp {
+            if let session = unsafe line(of: transaction.ticket)?.resp {
                 for number in watched.indices {
                     var one = watched[number]
                     one.stamp = stamps[number] ?? UInt64.max
                     unsafe session.pointee.watched.append(one)
                 }
             }
-            unsafe transaction.pointee.replies[0] = RESPText.ok
-            unsafe transaction.pointee.next = 1
+            unsafe transaction.replies[0] = RESPText.ok
+            unsafe transaction.next = 1
             return true
         }
         for number in watched.indices where stamps[number] != watched[number].stamp {
@@ -634,21 +643,21 @@ extension Shard {
     }
 
     /// Ends a transaction without executing it, because a watched key has changed.
-    private mutating func abort(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        let version = unsafe transaction.pointee.queue.entries.first?.context.version ?? 2
+    private mutating func abort(_ transaction: RESPTransaction) {
+        let version = unsafe transaction.queue.entries.first?.context.version ?? 2
         unsafe end(transaction, RESPText.nullArray(version: version))
     }
 
     // MARK: Ending
 
-    private mutating func finish(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        if unsafe transaction.pointee.isAbandoned {
+    private mutating func finish(_ transaction: RESPTransaction) {
+        if unsafe transaction.isAbandoned {
             let refusal = "ERR the client has stopped sending, and others wait for the keys"
             return unsafe end(transaction, RESPText.error(refusal))
         }
-        let isAlone = unsafe transaction.pointee.kind != .exec
-        let reply = unsafe isAlone ? transaction.pointee.replies.first : nil
-        guard unsafe !transaction.pointee.lasts.isEmpty else {
+        let isAlone = unsafe transaction.kind != .exec
+        let reply = unsafe isAlone ? transaction.replies.first : nil
+        guard unsafe !transaction.lasts.isEmpty else {
             return unsafe end(transaction, reply)
         }
         // The locks are held until the end record is as durable as `--fsync` promises. Otherwise
@@ -659,28 +668,29 @@ extension Shard {
     /// Releases the locks, frees the transaction and replies to the client. Without `reply`, the
     /// replies to the single commands are sent.
     mutating func end(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
+        _ transaction: RESPTransaction, _ reply: [UInt8]?
     ) {
-        store.releaseJournalRoom(unsafe transaction.pointee.reservedBytes)
+        invariant(!transaction.hasEnded, "a transaction ends twice")
+        invariant(transaction.pending == 0, "a transaction ends before its replies have arrived")
+        invariant(!transaction.isStalled, "a transaction ends while it waits for the next turn")
+        store.releaseJournalRoom(unsafe transaction.reservedBytes)
         unsafe endWriter(transaction)
-        if unsafe transaction.pointee.leaseRound != 0 { unsafe unpinLease(for: transaction) }
-        let waitsOn = unsafe transaction.pointee.waitsOn
+        if unsafe transaction.leaseRound != 0 { unsafe unpinLease(for: transaction) }
+        let waitsOn = unsafe transaction.waitsOn
         let isParked =
-            unsafe transaction.pointee.isParked
-            && line(of: transaction.pointee.ticket) != nil
+            unsafe transaction.isParked
+            && line(of: transaction.ticket) != nil
         if isParked { unsafe park(transaction) }
-        for (shard, _) in unsafe transaction.pointee.lockSets {
-            unsafe askRelease(transaction.pointee.id, of: shard)
+        for (shard, _) in unsafe transaction.lockSets {
+            unsafe askRelease(transaction.id, of: shard)
         }
-        let (ticket, isMuted) = unsafe (transaction.pointee.ticket, transaction.pointee.isMuted)
+        let (ticket, isMuted) = unsafe (transaction.ticket, transaction.isMuted)
         if !isParked, let line = line(of: ticket) {
-            unsafe countErrors(of: transaction.pointee, reply, line)
+            unsafe countErrors(of: transaction, reply, line)
         }
-        var replies = unsafe TransactionReplies(
-            short: transaction.pointee.replies, long: transaction.pointee.longReplies,
-            held: transaction.pointee.heldReplies)
-        unsafe transaction.deinitialize(count: 1)
-        unsafe transaction.deallocate()
+        resp.coordinated.remove(transaction.slotID)
+        var replies = transaction.end()
+        defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }
         leaveLines(ticket, waitsOn)
         deliver(ticket) { shard, line, _ in

@@ -32,16 +32,16 @@ extension Shard {
 
     /// Sends the next part, or handles its reply. True: the command's reply is complete.
     mutating func sendDivided(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         // The parts depend on the effects of earlier commands.
-        guard unsafe transaction.pointee.pending == 0 else { return false }
+        guard unsafe transaction.pending == 0 else { return false }
         let isSetting = entry.facts.command == .mset || entry.facts.command == .msetnx
         var batches =
-            unsafe transaction.pointee.batches
+            unsafe transaction.batches
             ?? KeyBatches(word: 1, checks: entry.facts.flags.contains(.write))
-        unsafe transaction.pointee.batches = nil
+        unsafe transaction.batches = nil
         if entry.facts.command == .mget, batches.values.isEmpty {
             batches.values = RESPText.array(words.count - 1)
         }
@@ -57,14 +57,14 @@ extension Shard {
                 one.facts = facts
             }
             batches.isSent = unsafe sendOne(transaction, number, one, stepContext, part)
-            unsafe transaction.pointee.batches = batches
+            unsafe transaction.batches = batches
             return false
         }
         batches.isSent = false
-        let reply = unsafe transaction.pointee.replies[number]
-        unsafe transaction.pointee.replies[number] = []
+        let reply = unsafe transaction.replies[number]
+        unsafe transaction.replies[number] = []
         if let refusal = batches.take(reply, entry.facts) {
-            unsafe transaction.pointee.replies[number] = refusal
+            unsafe transaction.replies[number] = refusal
             return true
         }
         batches.word += part.count - 1
@@ -73,10 +73,10 @@ extension Shard {
             batches.word = 1
         }
         guard batches.word == words.count else {
-            unsafe transaction.pointee.batches = batches
+            unsafe transaction.batches = batches
             return false
         }
-        unsafe transaction.pointee.replies[number] = batches.reply(entry.facts)
+        unsafe transaction.replies[number] = batches.reply(entry.facts)
         return true
     }
 }

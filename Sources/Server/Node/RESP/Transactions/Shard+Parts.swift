@@ -10,10 +10,10 @@ extension Shard {
     /// Sends the parts of a command's next step, or builds the command's reply after the last step.
     /// False: replies are pending.
     mutating func sendParts(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        let step = unsafe transaction.pointee.step
+        let step = unsafe transaction.step
         if facts.command == .mset || facts.command == .msetnx, words.count % 2 == 0 {
             let error = "ERR wrong number of arguments for '\(facts.command.rawValue)' command"
             return unsafe answered(transaction, number, RESPText.error(error))
@@ -27,14 +27,14 @@ extension Shard {
                 unsafe splitByShard(transaction, facts, context, words)
                 var stepContext = context
                 if checks { stepContext.step = .check }
-                unsafe transaction.pointee.step = checks ? 1 : 2
+                unsafe transaction.step = checks ? 1 : 2
                 return unsafe sendSplit(transaction, facts, stepContext, words)
             }
             if step == 1 {
                 if let refusal = unsafe firstRefusal(transaction) {
                     return unsafe answered(transaction, number, refusal)
                 }
-                unsafe transaction.pointee.step = 2
+                unsafe transaction.step = 2
                 return unsafe sendSplit(transaction, facts, context, words)
             }
             if context.step == .allow {
@@ -70,19 +70,19 @@ extension Shard {
     }
 
     mutating func answered(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ reply: [UInt8]
+        _ transaction: RESPTransaction, _ number: Int, _ reply: [UInt8]
     ) -> Bool {
-        unsafe transaction.pointee.replies[number] = reply
-        unsafe transaction.pointee.step = 0
-        unsafe transaction.pointee.parts = []
-        unsafe transaction.pointee.kept = []
+        unsafe transaction.replies[number] = reply
+        unsafe transaction.step = 0
+        unsafe transaction.parts = []
+        unsafe transaction.kept = []
         return true
     }
 
     // MARK: One part for each shard
 
     private mutating func splitByShard(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ facts: CommandFacts,
         _ context: RESPContext, _ words: RESPWords
     ) {
         var parts: [RESPTransaction.Part] = []
@@ -96,15 +96,15 @@ extension Shard {
             unsafe parts[part.unsafelyUnwrapped].words += Array(
                 place..<(place + Int(facts.keyStep)))
         }
-        unsafe transaction.pointee.parts = parts
+        unsafe transaction.parts = parts
     }
 
     private mutating func sendSplit(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ facts: CommandFacts,
         _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        for part in unsafe transaction.pointee.parts.indices {
-            let chosen = unsafe transaction.pointee.parts[part].words.map {
+        for part in unsafe transaction.parts.indices {
+            let chosen = unsafe transaction.parts[part].words.map {
                 unsafe Array(words[$0])
             }
             unsafe sendPart(transaction, part, facts, context, chosen)
@@ -113,41 +113,41 @@ extension Shard {
     }
 
     mutating func sendPart(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ part: Int, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ part: Int, _ facts: CommandFacts,
         _ context: RESPContext, _ words: [[UInt8]]
     ) {
-        let shard = unsafe transaction.pointee.parts[part].shard
-        unsafe transaction.pointee.parts[part].reply = []
+        let shard = unsafe transaction.parts[part].shard
+        unsafe transaction.parts[part].reply = []
         guard mail.pending.hasFree else {
-            unsafe transaction.pointee.parts[part].reply = RESPText.error(
+            unsafe transaction.parts[part].reply = RESPText.error(
                 "ERR the server is too busy")
             return
         }
         let slot = UInt32(RESPTransaction.partSlot + part)
-        let ticket = unsafe mail.pending.ticket(for: .transaction(transaction, slot: slot))
-        unsafe transaction.pointee.pending += 1
+        let ticket = unsafe mail.pending.ticket(for: .transaction(transaction.slotID, slot: slot))
+        unsafe transaction.pending += 1
         PackedCommand(words).withWords { post(facts, $0, context, to: shard, ticket: ticket) }
     }
 
     mutating func firstError(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> [UInt8]? {
-        unsafe transaction.pointee.parts.first { RESPText.kind(of: $0.reply) == .error }?.reply
+        unsafe transaction.parts.first { RESPText.kind(of: $0.reply) == .error }?.reply
     }
 
     private mutating func firstRefusal(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> [UInt8]? {
-        unsafe transaction.pointee.parts.first { RESPText.kind(of: $0.reply) != .simple }?.reply
+        unsafe transaction.parts.first { RESPText.kind(of: $0.reply) != .simple }?.reply
     }
 
     // MARK: Joining
 
     private mutating func joined(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ facts: CommandFacts,
+        _ transaction: RESPTransaction, _ facts: CommandFacts,
         _ context: RESPContext, _ words: RESPWords
     ) -> [UInt8] {
-        let parts = unsafe transaction.pointee.parts
+        let parts = unsafe transaction.parts
         if let error = unsafe firstError(transaction) { return error }
         switch facts.command {
         case .mget:
@@ -186,10 +186,10 @@ extension Shard {
 
     /// `SCAN 0` asks all shards, because programs expect all keys of a small database at once.
     private mutating func sendFirstScan(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        if unsafe transaction.pointee.step == 0 {
+        if unsafe transaction.step == 0 {
             unsafe addressEveryShard(transaction, words: Array(0..<words.count))
             return unsafe sendSplit(transaction, facts, context, words)
         }
@@ -198,7 +198,7 @@ extension Shard {
         }
         var cursor: [UInt8] = []
         var keys: [[UInt8]] = []
-        for part in unsafe transaction.pointee.parts {
+        for part in unsafe transaction.parts {
             // The elements are the cursor, the head of the key array, and the keys.
             let elements = RESPText.elements(part.reply)
             cursor = elements.first ?? []
@@ -214,16 +214,16 @@ extension Shard {
     // MARK: INFO
 
     private mutating func sendInfo(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        if unsafe transaction.pointee.step == 0 {
+        if unsafe transaction.step == 0 {
             unsafe addressEveryShard(transaction, words: [0])
             var stepContext = context
             stepContext.step = .databases
             return unsafe sendSplit(transaction, facts, stepContext, words)
         }
-        let texts = unsafe transaction.pointee.parts.map { part in
+        let texts = unsafe transaction.parts.map { part in
             RESPText.bulk(part.reply) ?? []
         }
         let reply = written(context.version) { shard, out in
@@ -235,12 +235,12 @@ extension Shard {
     /// Prepares one request for each shard, made of the command's arguments at these positions.
     /// The transaction's next step handles the replies.
     private func addressEveryShard(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, words: [Int]
+        _ transaction: RESPTransaction, words: [Int]
     ) {
-        unsafe transaction.pointee.parts = (0..<nodeState.shardCount).map {
+        unsafe transaction.parts = (0..<nodeState.shardCount).map {
             RESPTransaction.Part(shard: $0, words: words)
         }
-        unsafe transaction.pointee.step = 1
+        unsafe transaction.step = 1
     }
 
     /// The reply that `write` writes, as bytes.
@@ -260,20 +260,20 @@ extension Shard {
     // MARK: CLIENT LIST and KILL
 
     private mutating func sendClients(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int, _ context: RESPContext,
+        _ transaction: RESPTransaction, _ number: Int, _ context: RESPContext,
         _ words: RESPWords
     ) -> Bool {
-        if unsafe transaction.pointee.step > 0 {
-            return unsafe answered(transaction, number, transaction.pointee.parts[0].reply)
+        if unsafe transaction.step > 0 {
+            return unsafe answered(transaction, number, transaction.parts[0].reply)
         }
         var filter: ClientFilter?
         let refusal = written(context.version) { _, out in
             filter = ClientFilter.read(words, into: &out)
         }
         guard let filter else { return unsafe answered(transaction, number, refusal) }
-        unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: self.number, words: [])]
-        unsafe transaction.pointee.step = 1
-        unsafe transaction.pointee.pending += 1
+        unsafe transaction.parts = [RESPTransaction.Part(shard: self.number, words: [])]
+        unsafe transaction.step = 1
+        unsafe transaction.pending += 1
         let asker = unsafe clientNumber(transaction)
         askAllShards {
             $0.clients(filter, asker: asker)
@@ -289,24 +289,24 @@ extension Shard {
 
     /// The client's id; 0 if the client is gone.
     private mutating func clientNumber(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>
+        _ transaction: RESPTransaction
     ) -> UInt64 {
-        guard let session = unsafe line(of: transaction.pointee.ticket)?.resp else { return 0 }
+        guard let session = unsafe line(of: transaction.ticket)?.resp else { return 0 }
         return unsafe session.pointee.id
     }
 
     // MARK: RANDOMKEY
 
     private mutating func sendRandomKey(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext
     ) -> Bool {
         guard let sizes = unsafe resp.facts(of: .dbsize) else { return true }
         let null = RESPText.null(version: context.version)
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
             unsafe addressEveryShard(transaction, words: [])
-            for part in unsafe transaction.pointee.parts.indices {
+            for part in unsafe transaction.parts.indices {
                 unsafe sendPart(transaction, part, sizes, context, [Array("dbsize".utf8)])
             }
             return false
@@ -314,7 +314,7 @@ extension Shard {
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            let counts = unsafe transaction.pointee.parts.map { part in
+            let counts = unsafe transaction.parts.map { part in
                 RESPText.number(part.reply) ?? 0
             }
             let total = counts.reduce(0, +)
@@ -325,22 +325,22 @@ extension Shard {
                 chosen -= counts[shard]
                 shard += 1
             }
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.step = 2
             unsafe sendPart(transaction, 0, facts, context, [Array("randomkey".utf8)])
             return false
         default:
             // Perhaps the client may read none of the chosen shard's keys, but some of another
             // shard's.
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             let shards = nodeState.shardCount
-            let tried = unsafe transaction.pointee.step - 1
+            let tried = unsafe transaction.step - 1
             guard reply == null, tried < shards else {
                 return unsafe answered(transaction, number, reply)
             }
-            let next = unsafe (transaction.pointee.parts[0].shard + 1) % shards
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: next, words: [])]
-            unsafe transaction.pointee.step += 1
+            let next = unsafe (transaction.parts[0].shard + 1) % shards
+            unsafe transaction.parts = [RESPTransaction.Part(shard: next, words: [])]
+            unsafe transaction.step += 1
             unsafe sendPart(transaction, 0, facts, context, [Array("randomkey".utf8)])
             return false
         }
@@ -349,7 +349,7 @@ extension Shard {
     // MARK: RENAME and COPY
 
     private mutating func sendCopy(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let source = unsafe Array(words[1])
@@ -362,18 +362,18 @@ extension Shard {
             options = shard.withCall(facts, words, context, into: &out) { $0.copyOptions() }
         }
         guard let copying = options else { return unsafe answered(transaction, number, refusal) }
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
             let shard = unsafe store.shard(of: words[1], in: context.table)
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.pointee.step = 1
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.step = 1
             var stepContext = context
             stepContext.step = .dump
             let word = isRename ? "rename" : "copy"
             unsafe sendPart(transaction, 0, facts, stepContext, [Array(word.utf8), source])
             return false
         case 1:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
                 return unsafe answered(transaction, number, reply)
             }
@@ -385,8 +385,8 @@ extension Shard {
             let shard = unsafe target.withUnsafeBytes {
                 unsafe self.store.shard(of: $0, in: copying.table)
             }
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.step = 2
             var stepContext = context
             stepContext.step = .restore
             stepContext.table = copying.table
@@ -395,14 +395,14 @@ extension Shard {
                 [Array("copy".utf8), target, block, Array((copying.replaces ? "1" : "0").utf8)])
             return false
         case 2:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             guard isRename, RESPText.number(reply) == 1 else {
                 return unsafe answered(transaction, number, reply)
             }
             guard let del = unsafe resp.facts(of: .del) else { return true }
             let shard = unsafe store.shard(of: words[1], in: context.table)
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.pointee.step = 3
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.step = 3
             unsafe sendPart(transaction, 0, del, context, [Array("del".utf8), source])
             return false
         default:
@@ -417,7 +417,7 @@ extension Shard {
     // MARK: LMOVE
 
     private mutating func sendMove(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         var move: (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)?
@@ -439,14 +439,14 @@ extension Shard {
             let pop = unsafe resp.facts(of: fromFront ? .lpop : .rpop),
             let undo = unsafe resp.facts(of: toFront ? .lpop : .rpop)
         else { return true }
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
             // Read the element, check that the target is a list, and check that the source may be
             // changed.
-            unsafe transaction.pointee.parts = (shards + [shards[0]]).map {
+            unsafe transaction.parts = (shards + [shards[0]]).map {
                 RESPTransaction.Part(shard: $0, words: [])
             }
-            unsafe transaction.pointee.step = 1
+            unsafe transaction.step = 1
             let place = Array((fromFront ? "0" : "-1").utf8)
             var checked = context
             checked.step = .check
@@ -455,7 +455,7 @@ extension Shard {
             unsafe sendPart(transaction, 2, pop, checked, [Array("pop".utf8), source])
             return false
         case 1:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             guard let element = RESPText.bulk(reply) else {
                 guard RESPText.kind(of: reply) == .null, facts.flags.contains(.blocking) else {
                     return unsafe answered(transaction, number, reply)
@@ -465,39 +465,39 @@ extension Shard {
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            unsafe transaction.pointee.kept = reply
-            unsafe transaction.pointee.parts = [
+            unsafe transaction.kept = reply
+            unsafe transaction.parts = [
                 RESPTransaction.Part(shard: shards[1], words: [])
             ]
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.step = 2
             unsafe sendPart(transaction, 0, push, context, [Array("push".utf8), target, element])
             return false
         case 2:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             if RESPText.kind(of: reply) == .error {
                 return unsafe answered(transaction, number, reply)
             }
-            unsafe transaction.pointee.parts = [
+            unsafe transaction.parts = [
                 RESPTransaction.Part(shard: shards[0], words: [])
             ]
-            unsafe transaction.pointee.step = 3
+            unsafe transaction.step = 3
             unsafe sendPart(transaction, 0, pop, context, [Array("pop".utf8), source])
             return false
         case 3:
             guard let refusal = unsafe firstError(transaction) else {
-                return unsafe answered(transaction, number, transaction.pointee.kept)
+                return unsafe answered(transaction, number, transaction.kept)
             }
             // The element could not be removed from the source, for lack of memory: remove it from
             // the target again.
-            unsafe transaction.pointee.kept = refusal
-            unsafe transaction.pointee.parts = [
+            unsafe transaction.kept = refusal
+            unsafe transaction.parts = [
                 RESPTransaction.Part(shard: shards[1], words: [])
             ]
-            unsafe transaction.pointee.step = 4
+            unsafe transaction.step = 4
             unsafe sendPart(transaction, 0, undo, context, [Array("pop".utf8), target])
             return false
         default:
-            return unsafe answered(transaction, number, transaction.pointee.kept)
+            return unsafe answered(transaction, number, transaction.kept)
         }
     }
 

@@ -9,13 +9,13 @@ extension Shard {
     /// Unions, intersections and the like: the sources are sent as blocks to the shard of the first
     /// key, which runs the whole command.
     mutating func sendLending(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
         let home = unsafe store.shard(of: words[first], in: context.table)
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
@@ -29,8 +29,8 @@ extension Shard {
                     parts.append(RESPTransaction.Part(shard: shard, words: [place]))
                 }
             }
-            unsafe transaction.pointee.parts = parts
-            unsafe transaction.pointee.step = 1
+            unsafe transaction.parts = parts
+            unsafe transaction.step = 1
             var asked = context
             asked.step = .lend
             for part in parts.indices {
@@ -45,21 +45,21 @@ extension Shard {
             // `LentRecords` reads this layout.
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
-            for part in unsafe transaction.pointee.parts {
+            for part in unsafe transaction.parts {
                 let blocks = RESPText.elements(part.reply)
                 for (place, block) in zip(part.words, blocks) {
                     unsafe all.append(Array(words[place]))
                     all.append(RESPText.bulk(block) ?? [])
                 }
             }
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
+            unsafe transaction.step = 2
             var asked = context
             asked.step = .borrow
             unsafe sendPart(transaction, 0, facts, asked, all)
             return false
         default:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             return unsafe answered(transaction, number, reply)
         }
     }
@@ -95,15 +95,15 @@ extension Shard {
     /// LMPOP and ZMPOP: asks the shard of each key in turn until one returns elements. The blocking
     /// forms do the same as long as a key has elements.
     mutating func sendInTurn(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
-        let step = unsafe transaction.pointee.step
+        let step = unsafe transaction.step
         let next = keys.dropped(before: first + step).first
         if step > 0 {
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             let isNothing = RESPText.kind(of: reply) == .null
             if !isNothing { return unsafe answered(transaction, number, reply) }
             if next == nil {
@@ -123,8 +123,8 @@ extension Shard {
             unsafe one += [Array(words[place]), Array(words[words.count - 1])]
         }
         let shard = unsafe store.shard(of: words[place], in: context.table)
-        unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-        unsafe transaction.pointee.step = step + 1
+        unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+        unsafe transaction.step = step + 1
         unsafe sendPart(transaction, 0, facts, context, one)
         return false
     }
@@ -132,7 +132,7 @@ extension Shard {
     // MARK: SMOVE
 
     mutating func sendMember(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let (source, target, member) = unsafe (Array(words[1]), Array(words[2]), Array(words[3]))
@@ -145,12 +145,12 @@ extension Shard {
             let add = unsafe resp.facts(of: .sadd), let remove = unsafe resp.facts(of: .srem)
         else { return true }
         let none = RESPText.integer(0)
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
-            unsafe transaction.pointee.parts = [0, 0, 1, 0, 1].map {
+            unsafe transaction.parts = [0, 0, 1, 0, 1].map {
                 RESPTransaction.Part(shard: shards[$0], words: [])
             }
-            unsafe transaction.pointee.step = 1
+            unsafe transaction.step = 1
             var checked = context
             checked.step = .check
             let name = Array("smove".utf8)
@@ -161,27 +161,27 @@ extension Shard {
             unsafe sendPart(transaction, 4, add, checked, [name, target])
             return false
         case 1:
-            let counts = unsafe transaction.pointee.parts.map { RESPText.number($0.reply) }
+            let counts = unsafe transaction.parts.map { RESPText.number($0.reply) }
             // If the source does not exist, Redis does not check the target.
             if counts[0] == 0 { return unsafe answered(transaction, number, none) }
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
             if counts[1] == 0 { return unsafe answered(transaction, number, none) }
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
+            unsafe transaction.step = 2
             unsafe sendPart(transaction, 0, add, context, [Array("sadd".utf8), target, member])
             return false
         case 2:
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
-            unsafe transaction.pointee.step = 3
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
+            unsafe transaction.step = 3
             unsafe sendPart(transaction, 0, remove, context, [Array("srem".utf8), source, member])
             return false
         default:
-            let reply = unsafe transaction.pointee.parts[0].reply
+            let reply = unsafe transaction.parts[0].reply
             return unsafe answered(transaction, number, reply)
         }
     }

@@ -18,7 +18,7 @@ extension Shard {
     /// or that of the source key if there is no STORE. The named keys are not locked: they are not
     /// known when locks are taken.
     mutating func sendSorting(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ number: Int,
+        _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let keys = facts.keys(words)
@@ -27,26 +27,26 @@ extension Shard {
         asked.step = .lend
         let name = Array("lend".utf8)
         let source = unsafe Array(words[1])
-        switch unsafe transaction.pointee.step {
+        switch unsafe transaction.step {
         case 0:
             let shard = unsafe store.shard(of: words[1], in: context.table)
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.pointee.step = 1
+            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            unsafe transaction.step = 1
             unsafe sendPart(transaction, 0, facts, asked, [name, source])
             return false
         case 1:
             if let refusal = unsafe firstError(transaction) {
                 return unsafe answered(transaction, number, refusal)
             }
-            unsafe transaction.pointee.kept = unsafe transaction.pointee.parts[0].reply
-            guard let named = unsafe namedKeys(transaction.pointee.kept, context, words) else {
+            unsafe transaction.kept = unsafe transaction.parts[0].reply
+            guard let named = unsafe namedKeys(transaction.kept, context, words) else {
                 return unsafe answered(
                     transaction, number, RESPText.error(SortBudget.refusal))
             }
-            unsafe transaction.pointee.parts = named.map {
+            unsafe transaction.parts = named.map {
                 RESPTransaction.Part(shard: $0.shard, words: [])
             }
-            unsafe transaction.pointee.step = 2
+            unsafe transaction.step = 2
             for part in named.indices {
                 unsafe sendPart(transaction, part, facts, asked, [name] + named[part].keys)
             }
@@ -59,9 +59,9 @@ extension Shard {
             }
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
-            let kept = unsafe transaction.pointee.kept
+            let kept = unsafe transaction.kept
             let named = namedKeys(kept, context, words) ?? []
-            let replies = unsafe [kept] + transaction.pointee.parts.map(\.reply)
+            let replies = unsafe [kept] + transaction.parts.map(\.reply)
             for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
                 let blocks = RESPText.elements(reply)
                 for (key, block) in zip(keys, blocks) {
@@ -70,13 +70,13 @@ extension Shard {
                 }
             }
             let home = unsafe store.shard(of: words[first], in: context.table)
-            unsafe transaction.pointee.parts = [RESPTransaction.Part(shard: home, words: [])]
-            unsafe transaction.pointee.step = 3
+            unsafe transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
+            unsafe transaction.step = 3
             asked.step = .borrow
             unsafe sendPart(transaction, 0, facts, asked, all)
             return false
         default:
-            return unsafe answered(transaction, number, transaction.pointee.parts[0].reply)
+            return unsafe answered(transaction, number, transaction.parts[0].reply)
         }
     }
 

@@ -52,14 +52,14 @@ extension Shard {
     /// Commits a transaction after all its commands have run: its end record goes into the journal. The
     /// client gets the reply when that record is safe.
     mutating func decide(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ reply: [UInt8]?
+        _ transaction: RESPTransaction, _ reply: [UInt8]?
     ) {
-        let others = unsafe transaction.pointee.lasts.filter { $0.shard != number }
-        unsafe transaction.pointee.reply = reply
-        unsafe transaction.pointee.decided = store.journalEnd(
-            TransactionEnd(id: transaction.pointee.id, others: others))
+        let others = unsafe transaction.lasts.filter { $0.shard != number }
+        unsafe transaction.reply = reply
+        unsafe transaction.decided = store.journalEnd(
+            TransactionEnd(id: transaction.id, others: others))
         if unsafe mayEndAtOnce(transaction) {
-            if let line = unsafe line(of: transaction.pointee.ticket) {
+            if let line = unsafe line(of: transaction.ticket) {
                 line.revealedTurn = turn.number
             }
             return unsafe end(transaction, reply)
@@ -68,24 +68,24 @@ extension Shard {
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
-        for entry in unsafe transaction.pointee.queue.entries {
+        for entry in unsafe transaction.queue.entries {
             store.syncIfStrong(entry.context.table)
         }
     }
 
     /// A script on this shard alone is safe at the turn's commit point, like a plain write. Holding
     /// its locks until then would limit a busy key to one script per turn.
-    private func mayEndAtOnce(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
+    private func mayEndAtOnce(_ transaction: RESPTransaction) -> Bool {
         guard !store.commitPoint.waitsForDisk, !store.hasStrongTables else { return false }
         let shard = number
-        return unsafe transaction.pointee.kind == .single && transaction.pointee.queue.runsScripts
-            && transaction.pointee.lockSets.allSatisfy { $0.shard == shard }
+        return unsafe transaction.kind == .single && transaction.queue.runsScripts
+            && transaction.lockSets.allSatisfy { $0.shard == shard }
     }
 
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
-        guard let first = unsafe resp.decided.first else { return false }
-        return unsafe first.pointee.decided <= store.commitPoint.safe || hasJournalFailed
+        if resp.decided.isEmpty { return false }
+return resp.decided[0].decided <= store.commitPoint.safe || hasJournalFailed
     }
 
     private var hasJournalFailed: Bool {
@@ -98,10 +98,10 @@ extension Shard {
     /// Finishes the transactions whose end record is safe. Requests that wait for their keys then
     /// continue, so this must happen before the turn's commit point.
     mutating func endDecided() {
-        while hasDecided(), let first = unsafe resp.decided.first {
-            _ = unsafe resp.decided.removeFirst()
-            if unsafe first.pointee.decided <= store.commitPoint.safe {
-                unsafe end(first, first.pointee.reply)
+        while hasDecided() {
+let first = unsafe resp.decided.removeFirst()
+            if unsafe first.decided <= store.commitPoint.safe {
+                unsafe end(first, first.reply)
             } else {
                 let refusal =
                     "-MISCONF The disk failed: this write may or may not have been applied\r\n"

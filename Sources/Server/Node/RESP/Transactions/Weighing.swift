@@ -43,18 +43,18 @@ struct Weighing {
 /// Decides whether a transaction that has its locks runs, waits, or is refused.
 extension Shard {
     /// Continues the weighing. True: it is complete.
-    mutating func weigh(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
-        guard unsafe transaction.pointee.writes || transaction.pointee.asker.isOrdinaryUser else {
+    mutating func weigh(_ transaction: RESPTransaction) -> Bool {
+        guard unsafe transaction.writes || transaction.asker.isOrdinaryUser else {
             return true
         }
-        let queue = unsafe transaction.pointee.queue
-        unsafe transaction.pointee.isSending = true
-        defer { unsafe transaction.pointee.isSending = false }
-        while let number = unsafe transaction.pointee.weighing?.next, number < queue.entries.count,
-            unsafe transaction.pointee.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
+        let queue = unsafe transaction.queue
+        unsafe transaction.isSending = true
+        defer { unsafe transaction.isSending = false }
+        while let number = unsafe transaction.weighing?.next, number < queue.entries.count,
+            unsafe transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
-            let window = unsafe transaction.pointee.weighing?.target == nil ? Self.windowMax : 1
-            guard unsafe transaction.pointee.pending < window,
+            let window = unsafe transaction.weighing?.target == nil ? Self.windowMax : 1
+            guard unsafe transaction.pending < window,
                 mail.pending.hasFree(nodeState.shardCount)
             else {
                 unsafe stall(transaction)
@@ -63,18 +63,18 @@ extension Shard {
             let entry = queue.entries[number]
             let isAsked = queue.withWords(number) { words in
                 let isAsked =
-                    unsafe countWork(entry, words, &transaction.pointee.weighing!, of: queue)
+                    unsafe countWork(entry, words, &transaction.weighing!, of: queue)
                 if isAsked { unsafe askWeight(transaction, entry, words) }
                 return isAsked
             }
             // An estimate may take milliseconds. If no reply is pending, this shard has made it.
-            let hasEstimated = unsafe isAsked && transaction.pointee.pending == 0
+            let hasEstimated = unsafe isAsked && transaction.pending == 0
             if hasEstimated || number & 15 == 15, isShareOver() {
                 unsafe pause(transaction)
                 return false
             }
         }
-        return unsafe transaction.pointee.pending == 0
+        return unsafe transaction.pending == 0
     }
 
     /// Counts the work that follows from a command's words and from the commands before it. True:
@@ -150,11 +150,11 @@ extension Shard {
     }
 
     private mutating func askWeight(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ entry: CommandQueue.Entry,
+        _ transaction: RESPTransaction, _ entry: CommandQueue.Entry,
         _ words: RESPWords
     ) {
         var context = entry.context
-        context.transaction = unsafe transaction.pointee.id
+        context.transaction = unsafe transaction.id
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
@@ -164,7 +164,7 @@ extension Shard {
             guard let ticket = unsafe takePlace(transaction, RESPTransaction.partSlot) else {
                 return invariant(false, "a reply slot that was free is gone")
             }
-            unsafe transaction.pointee.pending += 1
+            unsafe transaction.pending += 1
             post(entry.facts, words, context, to: shard, ticket: ticket)
         }
     }
@@ -187,49 +187,49 @@ extension Shard {
     }
 
     /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
-    mutating func admit(_ transaction: UnsafeMutablePointer<RESPTransaction>) -> Bool {
-        guard let weighing = unsafe transaction.pointee.weighing else { return true }
+    mutating func admit(_ transaction: RESPTransaction) -> Bool {
+        guard let weighing = unsafe transaction.weighing else { return true }
         if let refusal = unsafe refusal(transaction, weighing) {
-            let isExec = unsafe transaction.pointee.kind == .exec
+            let isExec = unsafe transaction.kind == .exec
             let lead = isExec ? "EXECABORT Transaction discarded because of: " : ""
             unsafe end(transaction, RESPText.error("\(lead)\(refusal)"))
             return false
         }
         // A script's commands are not known yet.
         if unsafe weighing.effortUs + weighing.doubtUs > Weighing.longUs
-            || transaction.pointee.queue.runsScripts
+            || transaction.queue.runsScripts
         {
-            unsafe transaction.pointee.isLong = true
+            unsafe transaction.isLong = true
         }
-        let user = unsafe transaction.pointee.asker.principal
+        let user = unsafe transaction.asker.principal
         let waitsIfLong =
             unsafe transactions.blocksLongWriters || resp.longUsers.contains(user)
-        guard unsafe transaction.pointee.writes,
-            unsafe transactions.blocksAllWriters || transaction.pointee.isLong && waitsIfLong
+        guard unsafe transaction.writes,
+            unsafe transactions.blocksAllWriters || transaction.isLong && waitsIfLong
         else {
-            unsafe transaction.pointee.weighing = nil
+            unsafe transaction.weighing = nil
             unsafe beginWriter(transaction)
             return true
         }
-        unsafe transaction.pointee.lockedCount = 0
+        unsafe transaction.lockedCount = 0
         unsafe resp.waitingWriters.append(transaction)
-        for (shard, _) in unsafe transaction.pointee.lockSets {
-            unsafe askRelease(transaction.pointee.id, of: shard)
+        for (shard, _) in unsafe transaction.lockSets {
+            unsafe askRelease(transaction.id, of: shard)
         }
         return false
     }
 
     private mutating func refusal(
-        _ transaction: UnsafeMutablePointer<RESPTransaction>, _ weighing: Weighing
+        _ transaction: RESPTransaction, _ weighing: Weighing
     ) -> StaticString? {
-        if unsafe store.isHeldBack(transaction.pointee.asker),
-            unsafe transaction.pointee.queue.entries.contains(where: { $0.facts.mayJournalMuch })
+        if unsafe store.isHeldBack(transaction.asker),
+            unsafe transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
             return Store.heldBack
         }
-        guard unsafe transaction.pointee.asker.isOrdinaryUser else { return nil }
-        guard unsafe transaction.pointee.kind == .exec else {
-            let isSliced = unsafe transaction.pointee.queue.entries[0].facts.isSliced
+        guard unsafe transaction.asker.isOrdinaryUser else { return nil }
+        guard unsafe transaction.kind == .exec else {
+            let isSliced = unsafe transaction.queue.entries[0].facts.isSliced
             return !isSliced && weighing.effortUs > StoreLimits.effortUsMax
                 ? RedisError.tooMuchWork : nil
         }
@@ -237,42 +237,41 @@ extension Shard {
             return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
         }
         let mostUs = weighing.effortUs + weighing.doubtUs
-        return unsafe transaction.pointee.locksForeignKeys && mostUs > Weighing.foreignEffortUsMax
+        return unsafe transaction.locksForeignKeys && mostUs > Weighing.foreignEffortUsMax
             ? "ERR a transaction on records of other owners may do at most 100 ms of work" : nil
     }
 
     // MARK: Writers
 
-    mutating func beginWriter(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
-        guard unsafe transaction.pointee.writes else { return }
-        invariant(unsafe !transaction.pointee.isWriter, "a writer was counted twice")
-        unsafe transaction.pointee.isWriter = true
+    mutating func beginWriter(_ transaction: RESPTransaction) {
+        guard unsafe transaction.writes else { return }
+        invariant(unsafe !transaction.isWriter, "a writer was counted twice")
+        unsafe transaction.isWriter = true
         transactions.activeWriters += 1
-        guard unsafe transaction.pointee.isLong else { return }
+        guard unsafe transaction.isLong else { return }
         transactions.longWriters += 1
-        let asker = unsafe transaction.pointee.asker
-        if asker.isOrdinaryUser, unsafe !transaction.pointee.queue.runsScripts {
+        let asker = unsafe transaction.asker
+        if asker.isOrdinaryUser, unsafe !transaction.queue.runsScripts {
             unsafe resp.longUsers.insert(asker.principal)
         }
     }
 
     /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
-    mutating func endWriter(_ transaction: UnsafeMutablePointer<RESPTransaction>) {
+    mutating func endWriter(_ transaction: RESPTransaction) {
         let (isWriter, user) = unsafe (
-            transaction.pointee.isWriter, transaction.pointee.asker.principal
+            transaction.isWriter, transaction.asker.principal
         )
-        unsafe transaction.pointee.isWriter = false
+        unsafe transaction.isWriter = false
         if isWriter { transactions.activeWriters -= 1 }
-        guard unsafe transaction.pointee.isLong else { return }
+        guard unsafe transaction.isLong else { return }
         if isWriter {
             transactions.longWriters -= 1
             unsafe resp.longUsers.remove(user)
         }
-        for place in unsafe resp.waitingWriters.indices
-        where unsafe resp.waitingWriters[place].pointee.asker.principal == user {
-            let next = unsafe resp.waitingWriters.remove(at: place)
-            return unsafe pause(next)
-        }
+        if let place = resp.waitingWriters.firstIndex(where: { $0.asker.principal == user }) {
+let next = resp.waitingWriters.remove(at: place)
+pause(next)
+}
     }
 
     /// Lets the transactions continue that waited for the end of a snapshot.
@@ -281,6 +280,6 @@ extension Shard {
         transactions.blocksAllWriters = false
         let waiting = unsafe resp.waitingWriters
         unsafe resp.waitingWriters.removeAll()
-        for place in unsafe waiting.indices { unsafe pause(waiting[place]) }
+        for transaction in waiting { pause(transaction) }
     }
 }
