@@ -13,7 +13,7 @@ import Wire
 /// The shard that owns the key runs the command in slices, between other requests, and sends one
 /// reply at the end. The key is locked meanwhile, as in a transaction, so other requests for the
 /// key wait. KEYS locks nothing.
-@safe struct LongCommand: ~Copyable {
+@safe final class LongCommand {
     enum Work {
         case list(ListWalk)
         case members(MembersWalk)
@@ -166,12 +166,10 @@ extension Shard {
                 transactions.locks.lock(lockSet, for: lock)
             }
         }
-        let place = UnsafeMutablePointer<LongCommand>.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: LongCommand(
+        let long = LongCommand(
                 head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
-                nowMs: turn.nowMs, countedIn: clientMemory))
-        unsafe resp.longCommands.append(place)
+                nowMs: turn.nowMs, countedIn: clientMemory)
+resp.longCommands.append(long)
     }
 
     var hasLongCommands: Bool {
@@ -186,13 +184,11 @@ extension Shard {
         var place = unsafe resp.nextLongPlace
         repeat {
             if unsafe place >= resp.runningLongCount { place = 0 }
-            let long = unsafe resp.longCommands[place]
-            unsafe endIfAbandoned(long)
-            metrics.counters.longSteps &+= 1
-            if unsafe continueCommand(long) {
-                unsafe resp.longCommands.remove(at: place)
-                unsafe resp.runningLongCount -= 1
-                unsafe end(long)
+            endIfAbandoned(resp.longCommands[place])
+metrics.counters.longSteps &+= 1
+let isDone = continueCommand(resp.longCommands[place])
+if isDone {
+endLongCommand(at: place)
                 admitInOrder()
             } else {
                 place += 1
@@ -211,14 +207,14 @@ extension Shard {
     private mutating func admitOtherUsers() {
         admitInOrder()
         func user(_ place: Int) -> Principal {
-            unsafe resp.longCommands[place].pointee.head.context.asker.principal
+            unsafe resp.longCommands[place].head.context.asker.principal
         }
         for place in unsafe resp.runningLongCount..<resp.longCommands.count {
             let running = unsafe resp.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
                 unsafe transactions.blocksLongWriters
-                && resp.longCommands[place].pointee.head.context.ownsLocks
+                && resp.longCommands[place].head.context.ownsLocks
             if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
             let long = unsafe resp.longCommands.remove(at: place)
@@ -228,9 +224,9 @@ extension Shard {
     }
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
-    private mutating func continueCommand(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
-        replyMemory.payer = Payer(unsafe long.pointee.head.context.asker)
-        let head = unsafe long.pointee.head
+    private mutating func continueCommand(_ long: LongCommand) -> Bool {
+        replyMemory.payer = Payer(unsafe long.head.context.asker)
+        let head = unsafe long.head
         let start = Clock.ticks()
         defer { charge(head.context.asker, since: start, for: head.facts.command) }
         guard unsafe prepareStep(long) else { return false }
@@ -239,33 +235,33 @@ extension Shard {
         store.commandClient = head.context.client
         let range = store.journalRange
         store.journalRange = JournalRange(
-            transaction: unsafe long.pointee.isWriting
-                ? long.pointee.lock : head.context.transaction)
-        unsafe long.pointee.out.version = head.context.version
-        if !head.facts.takesOut { unsafe long.pointee.out.countMax = .max }
+            transaction: unsafe long.isWriting
+                ? long.lock : head.context.transaction)
+        unsafe long.out.version = head.context.version
+        if !head.facts.takesOut { unsafe long.out.countMax = .max }
         let step = unsafe runStep(long)
-        unsafe long.pointee.out.countMax = 0
-        let isDone = unsafe step.isDone || long.pointee.out.isFull
+        unsafe long.out.countMax = 0
+        let isDone = unsafe step.isDone || long.out.isFull
         store.noteUncommitted(store.journalRange)
-        unsafe long.pointee.last = max(long.pointee.last, store.journalRange.last)
+        unsafe long.last = max(long.last, store.journalRange.last)
         // The reply may resume a transaction, whose next command must not overtake these events.
         announceChanges()
         if isDone {
             if !step.isCounted { countCommand(head.facts) }
-            let last = unsafe long.pointee.last
-            if unsafe long.pointee.isWriting {
-                endWriting(unsafe long.pointee.lock, hasWritten: last > 0)
+            let last = unsafe long.last
+            if unsafe long.isWriting {
+                endWriting(unsafe long.lock, hasWritten: last > 0)
             }
-            if unsafe long.pointee.out.count > ReplyMemory.copiedBytesMax
-                || long.pointee.out.isFull
+            if unsafe long.out.count > ReplyMemory.copiedBytesMax
+                || long.out.isFull
             {
-                unsafe settleReply(head.facts, from: 0, &long.pointee.out)
+                unsafe settleReply(head.facts, from: 0, &long.out)
             }
             if head.ticket != 0 {
                 unsafe postReply(
-                    long.pointee.out.written, Self.parts(long.pointee.out),
+                    long.out.written, Self.parts(long.out),
                     telling: store.revealedWrite, last: last,
-                    to: long.pointee.asker, ticket: head.ticket)
+                    to: long.asker, ticket: head.ticket)
             }
         }
         store.journalRange = range
@@ -275,80 +271,80 @@ extension Shard {
     }
 
     /// Does what must come before a step. False: the step has to wait for a later turn.
-    private mutating func prepareStep(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
-        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+    private mutating func prepareStep(_ long: LongCommand) -> Bool {
+        let (head, words) = unsafe (long.head, long.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
-        if unsafe long.pointee.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
+        if unsafe long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
             let record = inspect(head.facts, words, head.context).hashWithExpired(),
             store.expireFields(of: record) == .more
         {
             return false
         }
-        if case .members(let walk) = unsafe long.pointee.work, !walk.isChanging,
+        if case .members(let walk) = unsafe long.work, !walk.isChanging,
             unsafe hasChanged(long)
         {
-            unsafe long.pointee.beginnings += 1
+            unsafe long.beginnings += 1
             let givesUp =
-                unsafe walk.combination != nil && long.pointee.beginnings > Self.beginningsMax
-            unsafe long.pointee.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
+                unsafe walk.combination != nil && long.beginnings > Self.beginningsMax
+            unsafe long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
-        if unsafe long.pointee.mustBeginWriting, unsafe long.pointee.isReadyToWrite {
+        if unsafe long.mustBeginWriting, unsafe long.isReadyToWrite {
             if store.isHeldBack(head.context.asker) {
-                unsafe long.pointee.work = .refused(Store.heldBack)
+                unsafe long.work = .refused(Store.heldBack)
             } else {
                 // The write may have to wait for a snapshot to end.
-                guard beginWriting(unsafe long.pointee.lock) else { return false }
-                unsafe long.pointee.isWriting = true
+                guard beginWriting(unsafe long.lock) else { return false }
+                unsafe long.isWriting = true
             }
         }
         return true
     }
 
     /// Does one slice of the command's work. `isCounted`: the caller must not count the command.
-    private mutating func runStep(_ long: UnsafeMutablePointer<LongCommand>) -> (
+    private mutating func runStep(_ long: LongCommand) -> (
         isDone: Bool, isCounted: Bool
     ) {
-        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+        let (head, words) = unsafe (long.head, long.words)
         var isDone: Bool
         var isCounted = false
-        switch unsafe long.pointee.work {
+        switch unsafe long.work {
         case .list(var walk):
             // Drops the second reference to the walk's arrays, so that changing them does not copy
             // them.
-            unsafe long.pointee.work = .keys(KeysWalk())
+            unsafe long.work = .keys(KeysWalk())
             if unsafe hasChanged(long) { walk = ListWalk() }
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk)
             }
-            unsafe long.pointee.work = .list(walk)
+            unsafe long.work = .list(walk)
         case .members(var walk):
-            let mayStore = unsafe !long.pointee.mustBeginWriting
-            unsafe scratch.lent = long.pointee.lent
-            unsafe swap(&scratch.members, &long.pointee.gathered)
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+            let mayStore = unsafe !long.mustBeginWriting
+            unsafe scratch.lent = long.lent
+            unsafe swap(&scratch.members, &long.gathered)
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk, mayStore: mayStore)
             }
-            unsafe swap(&scratch.members, &long.pointee.gathered)
+            unsafe swap(&scratch.members, &long.gathered)
             scratch.lent = nil
-            unsafe long.pointee.work = .members(walk)
+            unsafe long.work = .members(walk)
             if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
         case .keys(var walk):
-            unsafe long.pointee.work = .list(ListWalk())
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.pointee.out) {
+            unsafe long.work = .list(ListWalk())
+            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk)
             }
-            unsafe long.pointee.work = .keys(walk)
+            unsafe long.work = .keys(walk)
         case .whole:
-            unsafe execute(head.facts, words, head.context, into: &long.pointee.out)
+            unsafe execute(head.facts, words, head.context, into: &long.out)
             isDone = true
             isCounted = true
         case .refused(let why):
-            unsafe long.pointee.out.error(why)
+            unsafe long.out.error(why)
             isDone = true
         case .abandoned:
-            unsafe long.pointee.out.removeAll()
-            unsafe long.pointee.out.error(
+            unsafe long.out.removeAll()
+            unsafe long.out.error(
                 "ERR the client stopped sending during a long command")
             isDone = true
             isCounted = true
@@ -358,24 +354,24 @@ extension Shard {
 
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
-    private mutating func hasChanged(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
-        if unsafe long.pointee.seen == lastChanges(long) { return false }
-        let (head, words) = unsafe (long.pointee.head, long.pointee.words)
+    private mutating func hasChanged(_ long: LongCommand) -> Bool {
+        if unsafe long.seen == lastChanges(long) { return false }
+        let (head, words) = unsafe (long.head, long.words)
         var hashes = Set<UInt64>()
-        unsafe long.pointee.presentKeys = head.facts.keys(words).filter { place in
+        unsafe long.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(head.context.table, words[place], store.keyspace.hashing)
             return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
                 && hashes.insert(key.hash).inserted
         }
-        unsafe long.pointee.seen = lastChanges(long)
-        unsafe long.pointee.out.removeAll()
+        unsafe long.seen = lastChanges(long)
+        unsafe long.out.removeAll()
         return true
     }
 
-    private mutating func lastChanges(_ long: UnsafeMutablePointer<LongCommand>) -> UInt64 {
-        let (table, words) = unsafe (long.pointee.head.context.table, long.pointee.words)
+    private mutating func lastChanges(_ long: LongCommand) -> UInt64 {
+        let (table, words) = unsafe (long.head.context.table, long.words)
         var changes: UInt64 = 1
-        for place in unsafe long.pointee.presentKeys {
+        for place in unsafe long.presentKeys {
             let key = unsafe Key(table, words[place], store.keyspace.hashing)
             let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
@@ -385,30 +381,32 @@ extension Shard {
 
     /// Counts the members that a command has collected as client memory. False: client memory is full,
     /// and the reply is now an error.
-    private mutating func countGathered(_ long: UnsafeMutablePointer<LongCommand>) -> Bool {
-        let more = unsafe long.pointee.gathered.usedBytes - (long.pointee.held?.count ?? 0)
+    private mutating func countGathered(_ long: LongCommand) -> Bool {
+        let more = unsafe long.gathered.usedBytes - (long.held?.count ?? 0)
         guard more > Self.uncountedBytesMax else { return true }
-        let held = unsafe long.pointee.held ?? memory(for: long.pointee.head.context.asker)
-        unsafe long.pointee.held = held
+        let held = unsafe long.held ?? memory(for: long.head.context.asker)
+        unsafe long.held = held
         replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
         replyMemory.callForRoom()
-        unsafe long.pointee.out.removeAll()
-        unsafe long.pointee.out.error(RedisError.outOfRoom)
+        unsafe long.out.removeAll()
+        unsafe long.out.error(RedisError.outOfRoom)
         return false
     }
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
-    private mutating func end(_ long: UnsafeMutablePointer<LongCommand>) {
-        let lock = unsafe long.pointee.lock
+    private mutating func endLongCommand(at place: Int) {
+invariant(place < resp.runningLongCount, "a long command ends that has not begun")
+let lock = resp.longCommands[place].lock
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
-        let head = unsafe long.pointee.head
-        if unsafe head.memory != nil {
+        let head = resp.longCommands[place].head
+if head.memory != nil {
             clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
         }
-        unsafe long.deinitialize(count: 1)
-        unsafe long.deallocate()
+        // This is the last reference, so the memory is free before the waiting requests run.
+resp.longCommands.remove(at: place)
+resp.runningLongCount -= 1
         if lock != 0 { releaseLocks(lock) }
         if head.context.ownsLocks { unblockFollowers(of: head.context.transaction) }
     }

@@ -41,7 +41,7 @@ import Wire
     /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
     var waitingWriters: [RESPTransaction] = unsafe []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.
-    var longCommands: [UnsafeMutablePointer<LongCommand>] = unsafe []
+    var longCommands: [LongCommand] = unsafe []
     /// How many commands at the start of `longCommands` are running.
     var runningLongCount = 0
     /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.

@@ -139,11 +139,7 @@ extension Shard {
     /// Whether a long command that writes has been in progress since this time. Such a write needs
     /// this node to stay the write leader.
     mutating func hasLongWrite(since timeMs: UInt64) -> Bool {
-        unsafe resp.longCommands.indices.contains {
-            let long = unsafe resp.longCommands[$0]
-            return unsafe long.pointee.head.facts.flags.contains(.write)
-                && long.pointee.sinceMs <= timeMs
-        }
+        resp.longCommands.contains { $0.head.facts.flags.contains(.write) && $0.sinceMs <= timeMs }
     }
 
     /// The most pending WAIT commands. They outlive their connections, so the connection limit does

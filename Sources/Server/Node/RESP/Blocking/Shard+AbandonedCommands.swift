@@ -25,15 +25,15 @@ extension Shard {
     static var halfOpenMsMax: UInt64 { 1000 }
 
     /// Ends a command whose client has left, before its next step.
-    mutating func endIfAbandoned(_ long: UnsafeMutablePointer<LongCommand>) {
-        let head = unsafe long.pointee.head
+    mutating func endIfAbandoned(_ long: LongCommand) {
+        let head = unsafe long.head
         guard head.facts.flags.contains(.readonly), head.ticket != 0 else { return }
-        let isOld = unsafe turn.nowMs &- long.pointee.sinceMs > Self.halfOpenMsMax
-        let asker = unsafe long.pointee.asker
+        let isOld = unsafe turn.nowMs &- long.sinceMs > Self.halfOpenMsMax
+        let asker = unsafe long.asker
         if asker == number {
-            if isAbandoned(head.ticket, isOld) { unsafe long.pointee.work = .abandoned }
-        } else if unsafe turn.nowMs &- long.pointee.askedMs >= Self.askEveryMs {
-            unsafe long.pointee.askedMs = turn.nowMs
+            if isAbandoned(head.ticket, isOld) { unsafe long.work = .abandoned }
+        } else if unsafe turn.nowMs &- long.askedMs >= Self.askEveryMs {
+            unsafe long.askedMs = turn.nowMs
             sendAbandoned(
                 asker, Message.Abandoned(isQuestion: true, isOld: isOld, ticket: head.ticket))
         }
@@ -54,12 +54,9 @@ extension Shard {
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
         endWaiting(about.ticket, of: shard)
-        for place in unsafe resp.longCommands.indices {
-            let long = unsafe resp.longCommands[place]
-            if unsafe long.pointee.asker == shard && long.pointee.head.ticket == about.ticket {
-                unsafe long.pointee.work = .abandoned
-            }
-        }
+        for long in resp.longCommands where long.asker == shard && long.head.ticket == about.ticket {
+long.work = .abandoned
+}
     }
 
     private mutating func sendAbandoned(_ shard: Int, _ about: Message.Abandoned) {
