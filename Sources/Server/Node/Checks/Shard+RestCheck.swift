@@ -50,18 +50,18 @@ extension Shard {
     private mutating func leftovers() -> Leftovers {
         // Caches are no leftovers.
         replyMemory.texts.dropUnused(nowMs: turn.nowMs)
-        unsafe resp.machines = IdleMachines()
+        resp.machines = IdleMachines()
         var counts: [(kind: String, count: Int)] = []
         func note(_ kind: String, _ count: Int) { if count != 0 { counts.append((kind, count)) } }
         note("locks", transactions.locks.granted.count)
         note("lock_waiters", transactions.locks.waitingNumbers.count)
         note("writers", transactions.activeWriters)
         note("long_writers", transactions.longWriters)
-        note("waiting_writers", unsafe resp.waitingWriters.count)
-        note("long_commands", unsafe resp.longCommands.count)
-        note("followers", unsafe resp.followers.count)
-        note("blocked_commands", unsafe resp.waiting.all.count { _ in true })
-        note("parked_commands", unsafe resp.parked.count)
+        note("waiting_writers", resp.waitingWriters.count)
+        note("long_commands", resp.longCommands.count)
+        note("followers", resp.followers.count)
+        note("blocked_commands", resp.waiting.all.count { _ in true })
+        note("parked_commands", resp.parked.count)
         note("memory_waiters", transport.room.waiters.count)
         note("tickets", mail.pending.count)
         note("blocks", transport.pool.used)

@@ -64,9 +64,9 @@ extension Shard {
             if let session = line.ftp, isEnded(session.credential, ends) {
                 endFTP(session, because: .revoked)
             }
-            if let session = unsafe line.resp {
-                let credential = unsafe Credential(
-                    asker: session.pointee.context.asker, login: session.pointee.apiKey)
+            if let session = line.resp {
+                let credential = Credential(
+                    asker: sessions[session].context.asker, login: sessions[session].apiKey)
                 if isEnded(credential, ends) { close(line) }
             }
         }

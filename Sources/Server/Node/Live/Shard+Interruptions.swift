@@ -1,5 +1,6 @@
 import Cluster
 import Keyspace
+import Safety
 
 /// Tells listeners that the cluster fails them: their node is not fit to serve, or has missed messages.
 extension Shard {
@@ -73,7 +74,7 @@ extension Shard {
 
     /// The Redis protocol has no other way to tell a subscriber.
     private mutating func closeIfSubscribed(_ line: Line, because reason: StaticString) {
-        guard unsafe line.resp?.pointee.isSubscribed == true else { return }
+        guard let session = line.resp, sessions[session].isSubscribed else { return }
         recordEnding(line, because: "\(reason)")
         close(line)
     }

@@ -309,7 +309,7 @@ extension Shard {
     }
 
     mutating func hasBacklog() -> Bool {
-        if unsafe !mail.postponed.isEmpty || !resp.stalled.isEmpty
+        if !mail.postponed.isEmpty || !resp.stalled.isEmpty
             || live.publisher.behindCount > 0
         {
             return true

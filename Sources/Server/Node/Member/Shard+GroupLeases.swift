@@ -156,8 +156,8 @@ extension Shard {
     mutating func reviewGroupWaiters() {
         resumeWaiters(of: GroupSet { refusal(of: $0) != nil })
         // A plain write goes on without a slow lease, and a command may belong to another node now.
-        wakeLines { line, _ in unsafe line.resp != nil }
-        unsafe resp.called += peers.leaseWaiters.woken
+        wakeLines { line, _ in line.resp != nil }
+        resp.called += peers.leaseWaiters.woken
         peers.leaseWaiters.woken = []
     }
 

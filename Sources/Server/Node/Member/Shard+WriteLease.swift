@@ -168,7 +168,7 @@ extension Shard {
         if peers.leaseWaiters.refusal != nil {
             runSteps(hasMajority: false)
         } else {
-            unsafe resp.called += peers.leaseWaiters.woken
+            resp.called += peers.leaseWaiters.woken
             peers.leaseWaiters.woken = []
         }
         wakeLines()
@@ -186,7 +186,7 @@ extension Shard {
     private mutating func wakeLines() {
         for (number, wait) in peers.waits where wait == .lease(group: nil) {
             // The request of another protocol is a step, which its successors must not overtake.
-            if !peers.leaseWaiters.steps.isEmpty, unsafe transport.line(number).resp == nil {
+            if !peers.leaseWaiters.steps.isEmpty, transport.line(number).resp == nil {
                 continue
             }
             endWait(of: number, wait)

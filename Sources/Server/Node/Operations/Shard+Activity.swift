@@ -8,6 +8,7 @@ import Machine
 import Pools
 import Pusher
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -118,7 +119,7 @@ extension Shard {
         } else if case .events(let number) = line.stream {
             guard !live.subscribers[number].flags.contains(.ended) else { return }
         } else {
-            guard unsafe line.resp?.pointee.subscriptionCount ?? 0 > 0 else { return }
+            guard let session = line.resp, sessions[session].isSubscribed else { return }
         }
         record(.ended, describeStream(line), because: reason)
     }
@@ -189,8 +190,8 @@ extension Shard {
     mutating func credential(of line: Line) -> Credential? {
         if let socket = unsafe line.webSocket { return unsafe socket.pointee.credential }
         if case .events(let number) = line.stream { return live.subscribers[number].credential }
-        if let session = unsafe line.resp {
-            return unsafe Credential(asker: session.pointee.context.asker)
+        if let session = line.resp {
+            return Credential(asker: sessions[session].context.asker)
         }
         return line.ftp?.credential
     }

@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -28,7 +29,7 @@ extension Shard {
             // Another node logs for the clients whose requests it passes here.
             guard transport.flow(of: line) == nil else { continue }
             if isOn { line.flags.insert(.logsRefusals) } else { line.flags.remove(.logsRefusals) }
-            unsafe line.resp?.pointee.logsRefusals = isOn
+            if let session = line.resp { sessions[session].logsRefusals = isOn }
         }
     }
 

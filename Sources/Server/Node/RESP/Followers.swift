@@ -19,11 +19,11 @@ extension Shard {
     private static var followersNs: UInt64 { 500_000 }
 
     var hasFollowers: Bool {
-        mutating get { unsafe !resp.followers.isEmpty }
+        mutating get { !resp.followers.isEmpty }
     }
 
     private mutating func followers(of transaction: UInt64) -> Followers? {
-        unsafe resp.followers.first { $0.transaction == transaction }
+        resp.followers.first { $0.transaction == transaction }
     }
 
     /// A long command of the transaction begins.
@@ -32,14 +32,14 @@ extension Shard {
             invariant(!queue.isBlocked, "a transaction has two long commands on one shard")
             queue.isBlocked = true
         } else {
-            unsafe resp.followers.append(Followers(of: transaction))
+            resp.followers.append(Followers(of: transaction))
         }
     }
 
     /// The long command of the transaction has ended.
     mutating func unblockFollowers(of transaction: UInt64) {
         followers(of: transaction)?.isBlocked = false
-        unsafe resp.followers.removeAll { !$0.isBlocked && $0.commands.isEmpty }
+        resp.followers.removeAll { !$0.isBlocked && $0.commands.isEmpty }
     }
 
     /// Queues a transaction's command if an earlier one has not finished. False: it can run now.
@@ -58,11 +58,11 @@ extension Shard {
         let startNs = Clock.monotonicNs()
         turn.shareStartNs = startNs
         while Clock.monotonicNs() &- startNs < Self.followersNs,
-            let place = unsafe resp.followers.firstIndex(where: { !$0.isBlocked })
+            let place = resp.followers.firstIndex(where: { !$0.isBlocked })
         {
-            let queue = unsafe resp.followers.remove(at: place)
+            let queue = resp.followers.remove(at: place)
             let (message, asker) = queue.commands.removeFirst()
-            if !queue.commands.isEmpty { unsafe resp.followers.append(queue) }
+            if !queue.commands.isEmpty { resp.followers.append(queue) }
             unsafe message.withUnsafeBytes {
                 unsafe receiveCommand($0, from: asker, isFollower: true)
             }

@@ -4,6 +4,7 @@ import Machine
 import Monitoring
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -166,14 +167,14 @@ extension Shard {
                 transactions.locks.lock(lockSet, for: lock)
             }
         }
-        let long = LongCommand(
-                head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
-                nowMs: turn.nowMs, countedIn: clientMemory)
-resp.longCommands.append(long)
+        let long = unsafe LongCommand(
+            head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
+            nowMs: turn.nowMs, countedIn: clientMemory)
+        resp.longCommands.append(long)
     }
 
     var hasLongCommands: Bool {
-        mutating get { unsafe !resp.longCommands.isEmpty }
+        mutating get { !resp.longCommands.isEmpty }
     }
 
     /// Runs the slices of this turn.
@@ -181,81 +182,81 @@ resp.longCommands.append(long)
         guard hasLongCommands else { return }
         let startNs = Clock.monotonicNs()
         admitOtherUsers()
-        var place = unsafe resp.nextLongPlace
+        var place = resp.nextLongPlace
         repeat {
-            if unsafe place >= resp.runningLongCount { place = 0 }
+            if place >= resp.runningLongCount { place = 0 }
             endIfAbandoned(resp.longCommands[place])
-metrics.counters.longSteps &+= 1
-let isDone = continueCommand(resp.longCommands[place])
-if isDone {
-endLongCommand(at: place)
+            metrics.counters.longSteps &+= 1
+            let isDone = continueCommand(resp.longCommands[place])
+            if isDone {
+                endLongCommand(at: place)
                 admitInOrder()
             } else {
                 place += 1
             }
         } while hasLongCommands && Clock.monotonicNs() &- startNs < Self.slicesNs
-        unsafe resp.nextLongPlace = place
+        resp.nextLongPlace = place
     }
 
     /// Starts the oldest waiting commands, until `concurrentMax` are running.
     private mutating func admitInOrder() {
-        let least = unsafe min(resp.longCommands.count, Self.concurrentMax)
-        unsafe resp.runningLongCount = max(resp.runningLongCount, least)
+        let least = min(resp.longCommands.count, Self.concurrentMax)
+        resp.runningLongCount = max(resp.runningLongCount, least)
     }
 
     /// Also starts the oldest waiting command of each user who has none running.
     private mutating func admitOtherUsers() {
         admitInOrder()
         func user(_ place: Int) -> Principal {
-            unsafe resp.longCommands[place].head.context.asker.principal
+            resp.longCommands[place].head.context.asker.principal
         }
-        for place in unsafe resp.runningLongCount..<resp.longCommands.count {
-            let running = unsafe resp.runningLongCount
+        for place in resp.runningLongCount..<resp.longCommands.count {
+            let running = resp.runningLongCount
             // A snapshot waits for transactions, while commands that wait for it may fill all slots.
             let isAwaited =
-                unsafe transactions.blocksLongWriters
+                transactions.blocksLongWriters
                 && resp.longCommands[place].head.context.ownsLocks
             if !isAwaited, running >= Self.concurrentMax + Self.extraSlotsMax { continue }
             if !isAwaited, (0..<running).contains(where: { user($0) == user(place) }) { continue }
-            let long = unsafe resp.longCommands.remove(at: place)
-            unsafe resp.longCommands.insert(long, at: running)
-            unsafe resp.runningLongCount += 1
+            let long = resp.longCommands.remove(at: place)
+            resp.longCommands.insert(long, at: running)
+            resp.runningLongCount += 1
         }
     }
 
     /// Runs one step of a command. True: the command is done, and its reply has been sent.
     private mutating func continueCommand(_ long: LongCommand) -> Bool {
-        replyMemory.payer = Payer(unsafe long.head.context.asker)
-        let head = unsafe long.head
+        replyMemory.payer = Payer(long.head.context.asker)
+        let head = long.head
         let start = Clock.ticks()
         defer { charge(head.context.asker, since: start, for: head.facts.command) }
-        guard unsafe prepareStep(long) else { return false }
+        guard prepareStep(long) else { return false }
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
         store.commandClient = head.context.client
         let range = store.journalRange
         store.journalRange = JournalRange(
-            transaction: unsafe long.isWriting
+            transaction: long.isWriting
                 ? long.lock : head.context.transaction)
-        unsafe long.out.version = head.context.version
-        if !head.facts.takesOut { unsafe long.out.countMax = .max }
-        let step = unsafe runStep(long)
-        unsafe long.out.countMax = 0
-        let isDone = unsafe step.isDone || long.out.isFull
+        long.out.version = head.context.version
+        if !head.facts.takesOut { long.out.countMax = .max }
+        let step = runStep(long)
+        long.out.countMax = 0
+        let isDone = step.isDone || long.out.isFull
         store.noteUncommitted(store.journalRange)
-        unsafe long.last = max(long.last, store.journalRange.last)
+        long.last = max(long.last, store.journalRange.last)
         // The reply may resume a transaction, whose next command must not overtake these events.
         announceChanges()
         if isDone {
             if !step.isCounted { countCommand(head.facts) }
-            let last = unsafe long.last
-            if unsafe long.isWriting {
-                endWriting(unsafe long.lock, hasWritten: last > 0)
+            let last = long.last
+            if long.isWriting {
+                endWriting(long.lock, hasWritten: last > 0)
             }
-            if unsafe long.out.count > ReplyMemory.copiedBytesMax
+            if long.out.count > ReplyMemory.copiedBytesMax
                 || long.out.isFull
             {
-                unsafe settleReply(head.facts, from: 0, &long.out)
+                settleReply(head.facts, from: 0, &long.out)
             }
             if head.ticket != 0 {
                 unsafe postReply(
@@ -272,30 +273,30 @@ endLongCommand(at: place)
 
     /// Does what must come before a step. False: the step has to wait for a later turn.
     private mutating func prepareStep(_ long: LongCommand) -> Bool {
-        let (head, words) = unsafe (long.head, long.words)
+        let (head, words) = (long.head, long.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
-        if unsafe long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
+        if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
             let record = inspect(head.facts, words, head.context).hashWithExpired(),
             store.expireFields(of: record) == .more
         {
             return false
         }
-        if case .members(let walk) = unsafe long.work, !walk.isChanging,
-            unsafe hasChanged(long)
+        if case .members(let walk) = long.work, !walk.isChanging,
+            hasChanged(long)
         {
-            unsafe long.beginnings += 1
+            long.beginnings += 1
             let givesUp =
-                unsafe walk.combination != nil && long.beginnings > Self.beginningsMax
-            unsafe long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
+                walk.combination != nil && long.beginnings > Self.beginningsMax
+            long.work = givesUp ? .refused(Self.overtaken) : .members(MembersWalk())
         }
-        if unsafe long.mustBeginWriting, unsafe long.isReadyToWrite {
+        if long.mustBeginWriting, long.isReadyToWrite {
             if store.isHeldBack(head.context.asker) {
-                unsafe long.work = .refused(Store.heldBack)
+                long.work = .refused(Store.heldBack)
             } else {
                 // The write may have to wait for a snapshot to end.
-                guard beginWriting(unsafe long.lock) else { return false }
-                unsafe long.isWriting = true
+                guard beginWriting(long.lock) else { return false }
+                long.isWriting = true
             }
         }
         return true
@@ -305,46 +306,46 @@ endLongCommand(at: place)
     private mutating func runStep(_ long: LongCommand) -> (
         isDone: Bool, isCounted: Bool
     ) {
-        let (head, words) = unsafe (long.head, long.words)
+        let (head, words) = (long.head, long.words)
         var isDone: Bool
         var isCounted = false
-        switch unsafe long.work {
+        switch long.work {
         case .list(var walk):
             // Drops the second reference to the walk's arrays, so that changing them does not copy
             // them.
-            unsafe long.work = .keys(KeysWalk())
-            if unsafe hasChanged(long) { walk = ListWalk() }
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
+            long.work = .keys(KeysWalk())
+            if hasChanged(long) { walk = ListWalk() }
+            isDone = withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk)
             }
-            unsafe long.work = .list(walk)
+            long.work = .list(walk)
         case .members(var walk):
-            let mayStore = unsafe !long.mustBeginWriting
-            unsafe scratch.lent = long.lent
-            unsafe swap(&scratch.members, &long.gathered)
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
+            let mayStore = !long.mustBeginWriting
+            scratch.lent = long.lent
+            swap(&scratch.members, &long.gathered)
+            isDone = withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk, mayStore: mayStore)
             }
-            unsafe swap(&scratch.members, &long.gathered)
+            swap(&scratch.members, &long.gathered)
             scratch.lent = nil
-            unsafe long.work = .members(walk)
-            if !isDone, !walk.isChanging, unsafe !countGathered(long) { isDone = true }
+            long.work = .members(walk)
+            if !isDone, !walk.isChanging, !countGathered(long) { isDone = true }
         case .keys(var walk):
-            unsafe long.work = .list(ListWalk())
-            isDone = unsafe withCall(head.facts, words, head.context, into: &long.out) {
+            long.work = .list(ListWalk())
+            isDone = withCall(head.facts, words, head.context, into: &long.out) {
                 $0.step(&walk)
             }
-            unsafe long.work = .keys(walk)
+            long.work = .keys(walk)
         case .whole:
-            unsafe execute(head.facts, words, head.context, into: &long.out)
+            execute(head.facts, words, head.context, into: &long.out)
             isDone = true
             isCounted = true
         case .refused(let why):
-            unsafe long.out.error(why)
+            long.out.error(why)
             isDone = true
         case .abandoned:
-            unsafe long.out.removeAll()
-            unsafe long.out.error(
+            long.out.removeAll()
+            long.out.error(
                 "ERR the client stopped sending during a long command")
             isDone = true
             isCounted = true
@@ -355,23 +356,23 @@ endLongCommand(at: place)
     /// Whether a key of the command has changed since its last step: it has expired or was evicted.
     /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: LongCommand) -> Bool {
-        if unsafe long.seen == lastChanges(long) { return false }
-        let (head, words) = unsafe (long.head, long.words)
+        if long.seen == lastChanges(long) { return false }
+        let (head, words) = (long.head, long.words)
         var hashes = Set<UInt64>()
-        unsafe long.presentKeys = head.facts.keys(words).filter { place in
+        long.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(head.context.table, words[place], store.keyspace.hashing)
             return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
                 && hashes.insert(key.hash).inserted
         }
-        unsafe long.seen = lastChanges(long)
-        unsafe long.out.removeAll()
+        long.seen = lastChanges(long)
+        long.out.removeAll()
         return true
     }
 
     private mutating func lastChanges(_ long: LongCommand) -> UInt64 {
-        let (table, words) = unsafe (long.head.context.table, long.words)
+        let (table, words) = (long.head.context.table, long.words)
         var changes: UInt64 = 1
-        for place in unsafe long.presentKeys {
+        for place in long.presentKeys {
             let key = unsafe Key(table, words[place], store.keyspace.hashing)
             let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
@@ -382,31 +383,31 @@ endLongCommand(at: place)
     /// Counts the members that a command has collected as client memory. False: client memory is full,
     /// and the reply is now an error.
     private mutating func countGathered(_ long: LongCommand) -> Bool {
-        let more = unsafe long.gathered.usedBytes - (long.held?.count ?? 0)
+        let more = long.gathered.usedBytes - (long.held?.count ?? 0)
         guard more > Self.uncountedBytesMax else { return true }
-        let held = unsafe long.held ?? memory(for: long.head.context.asker)
-        unsafe long.held = held
+        let held = long.held ?? memory(for: long.head.context.asker)
+        long.held = held
         replyMemory.dropUnusedTexts(for: more)
         if held.grow(by: more) { return true }
         replyMemory.callForRoom()
-        unsafe long.out.removeAll()
-        unsafe long.out.error(RedisError.outOfRoom)
+        long.out.removeAll()
+        long.out.error(RedisError.outOfRoom)
         return false
     }
 
     /// Frees a command, releases its lock, and runs the requests that waited for it.
     private mutating func endLongCommand(at place: Int) {
-invariant(place < resp.runningLongCount, "a long command ends that has not begun")
-let lock = resp.longCommands[place].lock
+        invariant(place < resp.runningLongCount, "a long command ends that has not begun")
+        let lock = resp.longCommands[place].lock
         // The words of a long command are counted as client memory until here, because many such
         // commands may wait.
         let head = resp.longCommands[place].head
-if head.memory != nil {
+        if unsafe head.memory != nil {
             clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
         }
         // This is the last reference, so the memory is free before the waiting requests run.
-resp.longCommands.remove(at: place)
-resp.runningLongCount -= 1
+        resp.longCommands.remove(at: place)
+        resp.runningLongCount -= 1
         if lock != 0 { releaseLocks(lock) }
         if head.context.ownsLocks { unblockFollowers(of: head.context.transaction) }
     }

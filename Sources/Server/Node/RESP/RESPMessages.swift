@@ -3,6 +3,7 @@ import Keyspace
 import Machine
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -46,8 +47,8 @@ extension Shard {
     @inline(__always)
     mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
         let ticket = awaitAnswer(line, [], pauses: pauses)
-        unsafe mail.pending.places[Int(line.lastPending)].command = line.lastCommand
-        if unsafe resp.mutes {
+        unsafe mail.pending.places[Int(line.lastPending)].command = lastCommand(of: line)
+        if resp.mutes {
             unsafe mail.pending.places[Int(line.lastPending)].isMuted = true
         }
         return ticket
@@ -57,23 +58,23 @@ extension Shard {
     /// connection's order of replies. False: there is no room now, so the command must be tried
     /// again next turn.
     mutating func sendCommand(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
-        _ words: RESPWords, to target: Int
+        _ line: Line, _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
+        to target: Int
     ) -> Bool {
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
         let size = MemoryLayout<Message.Command>.stride + (isInline ? packed : 0)
-        let mustSend = unsafe resp.mustSend
+        let mustSend = resp.mustSend
         guard mustSend || target == number || mailbox(to: target).hasRoom(size) else {
             return false
         }
         guard mail.pending.hasFreeForRequest else {
             guard mustSend else { return false }
-            unsafe resp.out.error(Self.busy)
+            resp.out.error(Self.busy)
             return true
         }
         if !isInline, !replyMemory.admits(packed) {
-            unsafe resp.out.error(RedisError.outOfRoom)
+            resp.out.error(RedisError.outOfRoom)
             return true
         }
         flushReplies(line)
@@ -84,7 +85,7 @@ extension Shard {
             unsafe mail.pending.places[Int(line.lastPending)].waitsOn = UInt8(target + 1)
             line.flags.insert(.waiting)
         }
-        unsafe post(facts, words, session.pointee.context, to: target, ticket: ticket)
+        post(facts, words, context, to: target, ticket: ticket)
         return true
     }
 
@@ -178,10 +179,10 @@ extension Shard {
             return beginLong(head, words, from: shard)
         }
         let state = respState
-        let start = unsafe resp.out.count
+        let start = resp.out.count
         let revealedBefore = store.revealedWrite
         store.revealedWrite = 0
-        unsafe resp.out.version = head.context.version
+        resp.out.version = head.context.version
         let range = store.journalRange
         store.journalRange = JournalRange(transaction: head.context.transaction)
         // An earlier step has reserved journal space for this one. Release it, so that this step
@@ -189,7 +190,7 @@ extension Shard {
         if head.context.ownsLocks { store.releaseJournalRoom(for: head.context.transaction) }
         scratch.mayWait =
             head.facts.flags.contains(.blocking) && !head.context.ownsLocks && head.ticket != 0
-        unsafe execute(head.facts, words, head.context, into: &state.value.out)
+        execute(head.facts, words, head.context, into: &state.value.out)
         scratch.mayWait = false
         if let wait = scratch.waits {
             scratch.waits = nil
@@ -210,9 +211,9 @@ extension Shard {
         }
         store.revealedWrite = revealedBefore
         if start == 0 {
-            unsafe resp.out.removeAll()
+            resp.out.removeAll()
         } else {
-            unsafe resp.out.rewind(to: start)
+            resp.out.rewind(to: start)
         }
         freeWords(head)
         serveWaiting()
@@ -343,7 +344,7 @@ extension Shard {
         guard let place = mail.pending.place(of: ticket) else { return }
         if case .transaction(let id, let slot) = mail.pending.recipient(place) {
             mail.pending.give(place)
-            return deliverToTransaction(id, slot: Int(slot), bytes, parts, last, from: shard)
+            return unsafe deliverToTransaction(id, slot: Int(slot), bytes, parts, last, from: shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if unsafe bytes.first == UInt8(ascii: "-"),
@@ -372,15 +373,15 @@ extension Shard {
     ) {
         let transaction = resp.coordinated[id]
         if last > 0 { transaction.note(last, of: shard) }
-        if Self.isInline(bytes, parts) {
-            let reply = keep(bytes, of: transaction, isNeeded: last > 0)
+        if unsafe Self.isInline(bytes, parts) {
+            let reply = unsafe keep(bytes, of: transaction, isNeeded: last > 0)
             return transactionReplied(transaction, slot, reply)
         }
         if transaction.passesOn(slot) {
-            transaction.longReplies[slot] = LongText(Array(bytes), parts)
+            transaction.longReplies[slot] = unsafe LongText(Array(bytes), parts)
             return transactionReplied(transaction, slot, [])
         }
-        let all = LongText(Array(bytes), parts).flattened(
+        let all = unsafe LongText(Array(bytes), parts).flattened(
             heldBy: transaction.heldReplies, isNeeded: last > 0)
         if all == nil { replyMemory.callForRoom() }
         transactionReplied(transaction, slot, all ?? RESPTransaction.outOfRoom)

@@ -9,8 +9,12 @@ import RedisCommands
 import Safety
 import Wire
 
+/// Names a session until its connection's slot is released, which never happens during a command. The
+/// ID is then reused, so code that runs later finds the session with `session(of:withClientID:)`.
+typealias RESPSessionID = SlotID<RESPSession>
+
 /// The state of a RESP connection, in addition to its connection slot. HTTP connections have none.
-@safe struct RESPSession: ~Copyable {
+struct RESPSession: ~Copyable {
     let id: UInt64
     var context: RESPContext
     var limits = RESPLimits()

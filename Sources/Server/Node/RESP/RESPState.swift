@@ -29,7 +29,7 @@ import Wire
     /// How many commands this shard had executed when their rate was last computed.
     var ratedCommands: UInt64 = 0
     /// Connections of this shard that have a session, for CLIENT LIST.
-    var sessions: [UInt32] = []
+    var sessionLines: [UInt32] = []
     var nextID: UInt64
     var channels: Channels
     /// A buffer to write a subscriber's message in.
@@ -39,9 +39,9 @@ import Wire
     /// The users, apart from the admin, whose long transaction is writing.
     var longUsers = Set<Principal>()
     /// Writing transactions that wait, without locks, for a snapshot or for their user's long one.
-    var waitingWriters: [RESPTransaction] = unsafe []
+    var waitingWriters: [RESPTransaction] = []
     /// Long commands, which run in slices. Those that wait are in the order of their arrival.
-    var longCommands: [LongCommand] = unsafe []
+    var longCommands: [LongCommand] = []
     /// How many commands at the start of `longCommands` are running.
     var runningLongCount = 0
     /// Which of them takes the next step. One step may fill a turn, so the next turn goes on here.
@@ -51,7 +51,7 @@ import Wire
     /// A transaction has used up its time in this turn, and continues in the next one.
     var continues = false
     /// Transactions that found no free slot for a pending reply, or that ran out of time in a turn.
-    var stalled: [RESPTransaction] = unsafe []
+    var stalled: [RESPTransaction] = []
     /// Connections that wait for the reply to SAVE.
     var saves: [SaveWaiter] = []
     /// A message to another shard must be sent now, even if the mailbox is full: the command's
@@ -61,7 +61,7 @@ import Wire
     var mutes = false
     /// Transactions that are complete, in the order of their end records in the journal. The client
     /// gets the reply once the end record is durable.
-    var decided: [RESPTransaction] = unsafe []
+    var decided: [RESPTransaction] = []
     /// The last output confirms a subscription, which CLIENT REPLY does not suppress.
     var confirms = false
     /// Connections of this shard that sent CLIENT TRACKING ON.
@@ -92,6 +92,6 @@ import Wire
     }
 
     func facts(of command: RESPCommand) -> CommandFacts? {
-        command.rawValue.withBytes { lookup.find($0) }
+        command.rawValue.withBytes { unsafe lookup.find($0.unsafeBuffer) }
     }
 }

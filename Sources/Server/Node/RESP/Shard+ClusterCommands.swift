@@ -1,6 +1,7 @@
 import Cluster
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -39,48 +40,48 @@ extension Shard {
 
     /// Called for each command of a node in a cluster, before it is queued or carried out.
     mutating func takeInCluster(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict {
-        if unsafe store.mapView != nil || session.pointee.isGuest,
-            let verdict = unsafe takeSpread(line, session, facts, words)
+        if store.mapView != nil || sessions[session].isGuest,
+            let verdict = takeSpread(line, session, facts, words)
         {
             return verdict
         }
-        let isQueued = unsafe session.pointee.queue != nil
+        let isQueued = sessions[session].queue != nil
         let readsFirst =
             isQueued
-            ? unsafe facts.command == .exec && session.pointee.queue?.writes == true
+            ? facts.command == .exec && sessions[session].queue?.writes == true
             : Self.readsFirst(facts, words)
         let writes = readsFirst || (!isQueued && facts.flags.contains(.write))
         if writes, let block = peers.leaseWaiters.block, block.refusesAll {
-            return unsafe refuseWrite(session, block)
+            return refuseWrite(session, block)
         }
-        if readsFirst, unsafe awaitsLogRules(in: session.pointee.context.table) {
+        if readsFirst, awaitsLogRules(in: sessions[session].context.table) {
             pauseForLogRules(line) { _, _ in }
             return .waits
         }
-        if let hooks = unsafe takeStrong(line, session, facts, words) { return hooks }
-        if facts.command == .wait, !isQueued, unsafe !session.pointee.isSubscribed {
-            return unsafe waitForReceipts(line, session, facts, words)
+        if let hooks = takeStrong(line, session, facts, words) { return hooks }
+        if facts.command == .wait, !isQueued, !sessions[session].isSubscribed {
+            return waitForReceipts(line, session, facts, words)
         }
         // After WATCH the client reads, and a stale value would only make its EXEC fail.
         guard writes || (facts.command == .watch && !isQueued) else { return .proceed }
         let leases =
-            store.mapView == nil ? NeededLeases() : unsafe leases(of: facts, words, sentBy: session)
+            store.mapView == nil ? NeededLeases() : leases(of: facts, words, sentBy: session)
         switch requestLeases(leases, isPlain: !readsFirst) {
         case (.here, _):
             if writes {
-                if unsafe session.pointee.hasWaited { unsafe session.pointee.writtenGroups = [] }
-                unsafe session.pointee.hasWaited = false
-                unsafe session.pointee.writtenGroups.formUnion(leases.groups)
+                if sessions[session].hasWaited { sessions[session].writtenGroups = [] }
+                sessions[session].hasWaited = false
+                sessions[session].writtenGroups.formUnion(leases.groups)
             }
-            if writes, unsafe session.pointee.leaderWrites != .overtaken {
-                let isOpen = unsafe readsFirst || session.pointee.leaderWrites == .unconfirmed
-                unsafe session.pointee.leaderWrites = isOpen ? .unconfirmed : .none
+            if writes, sessions[session].leaderWrites != .overtaken {
+                let isOpen = readsFirst || sessions[session].leaderWrites == .unconfirmed
+                sessions[session].leaderWrites = isOpen ? .unconfirmed : .none
             }
             return .proceed
-        case (.refused(let block), _): return writes ? unsafe refuseWrite(session, block) : .proceed
+        case (.refused(let block), _): return writes ? refuseWrite(session, block) : .proceed
         case (.waits, let group):
             awaitCluster(line, .lease(group: group))
             return .waits
@@ -89,19 +90,19 @@ extension Shard {
 
     private mutating func leases(
         of facts: CommandFacts, _ words: RESPWords,
-        sentBy session: UnsafeMutablePointer<RESPSession>
+        sentBy session: RESPSessionID
     ) -> NeededLeases {
-        guard var queue = unsafe session.pointee.queue else {
-            return unsafe leases(of: facts, words, in: session.pointee.context.table)
+        guard var queue = sessions[session].queue else {
+            return leases(of: facts, words, in: sessions[session].context.table)
         }
-        unsafe assignContexts(&queue, session)
+        assignContexts(&queue, session)
         return leases(of: queue)
     }
 
     private mutating func refuseWrite(
-        _ session: UnsafeMutablePointer<RESPSession>, _ block: WriteBlock
+        _ session: RESPSessionID, _ block: WriteBlock
     ) -> HookVerdict {
-        if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
+        if sessions[session].queue.take() != nil { sessions[session].unwatch() }
         Self.reportRefusal(block)
         let code =
             switch block {
@@ -110,30 +111,30 @@ extension Shard {
             default: "CLUSTERDOWN"
             }
         let reply = block == .moved ? Self.notHereReply : "-\(code) \(block.sentence)\r\n"
-        unsafe resp.out.add(error: reply)
+        resp.out.add(error: reply)
         return .isAnswered
     }
 
     /// See `WriteLease.Output.overtaken`. nil stands for the common lease.
     mutating func withholdConfirmations(of groups: GroupSet?) {
-        for number in unsafe resp.sessions {
-            guard let session = unsafe transport.line(number).resp,
-                unsafe session.pointee.leaderWrites == .unconfirmed,
-                unsafe groups?.intersection(session.pointee.writtenGroups).isEmpty != true
+        for number in resp.sessionLines {
+            guard let session = transport.line(number).resp,
+                sessions[session].leaderWrites == .unconfirmed,
+                groups?.intersection(sessions[session].writtenGroups).isEmpty != true
             else { continue }
-            unsafe session.pointee.leaderWrites = .overtaken
+            sessions[session].leaderWrites = .overtaken
         }
     }
 
     /// Keeps this node the cluster's write leader until the transaction ends, if it writes.
     mutating func pinLease(for transaction: RESPTransaction) {
-        guard store.isInCluster, unsafe transaction.writes else { return }
-        unsafe transaction.leaseRound = peers.groupWaiters.beginTransaction()
+        guard store.isInCluster, transaction.writes else { return }
+        transaction.leaseRound = peers.groupWaiters.beginTransaction()
     }
 
     @inline(never)
     mutating func unpinLease(for transaction: RESPTransaction) {
-        unsafe peers.groupWaiters.endTransaction(of: transaction.leaseRound)
+        peers.groupWaiters.endTransaction(of: transaction.leaseRound)
     }
 
     /// Whether a long command that writes has been in progress since this time. Such a write needs
@@ -147,13 +148,13 @@ extension Shard {
     private static var waitsMax: Int { 4096 }
 
     private mutating func waitForReceipts(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict {
         // The command itself reports bad arguments.
         guard let count = unsafe RESPNumber.integer(words[1]),
             let timeoutMs = unsafe RESPNumber.integer(words[2]), timeoutMs >= 0,
-            unsafe !resp.mutes, unsafe !resp.mustSend
+            !resp.mutes, !resp.mustSend
         else { return .proceed }
         flushReplies(line)
         guard line.state == .open else { return .isAnswered }
@@ -164,9 +165,9 @@ extension Shard {
         }
         countCommand(facts)
         let ticket = awaitAnswer(line, [], pauses: true)
-        let (index, id) = unsafe (line.number, session.pointee.id)
+        let (index, id) = (line.number, sessions[session].id)
         afterReceipts(
-            count: Int(count), of: unsafe session.pointee.writtenGroups,
+            count: Int(count), of: sessions[session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)
         ) { shard, receipts in
             let confirmed = shard.confirmedCount(receipts, of: Int(count), line: index, session: id)
@@ -180,16 +181,16 @@ extension Shard {
     )
         -> Int
     {
-        guard let session = unsafe transport.line(line).resp, unsafe session.pointee.id == id
+        guard let session = session(of: transport.line(line), withClientID: id)
         else { return 0 }
-        unsafe session.pointee.hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
-        let countMax = unsafe session.pointee.passing?.receiptsMax.take() ?? .max
-        switch unsafe session.pointee.leaderWrites {
+        sessions[session].hasWaited = receipts.count >= min(max(1, wanted), receipts.others)
+        let countMax = sessions[session].passing?.receiptsMax.take() ?? .max
+        switch sessions[session].leaderWrites {
         case .overtaken, .reported:
-            unsafe session.pointee.leaderWrites = .reported
+            sessions[session].leaderWrites = .reported
             return 0
         case .none, .unconfirmed:
-            if receipts.isMajority { unsafe session.pointee.leaderWrites = .none }
+            if receipts.isMajority { sessions[session].leaderWrites = .none }
             return min(receipts.count, countMax)
         }
     }

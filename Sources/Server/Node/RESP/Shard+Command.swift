@@ -12,19 +12,24 @@ import Wire
 extension Shard {
     /// False: the target shard is too busy now, and the command must be tried again.
     mutating func command(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
-        if unsafe session.pointee.isUnusual {
-            if unsafe session.pointee.replies != .on, unsafe !resp.mutes {
-                return unsafe commandWithoutReply(line, session, words)
+        if sessions[session].isUnusual {
+            if sessions[session].replies != .on, !resp.mutes {
+                return commandWithoutReply(line, session, words)
             }
-            if unsafe session.pointee.logsRefusals, !metrics.notes.isOpen {
-                return unsafe notedCommand(line, session, words)
+            if sessions[session].logsRefusals, !metrics.notes.isOpen {
+                return notedCommand(line, session, words)
             }
         }
-        unsafe session.pointee.lastMs = turn.nowMs
-        if unsafe turn.wallMs >= session.pointee.apiKeyEndsAtMs {
-            unsafe resp.out.error("NOAUTH the API key has expired")
+        // Reads that stand together share one check of the session's ID.
+        let hasExpired = turn.wallMs >= sessions[session].apiKeyEndsAtMs
+        let isOrdinary =
+            sessions[session].isServed && sessions[session].queue == nil
+            && !sessions[session].isSubscribed
+        sessions[session].lastMs = turn.nowMs
+        if hasExpired {
+            resp.out.error("NOAUTH the API key has expired")
             countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             return true
@@ -36,127 +41,132 @@ extension Shard {
                 line.flags.insert(.closeAfterReply)
                 return true
             }
-            unsafe breakQueue(session)
-            unsafe resp.out.unknownCommand(words)
+            breakQueue(session)
+            resp.out.unknownCommand(words)
             countWrittenError(line, of: nil)
             return true
         }
-        unsafe session.pointee.lastCommand = facts.command
+        sessions[session].lastCommand = facts.command
         guard facts.takes(words.count) else {
             if facts.command == .exec {
-                unsafe refuseExec(session)
+                refuseExec(session)
                 return true
             }
-            unsafe breakQueue(session)
-            unsafe resp.out.wrongArity(facts.command)
+            breakQueue(session)
+            resp.out.wrongArity(facts.command)
             return true
         }
-        if unsafe !session.pointee.isServed, !facts.flags.contains(.noAuth) {
-            unsafe resp.out.error(Self.denied)
+        if !isOrdinary, !sessions[session].isServed, !facts.flags.contains(.noAuth) {
+            resp.out.error(Self.denied)
             return true
         }
         if isLoading, !facts.flags.contains(.loading) {
-            unsafe resp.out.error("LOADING Redis is loading the dataset in memory")
+            resp.out.error("LOADING Redis is loading the dataset in memory")
             return true
         }
-        if turn.isRestricted, unsafe isRefusedNow(line, session, facts) { return true }
-        if words.count > 1024, unsafe session.pointee.context.asker.isOrdinaryUser,
+        if turn.isRestricted, isRefusedNow(line, session, facts) { return true }
+        if words.count > 1024, sessions[session].context.asker.isOrdinaryUser,
             let refusal = Call.wordsRefusal(facts, words)
         {
-            unsafe breakQueue(session)
-            unsafe resp.out.error(refusal)
+            breakQueue(session)
+            resp.out.error(refusal)
             return true
         }
-        if !facts.hasOneKey, unsafe !mayRun(session, facts, words) {
-            unsafe breakQueue(session)
+        if !facts.hasOneKey, !mayRun(session, facts, words) {
+            breakQueue(session)
             return true
         }
         if !facts.hasOneKey, !hasStorableKeys(facts, words) {
-            unsafe breakQueue(session)
-            unsafe resp.out.error(
+            breakQueue(session)
+            resp.out.error(
                 RedisError.refusal(.tooLarge, isInCluster: store.isInCluster))
             return true
         }
-        if facts.flags.contains(.blocking), unsafe !mayWait(session, facts, words) {
-            unsafe breakQueue(session)
+        if facts.flags.contains(.blocking), !mayWait(session, facts, words) {
+            breakQueue(session)
             return true
         }
         if !facts.hasOneKey, !hasShortNames(facts, words) {
-            unsafe breakQueue(session)
-            unsafe resp.out.error(RedisError.longPattern)
+            breakQueue(session)
+            resp.out.error(RedisError.longPattern)
             return true
         }
         let hooks = nodeState.redisAdmin.hooks
         if !hooks.isEmpty {
-            switch unsafe take(hooks, line, session, facts, words) {
+            switch take(hooks, line, session, facts, words) {
             case .proceed: break
             case .isAnswered: return true
             case .waits: return false
             }
         }
-        if unsafe session.pointee.queue != nil, unsafe queue(session, facts, words) { return true }
-        if unsafe session.pointee.isSubscribed, unsafe session.pointee.context.version == 2,
-            !isAllowedWhileSubscribed(facts, words)
-        {
-            return true
-        }
-        if unsafe resp.mutes, facts.flags.contains(.readonly) {
+        if !isOrdinary, answersWithoutRunning(session, facts, words) { return true }
+        if resp.mutes, facts.flags.contains(.readonly) {
             // Skip the read: its only effect is the reply, which would be discarded.
             countCommand(facts)
             return true
         }
-        unsafe resp.served = line.number
-        defer { unsafe resp.served = nil }
-        return unsafe runCommand(line, session, facts, words)
+        resp.served = line.number
+        defer { resp.served = nil }
+        return runCommand(line, session, facts, words)
+    }
+
+    /// True: the command was queued after MULTI, or answered as a subscriber's.
+    private mutating func answersWithoutRunning(
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
+    ) -> Bool {
+        if sessions[session].queue != nil, queue(session, facts, words) { return true }
+        guard sessions[session].isSubscribed, sessions[session].context.version == 2 else {
+            return false
+        }
+        return !isAllowedWhileSubscribed(facts, words)
     }
 
     @inline(__always)
     private mutating func runCommand(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         if facts.hasOneKey {
             let key = unsafe words[Int(facts.firstKey)]
-            let table = unsafe session.pointee.context.table
-            let target = unsafe store.shard(of: key, in: table)
-            let context = unsafe session.pointee.context
+            let context = sessions[session].context
+            let target = unsafe store.shard(of: key, in: context.table)
             if target == number, !hasLocks, !isLong(facts, words, context) {
                 let state = respState
-                unsafe resp.out.version = session.pointee.context.version
+                resp.out.version = context.version
                 if facts.command == .get, !isMeasured(facts) {
-                    unsafe executeGet(facts, words, context, into: &state.value.out)
+                    executeGet(facts, words, context, into: &state.value.out)
                 } else {
-                    unsafe execute(facts, words, session.pointee.context, into: &state.value.out)
+                    execute(facts, words, context, into: &state.value.out)
                 }
                 serveWaiting()
                 return true
             }
-            return unsafe sendCommand(line, session, facts, words, to: target)
+            return sendCommand(line, facts, words, context, to: target)
         }
-        let (asker, start) = (unsafe session.pointee.context.asker, Clock.ticks())
+        let (asker, start) = (sessions[session].context.asker, Clock.ticks())
         defer { charge(asker, since: start, for: facts.command) }
-        return unsafe runAnywhere(line, session, facts, words)
+        return runAnywhere(line, session, facts, words)
     }
 
     /// Runs a command under CLIENT REPLY OFF or SKIP. Its reply is discarded, even if it is an
     /// error. SUBSCRIBE and similar commands are still confirmed, because a confirmation is not a
     /// reply. Earlier replies are flushed first, so that only this command's output is discarded.
     private mutating func commandWithoutReply(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         flushReplies(line)
-        unsafe resp.mutes = true
-        unsafe resp.confirms = false
-        let isTaken = unsafe command(line, session, words)
-        unsafe resp.mutes = false
+        resp.mutes = true
+        resp.confirms = false
+        let isTaken = command(line, session, words)
+        resp.mutes = false
         guard isTaken else { return false }
-        countWrittenError(line, of: line.lastCommand)
-        if unsafe session.pointee.replies != .on, unsafe !resp.confirms {
-            unsafe resp.out.removeAll()
+        countWrittenError(line, of: lastCommand(of: line))
+        if sessions[session].replies != .on, !resp.confirms {
+            resp.out.removeAll()
             store.revealedWrite = 0
         }
-        if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
-        if unsafe session.pointee.replies == .skipNext { unsafe session.pointee.replies = .skip }
+        if sessions[session].replies == .skip { sessions[session].replies = .on }
+        if sessions[session].replies == .skipNext { sessions[session].replies = .skip }
         return true
     }
 
@@ -165,29 +175,29 @@ extension Shard {
     /// admin-only need the admin. Every command without a single fixed key is checked here before
     /// it is queued or executed.
     private mutating func mayRun(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
         var flags = facts.flags
         switch facts.command {
         case .client, .config, .object, .command, .pubsub, .cluster, .slowlog, .latency, .memory,
             .acl, .script, .function, .xgroup, .xinfo:
             guard words.count > 1 else { break }
-            guard let row = unsafe resp.out.subcommand(of: facts.command, words) else {
+            guard let row = resp.out.subcommand(of: facts.command, words) else {
                 return false
             }
             flags = row.flags
-            unsafe session.pointee.lastSubcommand = row.name
+            sessions[session].lastSubcommand = row.name
         default: break
         }
-        if let refusal = unsafe userRefusal(facts, words, session.pointee.context) {
-            unsafe resp.out.error(refusal)
+        if let refusal = userRefusal(facts, words, sessions[session].context) {
+            resp.out.error(refusal)
             return false
         }
         if flags.contains(.scripting), nodeState.options.everybodyRunsScripts {
             return true
         }
-        guard flags.contains(.adminOnly), unsafe !mayAdminister(session) else { return true }
-        unsafe resp.out.error(
+        guard flags.contains(.adminOnly), !mayAdminister(session) else { return true }
+        resp.out.error(
             flags.contains(.scripting) ? Self.scriptsNeedAdmin : Self.adminNeeded)
         return false
     }
@@ -239,10 +249,10 @@ extension Shard {
     }
 
     /// Anybody can create an account, so an account gives no rights over the data of others.
-    mutating func mayAdminister(_ session: UnsafeMutablePointer<RESPSession>) -> Bool {
-        let asker = unsafe session.pointee.context.asker
+    mutating func mayAdminister(_ session: RESPSessionID) -> Bool {
+        let asker = sessions[session].context.asker
         if settings.hasAdmin { return asker.mayAdminister }
-        return unsafe session.pointee.isTrusted && !asker.isSignedIn
+        return sessions[session].isTrusted && !asker.isSignedIn
     }
 
     /// Whether all keys that a command writes have a valid length. Checked before the command
@@ -265,18 +275,18 @@ extension Shard {
     /// Whether the client may wait for these keys; if not, the error has been written. Checked
     /// before the keys are locked: a client must not lock keys that it may not access.
     private mutating func mayWait(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
-        let context = unsafe session.pointee.context
+        let context = sessions[session].context
         var count = 0
         for place in facts.keys(words) {
             count += 1
             guard count <= Self.waitedKeysMax else {
-                unsafe resp.out.error("ERR a blocking command takes at most 1024 keys")
+                resp.out.error("ERR a blocking command takes at most 1024 keys")
                 return false
             }
             if unsafe mayLock(words[place], context.table, context.asker) { continue }
-            unsafe resp.out.error(RedisError.noPermission)
+            resp.out.error(RedisError.noPermission)
             return false
         }
         return true
@@ -301,46 +311,46 @@ extension Shard {
     }
 
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
-    private mutating func refuseExec(_ session: UnsafeMutablePointer<RESPSession>) {
-        unsafe session.pointee.queue = nil
-        unsafe session.pointee.unwatch()
-        unsafe resp.out.error(
+    private mutating func refuseExec(_ session: RESPSessionID) {
+        sessions[session].queue = nil
+        sessions[session].unwatch()
+        resp.out.error(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
 
-    mutating func breakQueue(_ session: UnsafeMutablePointer<RESPSession>) {
-        if unsafe session.pointee.queue != nil { unsafe session.pointee.queue?.isBroken = true }
+    mutating func breakQueue(_ session: RESPSessionID) {
+        if sessions[session].queue != nil { sessions[session].queue?.isBroken = true }
     }
 
     /// True: the error is written. Commands that log in or give something back still run, and EXEC
     /// ends its transaction.
     @inline(never)
     mutating func refuseForMemory(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+        _ session: RESPSessionID, _ facts: CommandFacts
     ) -> Bool {
-        guard unsafe refusesForMemory(session.pointee.context.asker), !facts.flags.contains(.noAuth)
+        guard refusesForMemory(sessions[session].context.asker), !facts.flags.contains(.noAuth)
         else { return false }
         switch facts.command {
         case .ping, .multi, .discard, .unwatch, .unsubscribe, .punsubscribe, .sunsubscribe:
             return false
-        default: unsafe breakQueue(session)
+        default: breakQueue(session)
         }
         guard facts.command != .exec else { return false }
-        unsafe resp.out.error("OOM the node uses more memory than it can account for")
+        resp.out.error("OOM the node uses more memory than it can account for")
         return true
     }
 
     /// Refuses a command because the node is not fit to serve, or for memory. True: it is answered.
     @inline(never)
     private mutating func isRefusedNow(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts
     ) -> Bool {
         guard let why = unfitness, Self.isRefused(facts, for: why) else {
-            return unsafe refuseForMemory(session, facts)
+            return refuseForMemory(session, facts)
         }
-        unsafe breakQueue(session)
-        unsafe resp.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
+        breakQueue(session)
+        resp.out.error("CLUSTERDOWN ", "\(why.sentence)", "")
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             line.flags.insert(.closeAfterReply)
         }
@@ -360,64 +370,64 @@ extension Shard {
 
     /// Runs commands without a key, commands with several keys, and session commands.
     mutating func runAnywhere(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         let state = respState
-        unsafe resp.out.version = session.pointee.context.version
+        resp.out.version = sessions[session].context.version
         switch facts.command {
         case .multi, .exec, .discard, .watch, .unwatch:
             countCommand(facts)
             defer { watchShare(line) }
-            return unsafe transaction(line, session, facts, words)
+            return transaction(line, session, facts, words)
         case .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe, .sunsubscribe:
             countCommand(facts)
-            unsafe subscription(line, session, facts, words)
+            subscription(line, session, facts, words)
         case .client where asksForClients(words) && nodeState.shardCount > 1:
-            return unsafe coordinate(line, session, facts, words)
+            return coordinate(line, session, facts, words)
         case .hello, .auth, .select, .quit, .reset, .client, .monitor, .acl, .readonly, .readwrite:
             countCommand(facts)
             let startNs = isMeasured(facts) ? Clock.monotonicNs() : 0
-            unsafe sessionCommand(line, session, facts, words)
+            sessionCommand(line, session, facts, words)
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
-        case .config where unsafe !session.pointee.isSubscribed && optionChange(words) != nil:
+        case .config where !sessions[session].isSubscribed && optionChange(words) != nil:
             return changeOption(line, facts, words)
         case .function where changesLibraries(words):
             // The connection's next command may call a function, so it has to wait for this one.
-            return unsafe coordinate(line, session, facts, words)
-        case .ping where unsafe hasOverdueScript && mayAdminister(session):
+            return coordinate(line, session, facts, words)
+        case .ping where hasOverdueScript && mayAdminister(session):
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
-            unsafe resp.out.error(Self.busyScript)
+            resp.out.error(Self.busyScript)
         case .publish
-        where unsafe !session.pointee.context.hasWaited && Self.isTopicChannel(words[1]):
-            return unsafe publishInTurn(line, session, facts, words)
+        where unsafe !sessions[session].context.hasWaited && Self.isTopicChannel(words[1]):
+            return publishInTurn(line, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.
-            if unsafe !resp.mustSend, pauseForEarlier(line) { return false }
+            if !resp.mustSend, pauseForEarlier(line) { return false }
             countCommand(facts)
-            unsafe save(line, session)
+            save(line, session)
         case .xread where facts.flags.contains(.blocking) && !facts.blocks(words),
             .xreadgroup where facts.flags.contains(.blocking) && !facts.blocks(words):
-            return unsafe runAnywhere(line, session, facts.unblocking, words)
+            return runAnywhere(line, session, facts.unblocking, words)
         case .eval, .evalsha, .evalRO, .evalshaRO, .fcall, .fcallRO:
             countCommand(facts)
-            guard unsafe hasScript(facts, words, into: &state.value.out) else { return true }
-            if unsafe runDirectly(line, session, facts, words) { return true }
-            return unsafe coordinate(line, session, facts, words)
+            guard hasScript(facts, words, into: &state.value.out) else { return true }
+            if runDirectly(line, session, facts, words) { return true }
+            return coordinate(line, session, facts, words)
         default:
-            let context = unsafe session.pointee.context
-            if isDivided(facts, words) { return unsafe coordinate(line, session, facts, words) }
+            let context = sessions[session].context
+            if isDivided(facts, words) { return coordinate(line, session, facts, words) }
             let mayWait = facts.flags.contains(.blocking)
             switch reach(of: facts, words, context) {
             case .here where !hasLocks && !mayWait && !isLong(facts, words, context):
-                unsafe execute(facts, words, session.pointee.context, into: &state.value.out)
+                execute(facts, words, context, into: &state.value.out)
                 serveWaiting()
                 if words.count > 2 || !facts.flags.contains(.fast) { turn.isClockDue = true }
-            case .here: return unsafe sendCommand(line, session, facts, words, to: number)
+            case .here: return sendCommand(line, facts, words, context, to: number)
             case .shard(let target):
-                return unsafe sendCommand(line, session, facts, words, to: target)
+                return sendCommand(line, facts, words, context, to: target)
             case .many:
-                guard unsafe coordinate(line, session, facts, words) else { return false }
+                guard coordinate(line, session, facts, words) else { return false }
                 if mayWait, line.flags.contains(.awaitsReply) { line.flags.insert(.waiting) }
             }
         }

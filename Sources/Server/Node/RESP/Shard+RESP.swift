@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -27,64 +28,72 @@ extension Shard {
 
     mutating func makeSession(
         _ line: Line, allowsInline: Bool
-    ) -> UnsafeMutablePointer<RESPSession> {
+    ) -> RESPSessionID {
         let fd = transport.fd(of: line)
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
         let table = unsafe store.table(
             UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount),
             adding: true)
-        let id = unsafe resp.nextID
-        unsafe resp.nextID += UInt64(nodeState.shardCount)
-        let session = UnsafeMutablePointer<RESPSession>.allocate(capacity: 1)
+        let id = resp.nextID
+        resp.nextID += UInt64(nodeState.shardCount)
         let isTrusted = (peer?.isLoopback ?? false) && hasLoopbackListener(line)
-        unsafe session.initialize(
-            to: RESPSession(
+        let inserted = sessions.insert(
+            RESPSession(
                 id: id,
                 context: RESPContext(
                     table: table ?? ReservedTable.count,
                     asker: isTrusted ? .defaultUser : .nobody),
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
-        unsafe session.pointee.limits.allowsInline = allowsInline
-        unsafe session.pointee.logsRefusals = logsRefusals
-        unsafe applyLogin(line, &session.pointee)
-        unsafe resp.sessions.append(line.number)
-        return unsafe session
+        guard let session = inserted else { invariantBroken("more sessions than connections") }
+        sessions[session].limits.allowsInline = allowsInline
+        sessions[session].logsRefusals = logsRefusals
+        applyLogin(line, session)
+        resp.sessionLines.append(line.number)
+        return session
     }
 
     /// Sets a client's request limits, and which clients may redirect notifications to it. Both
     /// depend on the user that has logged in.
-    mutating func applyLogin(_ line: Line, _ session: inout RESPSession) {
+    mutating func applyLogin(_ line: Line, _ session: RESPSessionID) {
+        let asker = sessions[session].context.asker
+        let isServed = sessions[session].isServed
         let fd = transport.fd(of: line)
-        setPayer(Payer(session.context.asker, network: PeerAddress.of(fd).network), of: line)
+        setPayer(Payer(asker, network: PeerAddress.of(fd).network), of: line)
         replyMemory.payer = payer(of: line)
-        let (id, user) = (session.id, session.context.asker.principal)
-        let place =
-            session.isServed ? ClientPlace(shard: number, line: line.number, user: user) : nil
-        nodeState.redisAdmin.clients.withLock { $0[id] = place }
-        let allowsInline = session.limits.allowsInline
-        session.limits = session.isServed ? RESPLimits() : RESPLimits.stranger
-        session.limits.allowsInline = allowsInline
-        if session.isServed { session.limits.bulkBytesMax = store.limits.valueBytesMax }
+        let id = sessions[session].id
+        let place = ClientPlace(shard: number, line: line.number, user: asker.principal)
+        nodeState.redisAdmin.clients.withLock { $0[id] = isServed ? place : nil }
+        var limits = isServed ? RESPLimits() : RESPLimits.stranger
+        limits.allowsInline = sessions[session].limits.allowsInline
+        if isServed { limits.bulkBytesMax = store.limits.valueBytesMax }
+        sessions[session].limits = limits
+    }
+
+    /// nil: that client has left, and another may have its connection's slot.
+    func session(of line: Line, withClientID id: UInt64) -> RESPSessionID? {
+        guard let session = line.resp, sessions[session].id == id else { return nil }
+        return session
     }
 
     mutating func endSession(_ line: Line) {
-        guard let session = unsafe line.resp else { return }
+        guard let session = line.resp else { return }
         dropArrivingCommand(line)
-        let id = unsafe session.pointee.id
+        let id = sessions[session].id
         self.nodeState.redisAdmin.clients.withLock { $0[id] = nil }
-        unsafe stopTracking(line, session)
-        unsafe stopMonitoring(line, session)
-        unsafe dropSubscriptions(session)
-        if let passing = unsafe session.pointee.passing { endPassing(passing) }
+        stopTracking(line, session)
+        stopMonitoring(line, session)
+        dropSubscriptions(session)
+        if let passing = sessions[session].passing { endPassing(passing) }
         line.session = .unknown
-        unsafe session.deinitialize(count: 1)
-        unsafe session.deallocate()
-        if let place = unsafe resp.sessions.firstIndex(of: line.number) {
-            let last = unsafe resp.sessions.count - 1
-            unsafe resp.sessions.swapAt(place, last)
-            unsafe resp.sessions.removeLast()
+        sessions.remove(session)
+        // A slab never shrinks, so this returns the memory of a burst of connections.
+        if sessions.count == 0 { sessions = Slab(countMax: sessions.countMax) }
+        if let place = resp.sessionLines.firstIndex(of: line.number) {
+            let last = resp.sessionLines.count - 1
+            resp.sessionLines.swapAt(place, last)
+            resp.sessionLines.removeLast()
         }
     }
 
@@ -93,10 +102,10 @@ extension Shard {
     /// Executes the commands in the input. Returns how many bytes were used; 0 if the first command
     /// is incomplete.
     mutating func takeCommands(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ line: Line, _ session: RESPSessionID,
         _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        if unsafe session.pointee.arriving != nil {
+        if sessions[session].arriving != nil {
             return unsafe continueArriving(line, session, bytes, count)
         }
         var used = 0
@@ -104,15 +113,15 @@ extension Shard {
             let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
             var parser = RESPRequestParser()
             switch unsafe parser.parse(
-                rest, session.pointee.limits, into: &resp.arguments)
+                rest, sessions[session].limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
-                unsafe session.pointee.arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
+                sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
                 used += unsafe continueArriving(line, session, bytes + used, rest.count)
                 break working
             case .violation(let violation):
-                unsafe violation.write(into: &resp.out)
+                violation.write(into: &resp.out)
                 countWrittenError(line, of: nil)
                 line.flags.insert(.closeAfterReply)
                 used = count
@@ -121,10 +130,10 @@ extension Shard {
                 let words = unsafe resp.arguments.words(
                     of: rest.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, nodeState.shardCount == 1 {
-                    unsafe prefetchRecords(rest, session.pointee.context.table)
+                    unsafe prefetchRecords(rest, sessions[session].context.table)
                 }
-                if words.count > 0, unsafe !command(line, session, words) {
-                    if unsafe !session.pointee.isPaused { makeRunnable(line) }
+                if words.count > 0, !command(line, session, words) {
+                    if !sessions[session].isPaused { makeRunnable(line) }
                     break working
                 }
                 used += size
@@ -132,7 +141,7 @@ extension Shard {
             let left = line.turnRequests &- 1
             line.turnRequests = left
             if left & (Self.clockedRequests - 1) == 0 || turn.isClockDue { watchShare(line) }
-            guard line.turnRequests > 0, unsafe mayContinue(line, session) else {
+            guard line.turnRequests > 0, mayContinue(line) else {
                 break
             }
         }
@@ -160,13 +169,11 @@ extension Shard {
 
     /// Whether the pipeline's next command may be processed in this pass.
     @inline(__always)
-    private mutating func mayContinue(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
-    ) -> Bool {
-        if unsafe resp.out.count > Self.gatheredBytesMax { return false }
-        if unsafe !resp.out.isPlain {
-            countWrittenError(line, of: line.lastCommand)
-            if unsafe !resp.out.inserts.isEmpty { return false }
+    private mutating func mayContinue(_ line: Line) -> Bool {
+        if resp.out.count > Self.gatheredBytesMax { return false }
+        if !resp.out.isPlain {
+            countWrittenError(line, of: lastCommand(of: line))
+            if !resp.out.inserts.isEmpty { return false }
         }
         if line.flags.isDisjoint(with: [.defersReplies, .awaitsReply]) {
             return !line.flags.contains(.closeAfterReply)
@@ -178,17 +185,17 @@ extension Shard {
     /// of all request bodies.
     @inline(never)
     private mutating func continueArriving(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ line: Line, _ session: RESPSessionID,
         _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> Int {
-        let arriving = unsafe session.pointee.arriving.unsafelyUnwrapped
+        let arriving = unsafe sessions[session].arriving.unsafelyUnwrapped
         if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes, count) }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
             if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: line) }
             guard reserveBody(more, for: arriving.payer) else {
-                unsafe refuseArriving(line, session, arriving)
+                refuseArriving(line, session, arriving)
                 return unsafe skipArriving(line, session, bytes, count)
             }
             arriving.grow(to: capacity)
@@ -198,13 +205,13 @@ extension Shard {
         let here = unsafe UnsafeRawBufferPointer(
             start: arriving.bytes, count: arriving.count)
         let step = unsafe arriving.parser.parse(
-            here, session.pointee.limits, into: &arriving.arguments)
+            here, sessions[session].limits, into: &arriving.arguments)
         switch step {
         case .needMore(let missing):
             exemptFromShare(line, bytes: count, missing: missing)
             return count
         case .violation(let violation):
-            unsafe violation.write(into: &resp.out)
+            violation.write(into: &resp.out)
             countWrittenError(line, of: nil)
             line.flags.insert(.closeAfterReply)
             flushReplies(line)
@@ -212,13 +219,13 @@ extension Shard {
         case .command(let size):
             line.turnRequests &-= 1
             let words = arriving.words
-            unsafe resp.mustSend = true
-            let isDone = unsafe words.count == 0 || command(line, session, words)
-            unsafe resp.mustSend = false
+            resp.mustSend = true
+            let isDone = words.count == 0 || command(line, session, words)
+            resp.mustSend = false
             beginNextCommand(line)
             flushReplies(line)
             let left = here.count - size
-            let awaitsTopic = unsafe !isDone && session.pointee.publishWaitsSinceMs != nil
+            let awaitsTopic = !isDone && sessions[session].publishWaitsSinceMs != nil
             let awaitsLog = !isDone && line.flags.contains(.writesStrongLog)
             if line.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
                 // The command's last byte stays in the input, so that the retry completes it again.
@@ -238,13 +245,13 @@ extension Shard {
 
     /// Refuses a command for lack of memory, and frees the bytes received so far.
     private mutating func refuseArriving(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ arriving: ArrivingCommand
+        _ line: Line, _ session: RESPSessionID, _ arriving: ArrivingCommand
     ) {
         let refusal: StaticString = "OOM Too many long commands are arriving at the same time"
-        if unsafe session.pointee.replies == .on { unsafe resp.out.error(refusal) }
-        if logsRefusals { unsafe logRefusal(line, session, ofUnparsed: refusal) }
-        if unsafe session.pointee.replies == .skip { unsafe session.pointee.replies = .on }
-        unsafe breakQueue(session)
+        if sessions[session].replies == .on { resp.out.error(refusal) }
+        if logsRefusals { logRefusal(line, session, ofUnparsed: refusal) }
+        if sessions[session].replies == .skip { sessions[session].replies = .on }
+        breakQueue(session)
         countWrittenError(line, of: nil)
         var skipper = RESPSkipper()
         let here = unsafe UnsafeRawBufferPointer(start: arriving.bytes, count: arriving.count)
@@ -252,16 +259,16 @@ extension Shard {
         dropArrivingCommand(line)
         let rest = ArrivingCommand(capacity: Self.gatherFrom * 4)
         rest.skipper = skipper
-        unsafe session.pointee.arriving = rest
+        sessions[session].arriving = rest
         flushReplies(line)
     }
 
     /// Discards the rest of a refused command. Returns how many bytes belonged to it.
     private mutating func skipArriving(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ line: Line, _ session: RESPSessionID,
         _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> Int {
-        guard line.state == .open, let arriving = unsafe session.pointee.arriving else {
+        guard line.state == .open, let arriving = sessions[session].arriving else {
             return count
         }
         arriving.count += count
@@ -278,12 +285,12 @@ extension Shard {
     }
 
     private mutating func dropArrivingCommand(_ line: Line) {
-        guard let session = unsafe line.resp,
-            let arriving = unsafe session.pointee.arriving
+        guard let session = line.resp,
+            let arriving = sessions[session].arriving
         else { return }
         let counted = arriving.capacity - Self.gatherFrom * 4
         nodeState.releaseBody(counted, of: arriving.payer)
-        unsafe session.pointee.arriving = nil
+        sessions[session].arriving = nil
     }
 
     // MARK: Time
@@ -300,13 +307,13 @@ extension Shard {
 
     /// Sets the connection's deadline. An incomplete command gets as much time as an HTTP request:
     /// it occupies a connection, and perhaps a part of the memory for request bodies.
-    mutating func settleSession(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        if unsafe session.pointee.arriving != nil {
+    mutating func settleSession(_ line: Line, _ session: RESPSessionID) {
+        if sessions[session].arriving != nil {
             if line.deadlineMeaning != .body {
                 setDeadline(line, .body, after: settings.bodyTimeoutMs)
             }
         } else if line.input.count > 0,
-            !line.flags.contains(.runnable), unsafe !session.pointee.isPaused
+            !line.flags.contains(.runnable), !sessions[session].isPaused
         {
             if line.deadlineMeaning != .head {
                 setDeadline(line, .head, after: settings.headerTimeoutMs)
@@ -316,21 +323,21 @@ extension Shard {
         }
     }
 
-    mutating func sessionIsDue(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
+    mutating func sessionIsDue(_ line: Line, _ session: RESPSessionID) {
         if line.deadlineMeaning == .idle {
             // Clients keep idle connections for later use, as Redis allows. A client that is not
             // authenticated has no use for one.
-            guard unsafe session.pointee.isServed else { return close(line) }
+            guard sessions[session].isServed else { return close(line) }
             return setDeadline(line, .idle, after: settings.idleTimeoutMs)
         }
-        if let arriving = unsafe session.pointee.arriving {
+        if let arriving = sessions[session].arriving {
             let arrived = arriving.count - arriving.countBefore
             if arrived >= settings.bodyBytesDue {
                 arriving.countBefore = arriving.count
                 return setDeadline(line, .body, after: settings.bodyTimeoutMs)
             }
         }
-        unsafe resp.out.error("ERR The command took too long to arrive")
+        resp.out.error("ERR The command took too long to arrive")
         countWrittenError(line, of: nil)
         line.flags.insert(.closeAfterReply)
         flushReplies(line)
@@ -340,9 +347,9 @@ extension Shard {
     mutating func refuseCommands(_ line: Line, _ count: Int) -> Int {
         line.flags.insert(.closeAfterReply)
         if line.flags.contains(.needsTLS) {
-            unsafe resp.out.error("ERR this node answers over TLS only")
+            resp.out.error("ERR this node answers over TLS only")
         } else {
-            unsafe resp.out.error("ERR max number of clients reached")
+            resp.out.error("ERR max number of clients reached")
         }
         countWrittenError(line, of: nil)
         flushReplies(line)
@@ -355,16 +362,16 @@ extension Shard {
     /// until the write is durable.
     mutating func flushReplies(_ line: Line) {
         let state = respState
-        guard unsafe resp.out.count > 0 else { return }
-        if unsafe !resp.out.isPlain { countWrittenError(line, of: line.lastCommand) }
-        if unsafe resp.out.count > RESPWriter.keptBytesMax {
-            unsafe moveToClientMemory(&state.value.out, from: 0, isNeeded: true)
+        guard resp.out.count > 0 else { return }
+        if !resp.out.isPlain { countWrittenError(line, of: lastCommand(of: line)) }
+        if resp.out.count > RESPWriter.keptBytesMax {
+            moveToClientMemory(&state.value.out, from: 0, isNeeded: true)
         }
         let revealed = store.revealedWrite
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(revealed) {
             guard mail.pending.hasFree else {
                 store.revealedWrite = 0
-                unsafe resp.out.removeAll()
+                resp.out.removeAll()
                 return close(line)
             }
             let ticket = awaitAnswer(line, [])
@@ -387,7 +394,7 @@ extension Shard {
             if !isSent { close(line) }
         }
         store.revealedWrite = 0
-        unsafe resp.out.removeAll()
+        resp.out.removeAll()
     }
 
     /// Continues the commands that earlier turns have begun. Called before the commit point.
@@ -404,7 +411,7 @@ extension Shard {
     @inline(__always)
     var hasCommandWork: Bool {
         mutating get {
-            unsafe hasLongCommands || hasTransactionWork || hasWaitingWork || hasDecided()
+            hasLongCommands || hasTransactionWork || hasWaitingWork || hasDecided()
                 || resp.channels.hasLeaving || hasFollowers
         }
     }

@@ -1,6 +1,7 @@
 import Keyspace
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -10,11 +11,11 @@ extension Shard {
     /// holds only this command's.
     @inline(never)
     mutating func notedCommand(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         flushReplies(line)
         guard line.state == .open else { return true }
-        var note = unsafe RequestNote(principal: principalName(session.pointee.context.asker))
+        var note = RequestNote(principal: principalName(sessions[session].context.asker))
         if let facts = unsafe resp.lookup.find(words[0]), facts.takes(words.count) {
             note.method = unsafe RequestNote.shown(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
@@ -23,7 +24,7 @@ extension Shard {
             }
         }
         beginNote(note, line)
-        let isTaken = unsafe command(line, session, words)
+        let isTaken = command(line, session, words)
         unsafe write(note, line, reply: resp.out.written)
         endNote(line)
         return isTaken
@@ -40,9 +41,9 @@ extension Shard {
     }
 
     mutating func logRefusal(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, ofUnparsed error: StaticString
+        _ line: Line, _ session: RESPSessionID, ofUnparsed error: StaticString
     ) {
-        let note = unsafe RequestNote(principal: principalName(session.pointee.context.asker))
+        let note = RequestNote(principal: principalName(sessions[session].context.asker))
         unsafe Array("-\(error)".utf8).withUnsafeBytes { unsafe write(note, line, reply: $0) }
     }
 

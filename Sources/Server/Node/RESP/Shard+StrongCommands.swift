@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -64,27 +65,27 @@ extension Shard {
     /// Handles a command that may use a strong table. nil: the command runs as usual, without
     /// waiting for the cluster's agreement.
     mutating func takeStrong(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
-        let context = unsafe session.pointee.context
-        let agreement = unsafe session.pointee.agreement.take()
-        if unsafe session.pointee.isSubscribed, context.version == 2 { return nil }
-        if unsafe session.pointee.queue != nil {
+        let context = sessions[session].context
+        let agreement = sessions[session].agreement.take()
+        if sessions[session].isSubscribed, context.version == 2 { return nil }
+        if sessions[session].queue != nil {
             guard facts.command == .exec else { return nil }
-            return unsafe takeStrongExec(line, session, facts) ?? awaitLogWrites(line)
+            return takeStrongExec(line, session, facts) ?? awaitLogWrites(line)
         }
         if let verdict = takeForStrongLogs(line, facts, words, context, isChecked: agreement) {
             return verdict
         }
-        if unsafe session.pointee.readsLocally, !Self.writes(facts), !facts.command.runsScript {
+        if sessions[session].readsLocally, !Self.writes(facts), !facts.command.runsScript {
             return nil
         }
         switch strongUse(facts, words, context) {
         case .none: return nil
         case .unsupported: return refuseCommand(Self.notOnStrongTables)
         case .look:
-            guard let agreement else { return unsafe awaitAgreement(line, session) }
+            guard let agreement else { return awaitAgreement(line, session) }
             return agreement ? .proceed : refuseCommand(.noMajority)
         case .keys:
             if facts.blocks(words) { return refuseCommand(Self.notOnStrongTables) }
@@ -97,7 +98,7 @@ extension Shard {
     ) -> HookVerdict {
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
         let state = respState
-        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &state.value.out) {
+        if facts.command.runsScript, !hasScript(facts, words, into: &state.value.out) {
             return .isAnswered
         }
         var queue = CommandQueue()
@@ -106,11 +107,11 @@ extension Shard {
     }
 
     private mutating func takeStrongExec(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts
     ) -> HookVerdict? {
-        guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return nil }
-        unsafe assignContexts(&queue, session)
-        let watched = unsafe session.pointee.watched
+        guard var queue = sessions[session].queue, !queue.isBroken else { return nil }
+        assignContexts(&queue, session)
+        let watched = sessions[session].watched
         var hasStrong = watched.contains { store.isStrong($0.table) }
         var hasOthers = watched.contains { !store.isStrong($0.table) }
         for (number, entry) in queue.entries.enumerated() {
@@ -121,8 +122,8 @@ extension Shard {
         let logUse = hasStrong ? .none : strongLogUse(of: queue, watched)
         guard hasStrong || logUse != .none else { return nil }
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
-        unsafe session.pointee.queue = nil
-        unsafe session.pointee.unwatch()
+        sessions[session].queue = nil
+        sessions[session].unwatch()
         countCommand(facts)
         if logUse == .unsupported { return refuseCommand(Self.notInLogTransaction) }
         if hasStrong, hasOthers {
@@ -130,21 +131,21 @@ extension Shard {
                 "EXECABORT A transaction on a strong table takes only commands on keys of that table"
             )
         }
-        return unsafe propose(queue, watched: watched, line, session.pointee.context)
+        return propose(queue, watched: watched, line, sessions[session].context)
     }
 
     /// Waits until this node has caught up with the strong log. The command stays in the input, and
     /// is parsed again when the result is known.
     private mutating func awaitAgreement(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
+        _ line: Line, _ session: RESPSessionID
     ) -> HookVerdict {
-        let (index, wait) = unsafe (line.number, ClusterWait.agreement(session: session.pointee.id))
+        let (index, wait) = (line.number, ClusterWait.agreement(session: sessions[session].id))
         let isWaiting = afterAgreement { shard, isAgreed in
-            guard let line = shard.endWait(of: index, wait), let session = unsafe line.resp
+            guard let line = shard.endWait(of: index, wait), let session = line.resp
             else { return }
             // If the connection's earlier writes are still in flight, leave the result unset. The
             // command then waits for another round.
-            if !isAgreed || line.pendingCount == 0 { unsafe session.pointee.agreement = isAgreed }
+            if !isAgreed || line.pendingCount == 0 { shard.sessions[session].agreement = isAgreed }
         }
         guard isWaiting else { return refuseCommand(Self.busy) }
         awaitCluster(line, wait)
@@ -303,18 +304,18 @@ extension Shard {
     }
 
     private mutating func refuseCommand(_ failure: StrongRequest.Failure) -> HookVerdict {
-        unsafe resp.out.add(error: Self.reply(to: failure))
+        resp.out.add(error: Self.reply(to: failure))
         return .isAnswered
     }
 
     mutating func refuseCommand(_ error: StaticString) -> HookVerdict {
-        unsafe resp.out.error(error)
+        resp.out.error(error)
         return .isAnswered
     }
 
     /// Waits for a free reply slot. A command that was copied out of the input cannot be retried,
     /// so it is refused.
     private mutating func waitForSlot() -> HookVerdict {
-        unsafe resp.mustSend ? refuseCommand(Self.busy) : .waits
+        resp.mustSend ? refuseCommand(Self.busy) : .waits
     }
 }

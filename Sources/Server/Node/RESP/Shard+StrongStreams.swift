@@ -1,6 +1,7 @@
 import Keyspace
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -97,13 +98,13 @@ extension Shard {
     /// FLUSHDB needs no majority, so it may run only if the table has no log. The command stays in
     /// the input meanwhile.
     private mutating func checkFlush(of table: TableNumber, _ line: Line) -> HookVerdict {
-        guard let id = unsafe line.resp?.pointee.id else { return .isAnswered }
-        let (index, wait) = (line.number, ClusterWait.agreement(session: id))
+        guard let session = line.resp else { return .isAnswered }
+        let (index, wait) = (line.number, ClusterWait.agreement(session: sessions[session].id))
         awaitCluster(line, wait)
         runLater(on: number) { shard in
             shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in
-                let line = shard.endWait(of: index, wait)
-                unsafe line?.resp?.pointee.agreement = !found.contains(true)
+                guard let session = shard.endWait(of: index, wait)?.resp else { return }
+                shard.sessions[session].agreement = !found.contains(true)
             }
         }
         return .waits

@@ -3,6 +3,7 @@ import HTTPAPI
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -42,11 +43,11 @@ extension Shard {
     private mutating func hashOfFirstKey(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, _ count: Int
     ) -> UInt64? {
-        if let session = unsafe line.resp {
+        if let session = line.resp {
             let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
             guard let (key, _) = unsafe RESPLookahead.firstArgument(all, at: 0) else { return nil }
             let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
-            return unsafe store.keyspace.hashing.hash(session.pointee.context.table, name)
+            return unsafe store.keyspace.hashing.hash(sessions[session].context.table, name)
         }
         let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
         guard start > 0 else { return nil }

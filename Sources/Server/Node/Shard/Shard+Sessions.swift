@@ -96,7 +96,7 @@ extension Shard {
             if !line.flags.isDisjoint(with: [.refused, .needsTLS]) {
                 return refuseCommands(line, bytes.count)
             }
-            line.session = unsafe .resp(makeSession(line, allowsInline: text == .inlineRESP))
+            line.session = .resp(makeSession(line, allowsInline: text == .inlineRESP))
         }
         return nil
     }

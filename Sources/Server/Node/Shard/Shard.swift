@@ -46,6 +46,8 @@ import Wire
     var http: HTTPState
     /// State that all RESP connections share.
     let respState: Immortal<RESPState>
+    /// The state of each RESP connection.
+    var sessions = Slab<RESPSession>(countMax: Int(Int32.max))
     var metrics: Metrics
 
     var nodeState: NodeState { @_transparent _read { yield sharedState.value } }
@@ -127,7 +129,7 @@ import Wire
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         respState = Immortal(
-RESPState(
+            RESPState(
                 shard: start.number, hashing: KeyHash(seed: start.keyspace.seed),
                 admin: start.state.value.redisAdmin,
                 countedIn: start.state.value.clientMemory))

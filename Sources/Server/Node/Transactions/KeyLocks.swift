@@ -311,7 +311,7 @@ extension Shard {
             transactions.passesLocks = false
             unsafe message.deallocate()
             if isLoopOver(&count, &endNs) {
-                unsafe resp.continues = true
+                resp.continues = true
                 break
             }
         }

@@ -31,7 +31,7 @@ internal import Wire
         /// Nothing has arrived yet.
         case unknown
         case http
-        case resp(UnsafeMutablePointer<RESPSession>)
+        case resp(RESPSessionID)
         case webSocket(UnsafeMutablePointer<WebSocketSession>)
         /// An HTTP/2 connection. Each of its streams has a `Line` of its own.
         case http2(HTTP2Session)
@@ -143,9 +143,9 @@ internal import Wire
     /// A request whose body is still arriving.
     var arriving: UnsafeMutablePointer<ArrivingRequest>? = nil
     /// The session of a connection that speaks RESP.
-    var resp: UnsafeMutablePointer<RESPSession>? {
+    var resp: RESPSessionID? {
         guard case .resp(let session) = session else { return nil }
-        return unsafe session
+        return session
     }
 
     /// A chain of blocks. Sending continues at the first one, and replies are added to the last

@@ -14,7 +14,7 @@
     }
 
     /// The session, if the connection speaks RESP.
-    var resp: UnsafeMutablePointer<RESPSession>? {
+    var resp: RESPSessionID? {
         @inline(__always) get { unsafe slot.pointee.resp }
     }
 

@@ -71,18 +71,21 @@ extension Shard {
             // Any line may keep memory that is no buffer.
             disconnect(clientMemory.excess, in: name) { _, line in 1 + (bytes[line.number] ?? 0) }
         case .requestBodies:
-            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { _, line in
-                unsafe line.arriving.map { unsafe 1 + $0.pointee.bodyCapacity }
+            disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, line in
+                if let session = line.resp {
+                    return shard.sessions[session].arriving?.capacity ?? 0
+                }
+                return unsafe line.arriving.map { unsafe 1 + $0.pointee.bodyCapacity }
                     ?? line.webSocket?.pointee.messageCapacity
-                    ?? line.resp?.pointee.arriving?.capacity ?? 0
+                    ?? 0
             }
         case .subscriptions:
             disconnect(live.subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
         case .awaitedTables:
             disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
         case .patterns:
-            disconnect(unsafe resp.channels.excessOfPatterns, in: name) { _, line in
-                unsafe line.resp?.pointee.subscriptionCount ?? 0
+            disconnect(resp.channels.excessOfPatterns, in: name) { shard, line in
+                line.resp.map { shard.sessions[$0].subscriptionCount } ?? 0
             }
         case .ftpPorts:
             disconnect(settings.ftp.ports.withLock { $0.excess }, in: name) { _, line in
@@ -119,9 +122,9 @@ extension Shard {
         if self.payer(of: line) == payer { return true }
         if name == .connections || name == .http2Streams || name == .sessions { return false }
         if case .events(let number) = line.stream { return isStreamCharged(number, to: payer) }
-        if let session = unsafe line.resp {
-            return unsafe session.pointee.subscriptionMemory?.payer == payer
-                || session.pointee.watchedBytes?.payer == payer
+        if let session = line.resp {
+            return sessions[session].subscriptionMemory?.payer == payer
+                || sessions[session].watchedBytes?.payer == payer
         }
         return transport.carrierMemory[line.number]?.payer == payer
     }

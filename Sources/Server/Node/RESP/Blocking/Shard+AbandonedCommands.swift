@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 extension Message {
@@ -26,14 +27,14 @@ extension Shard {
 
     /// Ends a command whose client has left, before its next step.
     mutating func endIfAbandoned(_ long: LongCommand) {
-        let head = unsafe long.head
+        let head = long.head
         guard head.facts.flags.contains(.readonly), head.ticket != 0 else { return }
-        let isOld = unsafe turn.nowMs &- long.sinceMs > Self.halfOpenMsMax
-        let asker = unsafe long.asker
+        let isOld = turn.nowMs &- long.sinceMs > Self.halfOpenMsMax
+        let asker = long.asker
         if asker == number {
-            if isAbandoned(head.ticket, isOld) { unsafe long.work = .abandoned }
-        } else if unsafe turn.nowMs &- long.askedMs >= Self.askEveryMs {
-            unsafe long.askedMs = turn.nowMs
+            if isAbandoned(head.ticket, isOld) { long.work = .abandoned }
+        } else if turn.nowMs &- long.askedMs >= Self.askEveryMs {
+            long.askedMs = turn.nowMs
             sendAbandoned(
                 asker, Message.Abandoned(isQuestion: true, isOld: isOld, ticket: head.ticket))
         }
@@ -54,9 +55,10 @@ extension Shard {
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
         }
         endWaiting(about.ticket, of: shard)
-        for long in resp.longCommands where long.asker == shard && long.head.ticket == about.ticket {
-long.work = .abandoned
-}
+        for long in resp.longCommands where long.asker == shard && long.head.ticket == about.ticket
+        {
+            long.work = .abandoned
+        }
     }
 
     private mutating func sendAbandoned(_ shard: Int, _ about: Message.Abandoned) {
@@ -71,8 +73,8 @@ long.work = .abandoned
             case .transaction(let id, _) = mail.pending.recipient(place)
         {
             let transaction = resp.coordinated[id]
-if unsafe transaction.hasBegunWriting { return false }
-            ticket = unsafe transaction.ticket
+            if transaction.hasBegunWriting { return false }
+            ticket = transaction.ticket
         }
         guard let line = line(of: ticket) else { return true }
         return isOld && line.flags.contains(.peerEnded)

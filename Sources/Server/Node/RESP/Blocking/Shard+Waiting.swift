@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -81,15 +82,15 @@ extension Shard {
 
     /// Notes a change that may unblock a waiting client.
     mutating func noteForWaiting(_ changed: ChangedKey) {
-        store.hasBlockedClients = unsafe !resp.waiting.isEmpty
+        store.hasBlockedClients = !resp.waiting.isEmpty
         if !store.hasBlockedClients { store.hasBlockedConsumers = false }
-        unsafe resp.waiting.note(.init(table: changed.table, name: changed.key))
+        resp.waiting.note(.init(table: changed.table, name: changed.key))
     }
 
     private mutating func block(_ client: WaitingClients.Client) {
         store.hasBlockedClients = true
         if client.group != nil { store.hasBlockedConsumers = true }
-        unsafe resp.waiting.add(client)
+        resp.waiting.add(client)
         // The key's group may have left while the command was on its way here.
         if store.mapView != nil { releaseIfMoved(client) }
     }
@@ -98,17 +99,17 @@ extension Shard {
     /// first.
     @inline(__always)
     mutating func serveWaiting() {
-        if unsafe resp.waiting.hasChanged { serveLines() }
+        if resp.waiting.hasChanged { serveLines() }
     }
 
     @inline(never)
     private mutating func serveLines() {
-        guard unsafe !resp.isServingWaiting, store.journalRange.transaction == 0 else {
+        guard !resp.isServingWaiting, store.journalRange.transaction == 0 else {
             return
         }
-        unsafe resp.isServingWaiting = true
+        resp.isServingWaiting = true
         var locked: [WaitingClients.WaitingKey] = []
-        while let key = unsafe resp.waiting.nextChanged() {
+        while let key = resp.waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = unsafe key.name.withUnsafeBytes {
                 unsafe store.keyspace.hashing.hash(key.table, $0)
@@ -119,14 +120,14 @@ extension Shard {
                 locked.append(key)
             }
         }
-        for key in locked { unsafe resp.waiting.note(key) }
-        unsafe resp.isServingWaiting = false
+        for key in locked { resp.waiting.note(key) }
+        resp.isServingWaiting = false
     }
 
     /// In a cluster, only the write leader hands out elements. Any node serves readers.
     private mutating func mayServe(_ key: WaitingClients.WaitingKey) -> Bool {
         if !store.isInCluster || store.isStrong(key.table) { return true }
-        if unsafe resp.waiting.hasOnlyReaders(key) { return true }
+        if resp.waiting.hasOnlyReaders(key) { return true }
         if case .here = requestLease(leaseGroup(of: RecordName(table: key.table, key: key.name))) {
             return true
         }
@@ -139,8 +140,8 @@ extension Shard {
         if store.isStrong(key.table) { return }
         // Elements stay reserved for clients that were already woken, until those decline them.
         var promised = 0
-        for number in unsafe resp.waiting.line(key) {
-            guard let client = unsafe resp.waiting[number] else { continue }
+        for number in resp.waiting.line(key) {
+            guard let client = resp.waiting[number] else { continue }
             let found = unsafe key.name.withUnsafeBytes { name in
                 unsafe store.keyspace.get(
                     Key(key.table, name, store.keyspace.hashing), at: turn.wallMs)
@@ -153,14 +154,14 @@ extension Shard {
             guard count > promised else { return }
             if let command = client.command {
                 if runBlocked(command, for: client) {
-                    unsafe resp.waiting.remove(number)
+                    resp.waiting.remove(number)
                     countWaiting(-1)
                 }
                 continue
             }
             promised += 1
             if client.isCalled { continue }
-            unsafe resp.waiting.call(number)
+            resp.waiting.call(number)
             sendWaitNotice(.call, client.ticket, [], to: client.asker)
         }
     }
@@ -175,18 +176,18 @@ extension Shard {
         if !isStream, !store.hasBlockedConsumers { return }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()
-        for number in unsafe resp.waiting.line(key) {
-            guard let client = unsafe resp.waiting[number], client.kind == .log,
+        for number in resp.waiting.line(key) {
+            guard let client = resp.waiting[number], client.kind == .log,
                 client.group.map({ !isStrong && !doneGroups.contains($0) }) ?? isStream
             else { continue }
             if let command = client.command {
                 if runBlocked(command, for: client) {
-                    unsafe resp.waiting.remove(number)
+                    resp.waiting.remove(number)
                     countWaiting(-1)
                     continue
                 }
             } else if !client.isCalled {
-                unsafe resp.waiting.call(number)
+                resp.waiting.call(number)
                 sendWaitNotice(.call, client.ticket, [], to: client.asker)
             }
             if let group = client.group { doneGroups.insert(group) }
@@ -198,16 +199,16 @@ extension Shard {
         _ command: CommandQueue, for client: WaitingClients.Client
     ) -> Bool {
         let state = respState
-        let start = unsafe resp.out.count
+        let start = resp.out.count
         let revealedBefore = store.revealedWrite
-        let (version, mayWait) = unsafe (resp.out.version, scratch.mayWait)
+        let (version, mayWait) = (resp.out.version, scratch.mayWait)
         let commandClient = store.commandClient
         store.revealedWrite = 0
         scratch.mayWait = true
         let entry = command.entries[0]
-        unsafe resp.out.version = entry.context.version
+        resp.out.version = entry.context.version
         command.withWords(0) { words in
-            unsafe execute(entry.facts, words, entry.context, into: &state.value.out)
+            execute(entry.facts, words, entry.context, into: &state.value.out)
         }
         let isServed = scratch.waits == nil
         (scratch.waits, scratch.retriedWords) = (nil, nil)
@@ -221,11 +222,11 @@ extension Shard {
         store.commandClient = commandClient
         scratch.mayWait = mayWait
         store.revealedWrite = revealedBefore
-        unsafe resp.out.version = version
+        resp.out.version = version
         if start == 0 {
-            unsafe resp.out.removeAll()
+            resp.out.removeAll()
         } else {
-            unsafe resp.out.rewind(to: start)
+            resp.out.rewind(to: start)
         }
         return isServed
     }
@@ -237,7 +238,7 @@ extension Shard {
     private mutating func sendWaitNotice(
         _ step: PartStep, _ ticket: UInt64, _ keys: [[UInt8]], to target: Int
     ) {
-        guard let facts = unsafe resp.facts(of: .unwatch) else { return }
+        guard let facts = resp.facts(of: .unwatch) else { return }
         var context = RESPContext(table: 0)
         context.step = step
         let words = [Array("wait".utf8), Array("\(number)".utf8), Array("\(ticket)".utf8)] + keys
@@ -268,13 +269,13 @@ extension Shard {
         case .leave:
             endWaiting(
                 ticket, of: Int(asker), error: words.count > 3 ? unsafe Array(words[3]) : nil)
-        default: unsafe resp.called.append(ticket)
+        default: resp.called.append(ticket)
         }
     }
 
     /// Takes a client out of this shard's queues. Its reply is `error`, or else that of a timeout.
     mutating func endWaiting(_ ticket: UInt64, of asker: Int, error: [UInt8]? = nil) {
-        guard let client = unsafe resp.waiting.remove(asker: asker, ticket: ticket),
+        guard let client = resp.waiting.remove(asker: asker, ticket: ticket),
             // The client's reply slot stays reserved until it gets a reply.
             client.command != nil
         else { return }
@@ -302,22 +303,22 @@ extension Shard {
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords, _ keys: [Int],
         _ nothing: [UInt8]
     ) -> Bool {
-        guard unsafe transaction.kind == .single, facts.flags.contains(.blocking) else {
-            return unsafe answered(transaction, number, nothing)
+        guard transaction.kind == .single, facts.flags.contains(.blocking) else {
+            return answered(transaction, number, nothing)
         }
-        if unsafe transaction.waitsUntilMs == nil {
+        if transaction.waitsUntilMs == nil {
             let ms = timeoutMs(facts, words)
-            unsafe transaction.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
+            transaction.waitsUntilMs = ms == 0 ? 0 : turn.nowMs + ms
         }
-        let untilMs = unsafe transaction.waitsUntilMs ?? 0
+        let untilMs = transaction.waitsUntilMs ?? 0
         if untilMs != 0, untilMs <= turn.nowMs {
             let nothing = context.version == 3 ? "_\r\n" : "*-1\r\n"
-            return unsafe answered(transaction, number, Array(nothing.utf8))
+            return answered(transaction, number, Array(nothing.utf8))
         }
         guard let held = holdForWaiting(words, of: context.asker) else {
-            return unsafe answered(transaction, number, RESPTransaction.outOfRoom)
+            return answered(transaction, number, RESPTransaction.outOfRoom)
         }
-        unsafe transaction.heldForWaiting = held
+        transaction.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
             let shard = unsafe store.shard(of: words[place], in: context.table)
@@ -327,17 +328,17 @@ extension Shard {
                 parts.append(RESPTransaction.Part(shard: shard, words: [place]))
             }
         }
-        unsafe transaction.parts = parts
-        unsafe transaction.isParked = true
-        unsafe transaction.waitsOn = parts.map(\.shard)
+        transaction.parts = parts
+        transaction.isParked = true
+        transaction.waitsOn = parts.map(\.shard)
         var asked = context
         asked.step = .wait
-        let ticket = unsafe transaction.ticket
+        let ticket = transaction.ticket
         let name = waitedGroup(facts, words) ?? Array("wait".utf8)
         let head = [name, Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
             let names = parts[part].words.map { unsafe Array(words[$0]) }
-            unsafe sendPart(transaction, part, facts, asked, head + names)
+            sendPart(transaction, part, facts, asked, head + names)
         }
         return false
     }
@@ -353,10 +354,10 @@ extension Shard {
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.
     mutating func park(_ transaction: RESPTransaction) {
-        let ticket = unsafe transaction.ticket
-        let untilMs = unsafe transaction.waitsUntilMs ?? 0
+        let ticket = transaction.ticket
+        let untilMs = transaction.waitsUntilMs ?? 0
         countWaiting(1)
-        unsafe resp.parked[ticket] = ParkedCommand(
+        resp.parked[ticket] = ParkedCommand(
             queue: transaction.queue, shards: transaction.waitsOn,
             untilMs: untilMs, held: transaction.heldForWaiting)
         guard untilMs > 0 else { return }
@@ -378,16 +379,16 @@ extension Shard {
     /// out.
     mutating func tendWaiting() {
         resumePaused()
-        if unsafe resp.waiting.hasLeaving {
-            unsafe resp.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
+        if resp.waiting.hasLeaving {
+            resp.waiting.tidy(keyCount: WaitingClients.tidiedKeysPerTurn)
         }
         serveWaiting()
-        if unsafe !resp.called.isEmpty {
-            let called = unsafe resp.called
-            unsafe resp.called = []
+        if !resp.called.isEmpty {
+            let called = resp.called
+            resp.called = []
             for ticket in called { tryAgain(ticket) }
         }
-        while let client = unsafe resp.waiting.nextDue(at: turn.nowMs) {
+        while let client = resp.waiting.nextDue(at: turn.nowMs) {
             if client.asker == Self.ownClock {
                 endParked(client.ticket)
             } else {
@@ -398,17 +399,17 @@ extension Shard {
 
     var waitingDueMs: UInt64? {
         mutating get {
-            let due = unsafe resp.waiting.dueMs
+            let due = resp.waiting.dueMs
             guard let endsMs = pauseEndsMs else { return due }
             return min(due ?? endsMs, endsMs)
         }
     }
     var hasWaitingWork: Bool {
-        mutating get { unsafe !resp.called.isEmpty || resp.waiting.hasLeaving }
+        mutating get { !resp.called.isEmpty || resp.waiting.hasLeaving }
     }
 
     private mutating func tryAgain(_ ticket: UInt64) {
-        guard let parked = unsafe resp.parked[ticket] else { return }
+        guard let parked = resp.parked[ticket] else { return }
         switch parked.queue.writes
             ? requestLeases(leases(of: parked.queue), isPlain: false) : (.here, nil)
         {
@@ -417,11 +418,11 @@ extension Shard {
         case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
         }
         guard mail.pending.hasFreeForRequest else {
-            return unsafe resp.called.append(ticket)
+            return resp.called.append(ticket)
         }
-        unsafe resp.parked[ticket] = nil
+        resp.parked[ticket] = nil
         countWaiting(-1)
-        unsafe resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
         guard !begin(again: parked, ticket) else { return }
         leaveLines(ticket, parked.shards)
         answerWaiting(
@@ -433,7 +434,7 @@ extension Shard {
     mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
         let bytes = Array(reply.utf8)
         deliver(ticket) { shard, line, _ in
-            shard.countError(bytes, of: line.lastCommand, line)
+            shard.countError(bytes, of: shard.lastCommand(of: line), line)
             let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0) }
             if !isSent { shard.close(line) }
         }
@@ -452,7 +453,9 @@ extension Shard {
         guard line.flags.contains(.waiting), line.lastPending != PendingReplies.none else {
             return false
         }
-        if let passing = unsafe line.resp?.pointee.passing, unblockPassed(passing, error: error) {
+        if let session = line.resp, let passing = sessions[session].passing,
+            unblockPassed(passing, error: error)
+        {
             return true
         }
         let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
@@ -469,11 +472,11 @@ extension Shard {
     /// does not wait.
     @discardableResult
     private mutating func endParked(_ ticket: UInt64, error: String? = nil) -> Bool {
-        guard let parked = unsafe resp.parked.removeValue(forKey: ticket) else {
+        guard let parked = resp.parked.removeValue(forKey: ticket) else {
             return false
         }
         countWaiting(-1)
-        unsafe resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
+        resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
         leaveLines(ticket, parked.shards)
         let version = parked.queue.entries[0].context.version
         answerWaiting(ticket, error ?? (version == 3 ? "_\r\n" : "*-1\r\n"))

@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -23,10 +24,10 @@ extension Shard {
     // MARK: Subscribing
 
     mutating func subscription(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) {
-        unsafe resp.confirms = true
+        resp.confirms = true
         let kind: Channels.Kind =
             switch facts.command {
             case .psubscribe, .punsubscribe: .pattern
@@ -36,7 +37,7 @@ extension Shard {
         if [.subscribe, .psubscribe, .ssubscribe].contains(facts.command) {
             if !mayListen(line, as: payer(of: line)) {
                 line.flags.insert(.closeAfterReply)
-                return unsafe resp.out.error("ERR max number of clients reached")
+                return resp.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
                 unsafe addSubscription(line, session, words[place], kind)
@@ -48,9 +49,9 @@ extension Shard {
             unsafe confirm(session, facts.command, words[place])
         }
         guard words.count == 1 else { return }
-        let own = unsafe Self.own(session, kind)
+        let own = subscriptions(of: session, kind)
         if own.count == 0 { unsafe confirm(session, facts.command, nil) }
-        while let name = unsafe resp.channels.firstName(of: own.subscriber) {
+        while let name = resp.channels.firstName(of: own.subscriber) {
             unsafe name.withUnsafeBytes { name in
                 unsafe removeSubscription(session, name, kind)
                 unsafe confirm(session, facts.command, name)
@@ -59,41 +60,41 @@ extension Shard {
     }
 
     private mutating func addSubscription(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ line: Line, _ session: RESPSessionID,
         _ name: UnsafeRawBufferPointer, _ kind: Channels.Kind
     ) {
-        var own = unsafe Self.own(session, kind)
+        var own = subscriptions(of: session, kind)
         let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
         let cost = unsafe resp.channels.cost(
             of: own.subscriber, name, kind: kind)
         if let cost {
-            let count = unsafe session.pointee.subscriptionCount
+            let count = sessions[session].subscriptionCount
             guard count < Self.subscriptionsMax, own.compared < Self.comparedMax || !isCompared
             else {
-                return unsafe resp.out.error("ERR Too many subscriptions")
+                return resp.out.error("ERR Too many subscriptions")
             }
-            let held = unsafe session.pointee.subscriptionMemory ?? memory(forRedis: line)
-            unsafe session.pointee.subscriptionMemory = held
+            let held = sessions[session].subscriptionMemory ?? memory(forRedis: line)
+            sessions[session].subscriptionMemory = held
             replyMemory.dropUnusedTexts(for: cost)
             guard held.grow(by: cost) else {
                 if !held.isOverShare { replyMemory.callForRoom() }
-                return unsafe resp.out.error(RedisError.outOfRoom)
+                return resp.out.error(RedisError.outOfRoom)
             }
-            let user = unsafe session.pointee.context.asker
+            let user = sessions[session].context.asker
             if isCompared, user.isOrdinaryUser,
                 unsafe !resp.channels.add(pattern: name, for: user.principal)
             {
                 held.shrink(by: cost)
-                return unsafe resp.out.error(
+                return resp.out.error(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
             if own.subscriber == Channels.none {
-                own.subscriber = unsafe resp.channels.addSubscriber(line.number)
+                own.subscriber = resp.channels.addSubscriber(line.number)
             }
             unsafe resp.channels.subscribe(own.subscriber, to: name, kind: kind)
             own.count += 1
             if isCompared { own.compared += 1 }
-            unsafe keep(own, kind, session)
+            keep(own, kind, session)
         }
         let command: RESPCommand =
             switch kind {
@@ -105,76 +106,76 @@ extension Shard {
     }
 
     private mutating func removeSubscription(
-        _ session: UnsafeMutablePointer<RESPSession>, _ name: UnsafeRawBufferPointer,
+        _ session: RESPSessionID, _ name: UnsafeRawBufferPointer,
         _ kind: Channels.Kind
     ) {
-        var own = unsafe Self.own(session, kind)
+        var own = subscriptions(of: session, kind)
         let freed = unsafe resp.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
-        unsafe session.pointee.subscriptionMemory?.shrink(by: freed)
+        sessions[session].subscriptionMemory?.shrink(by: freed)
         own.count -= 1
         if kind == .pattern, unsafe !Channels.isBeginning(name) { own.compared -= 1 }
-        unsafe keep(own, kind, session)
+        keep(own, kind, session)
     }
 
     private mutating func keep(
-        _ own: Channels.Own, _ kind: Channels.Kind, _ session: UnsafeMutablePointer<RESPSession>
+        _ own: Channels.Own, _ kind: Channels.Kind, _ session: RESPSessionID
     ) {
         switch kind {
-        case .channel: unsafe session.pointee.channels = own
-        case .pattern: unsafe session.pointee.patterns = own
-        case .sharded: unsafe session.pointee.shardedChannels = own
+        case .channel: sessions[session].channels = own
+        case .pattern: sessions[session].patterns = own
+        case .sharded: sessions[session].shardedChannels = own
         }
     }
 
-    private static func own(
-        _ session: UnsafeMutablePointer<RESPSession>, _ kind: Channels.Kind
+    private func subscriptions(
+        of session: RESPSessionID, _ kind: Channels.Kind
     ) -> Channels.Own {
         switch kind {
-        case .channel: unsafe session.pointee.channels
-        case .pattern: unsafe session.pointee.patterns
-        case .sharded: unsafe session.pointee.shardedChannels
+        case .channel: sessions[session].channels
+        case .pattern: sessions[session].patterns
+        case .sharded: sessions[session].shardedChannels
         }
     }
 
     /// Ends all subscriptions of a connection. Nothing is delivered from now on, but thousands of
     /// subscriptions are removed over the following turns.
-    mutating func dropSubscriptions(_ session: UnsafeMutablePointer<RESPSession>) {
-        unsafe resp.channels.leave(session.pointee.channels.subscriber)
-        unsafe resp.channels.leave(session.pointee.patterns.subscriber)
-        unsafe session.pointee.channels = Channels.Own()
-        unsafe session.pointee.patterns = Channels.Own()
-        unsafe resp.channels.leave(session.pointee.shardedChannels.subscriber)
-        unsafe session.pointee.shardedChannels = Channels.Own()
-        unsafe session.pointee.subscriptionMemory = nil
+    mutating func dropSubscriptions(_ session: RESPSessionID) {
+        resp.channels.leave(sessions[session].channels.subscriber)
+        resp.channels.leave(sessions[session].patterns.subscriber)
+        sessions[session].channels = Channels.Own()
+        sessions[session].patterns = Channels.Own()
+        resp.channels.leave(sessions[session].shardedChannels.subscriber)
+        sessions[session].shardedChannels = Channels.Own()
+        sessions[session].subscriptionMemory = nil
         endSubscriptions()
     }
 
     /// Removes some of the subscriptions whose connections are closed.
     mutating func endSubscriptions() {
-        guard unsafe resp.channels.hasLeaving else { return }
-        unsafe resp.channels.takeApart(most: Self.endedPerTurn)
+        guard resp.channels.hasLeaving else { return }
+        resp.channels.takeApart(most: Self.endedPerTurn)
     }
 
     private mutating func confirm(
-        _ session: UnsafeMutablePointer<RESPSession>, _ command: RESPCommand,
+        _ session: RESPSessionID, _ command: RESPCommand,
         _ name: UnsafeRawBufferPointer?
     ) {
-        unsafe resp.out.version = session.pointee.context.version
-        unsafe resp.out.push(3)
-        unsafe resp.out.bulk(command.rawValue)
+        resp.out.version = sessions[session].context.version
+        resp.out.push(3)
+        resp.out.bulk(command.rawValue)
         if let name = unsafe name {
             unsafe resp.out.bulk(name)
         } else {
-            unsafe resp.out.null()
+            resp.out.null()
         }
         // Sharded channels are counted separately.
         let isSharded = command == .ssubscribe || command == .sunsubscribe
-        unsafe resp.out.integer(
+        resp.out.integer(
             isSharded
-                ? session.pointee.shardedChannels.count
-                : session.pointee.channels.count + session.pointee.patterns.count)
+                ? sessions[session].shardedChannels.count
+                : sessions[session].channels.count + sessions[session].patterns.count)
     }
 
     /// Whether a subscribed RESP2 client may run a command. Such a client gets messages in the
@@ -186,15 +187,15 @@ extension Shard {
             .quit, .reset:
             return true
         case .ping:
-            unsafe resp.out.array(2)
-            unsafe resp.out.bulk("pong")
+            resp.out.array(2)
+            resp.out.bulk("pong")
             if words.count > 1 {
                 unsafe resp.out.bulk(words[1])
             } else {
-                unsafe resp.out.bulk("")
+                resp.out.bulk("")
             }
         default:
-            unsafe resp.out.error(
+            resp.out.error(
                 "ERR Can't execute '", facts.command.rawValue,
                 "': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
@@ -240,8 +241,8 @@ extension Shard {
         var delivered = 0
         var next = unsafe resp.channels.firstSubscription(of: channel, kind: .sharded)
         while next != Channels.none {
-            let index = unsafe resp.channels.connection(of: next)
-            next = unsafe resp.channels.subscription(after: next)
+            let index = resp.channels.connection(of: next)
+            next = resp.channels.subscription(after: next)
             guard index != Channels.none else { continue }
             push(to: transport.line(index)) { out in
                 out.push(3)
@@ -271,14 +272,14 @@ extension Shard {
         visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Asker) -> Bool
     ) -> Int {
-        guard unsafe !resp.channels.isEmpty else { return 0 }
+        guard !resp.channels.isEmpty else { return 0 }
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
         var next = unsafe resp.channels.firstSubscription(of: channel)
         while next != Channels.none {
-            let index = unsafe resp.channels.connection(of: next)
-            next = unsafe resp.channels.subscription(after: next)
+            let index = resp.channels.connection(of: next)
+            next = resp.channels.subscription(after: next)
             guard index != Channels.none, case let reader = asker(on: transport.line(index)),
                 mayRead(&self, reader)
             else {
@@ -293,17 +294,17 @@ extension Shard {
             }
             delivered += 1
         }
-        guard unsafe resp.channels.patternCount > 0 else { return delivered }
+        guard resp.channels.patternCount > 0 else { return delivered }
         turn.isClockDue = true
         var patterns: [UInt32] = []
         unsafe resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
             let pattern = unsafe resp.channels.pattern(number)
             guard unsafe Glob.matches(pattern, channel) else { continue }
-            next = unsafe resp.channels.firstSubscription(ofPattern: number)
+            next = resp.channels.firstSubscription(ofPattern: number)
             while next != Channels.none {
-                let index = unsafe resp.channels.connection(of: next)
-                next = unsafe resp.channels.subscription(after: next)
+                let index = resp.channels.connection(of: next)
+                next = resp.channels.subscription(after: next)
                 guard index != Channels.none, case let reader = asker(on: transport.line(index)),
                     mayRead(&self, reader)
                 else {
@@ -324,26 +325,26 @@ extension Shard {
     }
 
     private mutating func asker(on line: Line) -> Asker {
-        guard let session = unsafe line.resp else { return .nobody }
-        return unsafe session.pointee.context.asker
+        guard let session = line.resp else { return .nobody }
+        return sessions[session].context.asker
     }
 
     /// Sends a message that is not a reply to a connection of this shard. Nothing follows a
     /// connection's last reply, such as that to QUIT.
     mutating func push(to line: Line, _ write: (inout RESPWriter) -> Void) {
         guard line.state == .open, !line.flags.contains(.closeAfterReply),
-            let session = unsafe line.resp
+            let session = line.resp
         else { return }
         // A subscriber sends no command that could notice the end of its key.
-        guard unsafe turn.wallMs < session.pointee.apiKeyEndsAtMs else { return close(line) }
+        guard turn.wallMs < sessions[session].apiKeyEndsAtMs else { return close(line) }
         guard line.blockCount < Self.waitingBlocksMax, hasReplyRoom(line)
         else {
             recordEnding(line, because: "The client was too slow for its Redis channels")
             return abort(line)
         }
-        unsafe resp.pushed.removeAll()
-        unsafe resp.pushed.version = session.pointee.context.version
-        unsafe write(&resp.pushed)
+        resp.pushed.removeAll()
+        resp.pushed.version = sessions[session].context.version
+        write(&resp.pushed)
         _ = writer(line)
         if unsafe !append(line, resp.pushed.written) { close(line) }
     }
@@ -373,11 +374,11 @@ extension Shard {
             }
         case "numpat":
             guard nodeState.shardCount > 1 else {
-                return out.integer(unsafe resp.channels.patternCount)
+                return out.integer(resp.channels.patternCount)
             }
             // Each shard lists its patterns instead of counting them, because two shards may have
             // the same pattern.
-            unsafe out.array(resp.channels.patternCount)
+            out.array(resp.channels.patternCount)
             unsafe resp.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
         default: out.help(.pubsub)
         }

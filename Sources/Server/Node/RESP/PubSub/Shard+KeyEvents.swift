@@ -39,8 +39,8 @@ extension Shard {
             case .overflow:
                 if store.hooked.isAnnounced { forwardHookedLater() }
                 log.warn("too many keys changed at once", ("hint", "notifications were dropped"))
-                unsafe resp.waiting.noteAll()
-                if store.hasTrackers { unsafe resp.invalidated = .everything }
+                resp.waiting.noteAll()
+                if store.hasTrackers { resp.invalidated = .everything }
             }
         }
     }
@@ -71,7 +71,7 @@ extension Shard {
     private mutating func announce(
         _ channel: [UInt8], _ message: [UInt8], _ context: RESPContext
     ) {
-        guard let facts = unsafe resp.facts(of: .publish) else { return }
+        guard let facts = resp.facts(of: .publish) else { return }
         PackedCommand([Array("publish".utf8), channel, message]).withWords { words in
             for shard in 0..<nodeState.shardCount where shard != number {
                 post(facts, words, context, to: shard, ticket: 0)

@@ -24,34 +24,34 @@ extension Shard {
     /// command is tried again later.
     @inline(never)
     mutating func publishInTurn(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        let asker = unsafe session.pointee.context.asker
+        let asker = sessions[session].context.asker
         let delay = messageDelay(of: words, by: asker)
-        let sinceMs = unsafe session.pointee.publishWaitsSinceMs.take() ?? turn.nowMs
+        let sinceMs = sessions[session].publishWaitsSinceMs.take() ?? turn.nowMs
         if delay != nil, turn.nowMs < sinceMs + Self.messageWaitMs {
-            unsafe session.pointee.publishWaitsSinceMs = sinceMs
-            if unsafe session.pointee.isPaused { return false }
-            unsafe session.pointee.isPaused = true
-            let id = unsafe session.pointee.id
+            sessions[session].publishWaitsSinceMs = sinceMs
+            if sessions[session].isPaused { return false }
+            sessions[session].isPaused = true
+            let id = sessions[session].id
             after(ms: 1) { shard in
-                guard let session = unsafe line.resp, unsafe session.pointee.id == id else {
+                guard let session = shard.session(of: line, withClientID: id) else {
                     return
                 }
-                unsafe session.pointee.isPaused = false
+                shard.sessions[session].isPaused = false
                 shard.makeRunnable(line)
             }
             return false
         }
         if let delay {
             countRefusedMessage(of: asker, delay)
-            unsafe resp.out.error(Self.topicIsFull)
+            resp.out.error(Self.topicIsFull)
             return true
         }
-        unsafe session.pointee.context.hasWaited = true
-        defer { unsafe session.pointee.context.hasWaited = false }
-        return unsafe runAnywhere(line, session, facts, words)
+        sessions[session].context.hasWaited = true
+        defer { sessions[session].context.hasWaited = false }
+        return runAnywhere(line, session, facts, words)
     }
 
     private static var topicIsFull: StaticString {
@@ -121,7 +121,7 @@ extension Shard {
     mutating func deliverToChannel(
         _ message: TopicMessage, in table: TableNumber, by owner: Principal
     ) {
-        guard unsafe !resp.channels.isEmpty else { return }
+        guard !resp.channels.isEmpty else { return }
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         unsafe (start + message.key).withUnsafeBytes { channel in
             let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])

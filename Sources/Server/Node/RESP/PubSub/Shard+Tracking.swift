@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -79,7 +80,7 @@ extension Shard {
     mutating func invalidate(_ changed: ChangedKey, writer: UInt64) {
         guard mayBeCached(changed.table) else { return }
         let hash = unsafe changed.key.withUnsafeBytes { unsafe trackedHash($0) }
-        unsafe resp.invalidated.append(changed, hash: hash, writer: writer)
+        resp.invalidated.append(changed, hash: hash, writer: writer)
     }
 
     /// A notification names no database, so equal keys of all databases count as one.
@@ -91,12 +92,12 @@ extension Shard {
 
     /// Remembers the keys that a command or a transaction is about to read.
     mutating func trackReads(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) {
-        guard let tracking = unsafe session.pointee.tracking, facts.command != .client,
+        guard let tracking = sessions[session].tracking, facts.command != .client,
             facts.command != .multi
         else { return }
-        if let queue = unsafe session.pointee.queue, facts.command != .discard {
+        if let queue = sessions[session].queue, facts.command != .discard {
             guard facts.command == .exec else { return }
             // CLIENT CACHING may be one of the queued commands.
             let mayCache = queue.entries.contains { $0.facts.command == .client }
@@ -112,8 +113,8 @@ extension Shard {
     /// Remembers the keys that a script's command reads. `ticket` identifies the connection.
     @inline(never)
     mutating func trackReads(ofScript ticket: UInt64, _ facts: CommandFacts, _ words: RESPWords) {
-        guard let session = unsafe line(of: ticket)?.resp,
-            let tracking = unsafe session.pointee.tracking
+        guard let session = line(of: ticket)?.resp,
+            let tracking = sessions[session].tracking
         else { return }
         remember(facts, words, tracking)
     }
@@ -143,13 +144,13 @@ extension Shard {
     /// Notifies the clients of all shards of the keys that changed in this turn.
     @inline(__always)
     mutating func sendInvalidations() {
-        if unsafe !resp.invalidated.isEmpty { sendInvalidatedKeys() }
+        if !resp.invalidated.isEmpty { sendInvalidatedKeys() }
     }
 
     @inline(never)
     private mutating func sendInvalidatedKeys() {
-        let keys = unsafe resp.invalidated
-        unsafe resp.invalidated = InvalidatedKeys()
+        let keys = resp.invalidated
+        resp.invalidated = InvalidatedKeys()
         let box = InvalidatedBox(keys)
         for shard in 0..<nodeState.shardCount where shard != number {
             post(box, to: shard)
@@ -169,13 +170,13 @@ extension Shard {
     }
 
     private mutating func sendInvalidation(_ invalidated: InvalidatedKeys) {
-        let trackers = unsafe resp.trackers
+        let trackers = resp.trackers
         for index in trackers {
             let line = transport.line(index)
-            guard let session = unsafe line.resp, let tracking = unsafe session.pointee.tracking,
+            guard let session = line.resp, let tracking = sessions[session].tracking,
                 tracking.mayHaveCached
             else { continue }
-            let context = unsafe session.pointee.context
+            let context = sessions[session].context
             // A tracked read that is still in flight may see the new value. Keep tracking its key,
             // or the client would miss the next change.
             let isReading =
@@ -192,18 +193,18 @@ extension Shard {
             }
             if keys.isEmpty { continue }
             if keys.isAll, !isReading { tracking.forgetAll() }
-            unsafe notify(line, session, of: keys)
+            notify(line, session, of: keys)
         }
     }
 
     private mutating func notify(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, of keys: InvalidatedKeys
+        _ line: Line, _ session: RESPSessionID, of keys: InvalidatedKeys
     ) {
-        guard let tracking = unsafe session.pointee.tracking else { return }
-        let context = unsafe session.pointee.context
+        guard let tracking = sessions[session].tracking else { return }
+        let context = sessions[session].context
         if tracking.options.redirect != 0 {
             redirect(keys, of: line, tracking, context)
-        } else if unsafe context.version == 3 || session.pointee.isGuest {
+        } else if context.version == 3 || sessions[session].isGuest {
             // A RESP2 client could not tell the notification from a reply.
             push(to: line) {
                 $0.version = 3
@@ -214,12 +215,12 @@ extension Shard {
 
     /// Hands a guest's notification on to its client. nil stands for all keys.
     mutating func passInvalidation(_ notification: [UInt8]?, to line: Line) {
-        guard let session = unsafe line.resp else { return }
+        guard let session = line.resp else { return }
         var parser = RESPReplyParser()
         parser.feed(notification ?? [])
         guard case .reply(.push(let parts)) = parser.next(), case .array(let names)? = parts.last
-        else { return unsafe notify(line, session, of: .everything) }
-        let context = unsafe session.pointee.context
+        else { return notify(line, session, of: .everything) }
+        let context = sessions[session].context
         var keys = InvalidatedKeys()
         for case .bulk(let key) in names {
             keys.entries.append(
@@ -227,7 +228,7 @@ extension Shard {
                     key: key, hash: 0, table: context.table, owner: context.asker.principal,
                     writer: 0))
         }
-        unsafe notify(line, session, of: keys)
+        notify(line, session, of: keys)
     }
 
     /// A client that may not read a record must not learn that it changed.
@@ -284,12 +285,12 @@ extension Shard {
         guard let (id, place) = keys.receiver else { return }
         let line = transport.line(place.line)
         // The connection may have closed or changed its user while the keys were in the mailbox.
-        guard let session = unsafe line.resp, unsafe session.pointee.id == id,
-            unsafe session.pointee.context.asker.principal == place.user,
-            unsafe session.pointee.context.version == 3 || session.pointee.isSubscribed
+        guard let session = session(of: line, withClientID: id),
+            sessions[session].context.asker.principal == place.user,
+            sessions[session].context.version == 3 || sessions[session].isSubscribed
         else { return }
         // The receiver may have a weaker credential than the client that read the keys.
-        let asker = unsafe session.pointee.context.asker
+        let asker = sessions[session].context.asker
         let keys = keys.entries.allSatisfy { mayLearn(asker, of: $0) } ? keys : .everything
         push(to: line) { Self.write(keys, into: &$0) }
     }
@@ -297,18 +298,18 @@ extension Shard {
     // MARK: Commands
 
     mutating func track(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
         let isOn = unsafe words[2].isOption("on")
         guard unsafe isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
-        let asker = unsafe session.pointee.context.asker
+        let asker = sessions[session].context.asker
         guard var options = trackingOptions(words, asker, into: &out) else { return }
         guard isOn else {
-            unsafe stopTracking(line, session)
+            stopTracking(line, session)
             return out.ok()
         }
-        let before = unsafe session.pointee.tracking
+        let before = sessions[session].tracking
         if let earlier = before?.options {
             guard (earlier.mode == .broadcast) == (options.mode == .broadcast) else {
                 return out.error(
@@ -330,18 +331,18 @@ extension Shard {
         }
         if before == nil {
             // Tracking was off when EXEC began, so the transaction's reads were not remembered.
-            if unsafe session.pointee.lastCommand == .exec { tracking.wantAll() }
-            unsafe session.pointee.tracking = tracking
-            unsafe resp.trackers.insert(line.number)
+            if sessions[session].lastCommand == .exec { tracking.wantAll() }
+            sessions[session].tracking = tracking
+            resp.trackers.insert(line.number)
             countTrackers(1)
         }
         out.ok()
     }
 
-    mutating func stopTracking(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        guard unsafe session.pointee.tracking != nil else { return }
-        unsafe session.pointee.tracking = nil
-        unsafe resp.trackers.remove(line.number)
+    mutating func stopTracking(_ line: Line, _ session: RESPSessionID) {
+        guard sessions[session].tracking != nil else { return }
+        sessions[session].tracking = nil
+        resp.trackers.remove(line.number)
         countTrackers(-1)
     }
 
@@ -408,10 +409,10 @@ extension Shard {
 
     /// CLIENT CACHING says whether the next command's reads are tracked.
     mutating func cache(
-        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        let tracking = unsafe session.pointee.tracking
+        let tracking = sessions[session].tracking
         let mode = tracking?.options.mode
         guard mode == .optIn || mode == .optOut else {
             return out.error(
@@ -420,7 +421,7 @@ extension Shard {
         }
         if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction, the override must not carry over to the command after EXEC.
-            tracking?.hasCachingOverride = unsafe session.pointee.lastCommand != .exec
+            tracking?.hasCachingOverride = sessions[session].lastCommand != .exec
             out.ok()
         } else if unsafe words[2].isOption("yes") {
             out.error(
@@ -434,9 +435,9 @@ extension Shard {
     }
 
     mutating func trackingInfo(
-        _ session: UnsafeMutablePointer<RESPSession>, into out: inout RESPWriter
+        _ session: RESPSessionID, into out: inout RESPWriter
     ) {
-        let tracking = unsafe session.pointee.tracking
+        let tracking = sessions[session].tracking
         var flags: [String] = [tracking == nil ? "off" : "on"]
         switch tracking?.options.mode {
         case .broadcast: flags.append("bcast")
@@ -454,7 +455,7 @@ extension Shard {
         out.set(flags.count)
         for flag in flags { out.bulk(flag) }
         out.bulk("redirect")
-        out.integer(unsafe session.pointee.shownRedirect)
+        out.integer(sessions[session].shownRedirect)
         out.bulk("prefixes")
         let prefixes = tracking?.options.prefixes ?? []
         out.array(prefixes.count)

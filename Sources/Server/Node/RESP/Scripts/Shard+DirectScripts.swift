@@ -2,6 +2,7 @@ import Buffers
 import Journal
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -17,11 +18,11 @@ extension Shard {
     /// the start.
     @inline(never)
     mutating func runDirectly(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
-        guard unsafe allowsDirectRun(session, words) else { return false }
-        var context = unsafe session.pointee.context
+        guard allowsDirectRun(session, words) else { return false }
+        var context = sessions[session].context
         let shards = nodeState.shardCount
         let needsAll = !locksDeclaredKeys(facts, words, isAlone: true)
         if needsAll ? shards > 1 : reach(of: facts, words, context) != .here { return false }
@@ -29,7 +30,7 @@ extension Shard {
         let reservedBytes = TransactionEnd.bytes(others: shards - 1)
         guard store.reserveJournal(reservedBytes) else { return false }
         context.transaction = store.nextTransaction()
-        let isAdmin = unsafe mayAdminister(session)
+        let isAdmin = mayAdminister(session)
         guard
             case .success(let run) = beginScript(
                 facts.command, words, context, mayAdminister: isAdmin)
@@ -39,14 +40,14 @@ extension Shard {
         }
         store.journalRange = JournalRange(transaction: context.transaction)
         let event = runLocalCommands(of: run, facts, words, needsAll: needsAll)
-        unsafe resp.out.version = context.version
+        resp.out.version = context.version
         if event == .ended, unsafe run.machine.replyBytes.count <= ReplyMemory.copiedBytesMax {
             store.releaseJournalRoom(reservedBytes)
             store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
             unsafe resp.out.add(reply: run.machine.replyBytes)
-            unsafe resp.machines.give(run.machine)
+            resp.machines.give(run.machine)
             serveWaiting()
         } else {
             run.unhandled = event
@@ -62,13 +63,13 @@ extension Shard {
     /// Whether a script may run without locks. It must be able to become a transaction at any
     /// moment, and neither MONITOR nor CLIENT TRACKING may be watching it.
     private mutating func allowsDirectRun(
-        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         guard words.count <= Self.directWordsMax, words.packedBytes <= ReplyMemory.inlineBytesMax,
             mail.pending.hasFreeForRequest, !store.commitPoint.waitsForDisk, !hasOverdueScript,
             !transactions.blocksLongWriters
         else { return false }
-        return unsafe session.pointee.tracking == nil
+        return sessions[session].tracking == nil
             && !nodeState.redisAdmin.hooks.contains(.monitors)
     }
 
@@ -120,12 +121,12 @@ extension Shard {
         var context = run.context
         context.version = run.machine.version
         if facts.flags.contains(.write) { run.noteWrite() }
-        let start = unsafe resp.out.count
-        defer { unsafe resp.out.rewind(to: start) }
-        unsafe resp.out.version = context.version
-        unsafe execute(facts, words, context, into: &state.value.out)
+        let start = resp.out.count
+        defer { resp.out.rewind(to: start) }
+        resp.out.version = context.version
+        execute(facts, words, context, into: &state.value.out)
         let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
-        let parts = unsafe Self.parts(resp.out, from: start)
+        let parts = Self.parts(resp.out, from: start)
         if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
         let whole = unsafe LongText(Array(reply), parts).flattened(
             heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
@@ -152,7 +153,7 @@ extension Shard {
             id: range.transaction, kind: .single, ticket: ticket, queue: queue, watched: [],
             heldReplies: memory(for: run.context.asker))
         transaction.reservedBytes = reservedBytes
-        transaction.isMuted = unsafe resp.mutes
+        transaction.isMuted = resp.mutes
         transaction.asker = run.context.asker
         transaction.lockSets = lockSet.isEmpty ? [] : [(number, lockSet)]
         transaction.scanned.command = .max
@@ -163,8 +164,8 @@ extension Shard {
         if range.last > 0 { transaction.note(range.last, of: number) }
         transaction.isLong = true
         register(transaction)
-beginWriter(transaction)
-pinLease(for: transaction)
-continueTransaction(transaction)
+        beginWriter(transaction)
+        pinLease(for: transaction)
+        continueTransaction(transaction)
     }
 }

@@ -90,7 +90,7 @@ extension Shard {
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
         let word = unsafe words[1]
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
-        if let (last, known) = unsafe resp.lastScript, known == forgotten {
+        if let (last, known) = resp.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
             if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
                 return .success(last)
@@ -110,7 +110,7 @@ extension Shard {
         }
         guard let found else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
         let now = nodeState.scripts.forgotten.load(ordering: .relaxed)
-        unsafe resp.lastScript = (found, now)
+        resp.lastScript = (found, now)
         return .success(found)
     }
 
@@ -172,7 +172,7 @@ extension Shard {
         _ transaction: RESPTransaction
     ) -> Bool {
         if facts.command.writesUnnamedRecords {
-            return unsafe transaction.lockSets.count == nodeState.shardCount
+            return transaction.lockSets.count == nodeState.shardCount
                 && transaction.lockSets.allSatisfy { $0.lockSet.isAll }
         }
         switch facts.command {
@@ -183,7 +183,7 @@ extension Shard {
             let key = unsafe words[place]
             let shard = unsafe store.shard(of: key, in: table)
             let hash = unsafe store.keyspace.hashing.hash(table, key)
-            let isLocked = unsafe transaction.lockSets.contains {
+            let isLocked = transaction.lockSets.contains {
                 $0.shard == shard && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
             }
             if !isLocked { return false }
@@ -195,17 +195,17 @@ extension Shard {
     private mutating func lockEverything(
         _ transaction: RESPTransaction
     ) {
-        unsafe transaction.script = nil
+        transaction.script = nil
         // It is admitted anew, and may then have to wait for a snapshot.
-        unsafe endWriter(transaction)
-        for (shard, _) in unsafe transaction.lockSets {
-            unsafe askRelease(transaction.id, of: shard)
+        endWriter(transaction)
+        for (shard, _) in transaction.lockSets {
+            askRelease(transaction.id, of: shard)
         }
-        unsafe transaction.lockSets = (0..<nodeState.shardCount).map {
+        transaction.lockSets = (0..<nodeState.shardCount).map {
             ($0, KeyLocks.LockSet(isAll: true))
         }
-        unsafe transaction.lockedCount = 0
-        unsafe pause(transaction)
+        transaction.lockedCount = 0
+        pause(transaction)
     }
 
     // MARK: Running
@@ -216,62 +216,62 @@ extension Shard {
         _ transaction: RESPTransaction, _ number: Int,
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> Bool {
-        guard unsafe transaction.pending == 0 else { return false }
+        guard transaction.pending == 0 else { return false }
         let run: ScriptRun
         var event: ScriptMachine.Event
-        if let begun = unsafe transaction.script, let unhandled = begun.unhandled.take() {
+        if let begun = transaction.script, let unhandled = begun.unhandled.take() {
             (run, event) = (begun, unhandled)
-        } else if let begun = unsafe transaction.script {
+        } else if let begun = transaction.script {
             run = begun
             if let facts = run.calls, !run.isSent {
-                run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
+                run.isSent = sendCommand(facts, of: run, transaction, number)
                 return false
             }
-            let reply = run.calls == nil ? nil : unsafe takeReply(transaction, number)
+            let reply = run.calls == nil ? nil : takeReply(transaction, number)
             if let reason = run.reasonToEnd(entry.facts.command, words, atMs: turn.nowMs) {
-                return unsafe abandon(transaction, number, reason)
+                return abandon(transaction, number, reason)
             }
             run.calls = nil
             run.isSent = false
             run.machine.beginSlice()
             event = reply.map { run.machine.run(reply: $0) } ?? run.machine.run()
         } else {
-            guard let begun = unsafe beginScript(transaction, number, entry, words) else {
+            guard let begun = beginScript(transaction, number, entry, words) else {
                 return true
             }
             run = begun
-            unsafe transaction.script = run
+            transaction.script = run
             run.machine.beginSlice()
             event = run.machine.run(run.text.bytes)
         }
         while true {
             switch event {
             case .calls:
-                switch unsafe verdict(run, transaction) {
+                switch verdict(run, transaction) {
                 case .command(let facts):
                     if nodeState.redisAdmin.hooks.contains(.monitors) {
                         showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
                     if store.hasTrackers {
-                        let ticket = unsafe transaction.ticket
+                        let ticket = transaction.ticket
                         trackReads(ofScript: ticket, facts, run.machine.words)
                     }
                     run.calls = facts
-                    run.isSent = unsafe sendCommand(facts, of: run, transaction, number)
+                    run.isSent = sendCommand(facts, of: run, transaction, number)
                     return false
                 case .answer(let reply): event = run.machine.run(reply: reply)
                 case nil:
-                    unsafe lockEverything(transaction)
+                    lockEverything(transaction)
                     return false
                 }
             case .rests: return false
-            case .outOfRoom: return unsafe abandon(transaction, number, RedisError.outOfRoom)
+            case .outOfRoom: return abandon(transaction, number, RedisError.outOfRoom)
             case .ended:
                 let reply = run.machine.reply
-                _ = unsafe transaction.heldReplies.grow(by: reply.count, isNeeded: true)
-                unsafe transaction.replies[number] = reply
-                unsafe transaction.script = nil
-                unsafe resp.machines.give(run.machine)
+                _ = transaction.heldReplies.grow(by: reply.count, isNeeded: true)
+                transaction.replies[number] = reply
+                transaction.script = nil
+                resp.machines.give(run.machine)
                 return true
             }
         }
@@ -281,8 +281,8 @@ extension Shard {
     private mutating func abandon(
         _ transaction: RESPTransaction, _ number: Int, _ why: StaticString
     ) -> Bool {
-        unsafe transaction.script = nil
-        unsafe transaction.replies[number] = RESPText.error(why)
+        transaction.script = nil
+        transaction.replies[number] = RESPText.error(why)
         return true
     }
 
@@ -292,15 +292,15 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ words: RESPWords
     ) -> ScriptRun? {
         var mayAdminister = false
-        if let session = unsafe line(of: transaction.ticket)?.resp {
-            mayAdminister = unsafe self.mayAdminister(session)
+        if let session = line(of: transaction.ticket)?.resp {
+            mayAdminister = self.mayAdminister(session)
         }
         var context = entry.context
-        context.transaction = unsafe transaction.id
+        context.transaction = transaction.id
         switch beginScript(entry.facts.command, words, context, mayAdminister: mayAdminister) {
         case .success(let run): return run
         case .failure(let mistake):
-            unsafe transaction.replies[number] = RESPText.error(mistake.text)
+            transaction.replies[number] = RESPText.error(mistake.text)
             return nil
         }
     }
@@ -333,7 +333,7 @@ extension Shard {
         let owner = context.asker.principal
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         let machine =
-            unsafe resp.machines.take(owner, forgotten: forgotten)
+            resp.machines.take(owner, forgotten: forgotten)
             ?? ScriptMachine(owner: owner, forgotten: forgotten, countedIn: clientMemory)
         guard let machine else {
             replyMemory.callForRoom()
@@ -380,8 +380,8 @@ extension Shard {
         if strongLogUse(facts, words, run.context) != .none {
             return .answer(RESPText.error(RedisError.strongLog))
         }
-        if unsafe hasLockedKeys(facts, words, run.context.table, transaction) { return verdict }
-        if unsafe transaction.kind == .single && !run.hasWritten { return nil }
+        if hasLockedKeys(facts, words, run.context.table, transaction) { return verdict }
+        if transaction.kind == .single && !run.hasWritten { return nil }
         return .refused("the script used an undeclared key after a write")
     }
 
@@ -469,23 +469,23 @@ extension Shard {
         context.version = run.machine.version
         if facts.flags.contains(.write) || facts.command == .publish {
             run.noteWrite()
-            unsafe transaction.hasBegunWriting = true
+            transaction.hasBegunWriting = true
         }
         let entry = CommandQueue.Entry(facts: facts, context: context)
         if isDivided(facts, words) {
-            return unsafe sendDivided(transaction, number, entry, context, words)
+            return sendDivided(transaction, number, entry, context, words)
         }
-        return unsafe sendOne(transaction, number, entry, context, words)
+        return sendOne(transaction, number, entry, context, words)
     }
 
     /// Takes the reply to the script's command, and releases its client memory.
     private mutating func takeReply(
         _ transaction: RESPTransaction, _ number: Int
     ) -> [UInt8] {
-        let held = unsafe transaction.heldReplies
-        var reply = unsafe transaction.replies[number]
-        unsafe transaction.replies[number] = []
-        if let long = unsafe transaction.longReplies.removeValue(forKey: number) {
+        let held = transaction.heldReplies
+        var reply = transaction.replies[number]
+        transaction.replies[number] = []
+        if let long = transaction.longReplies.removeValue(forKey: number) {
             reply = long.flattened(heldBy: held, isNeeded: false) ?? RESPTransaction.outOfRoom
         }
         held.shrink(by: reply.count + RESPTransaction.replyHeadBytes)

@@ -52,7 +52,7 @@ extension Shard {
                 event = run.machine.run()
             case .outOfRoom: return dropDraft(.outOfMemory)
             case .ended:
-                unsafe resp.machines.give(run.machine)
+                resp.machines.give(run.machine)
                 return run.machine.reply
             }
         }

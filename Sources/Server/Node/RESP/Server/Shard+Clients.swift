@@ -1,5 +1,6 @@
 import Keyspace
 import RedisCommands
+import Safety
 import Wire
 
 /// CLIENT LIST and CLIENT KILL, for the connections of all shards. Each shard lists or closes its
@@ -14,11 +15,11 @@ extension Shard {
 
     /// CLIENT LIST and CLIENT KILL on a node with one shard.
     mutating func listOrKillClients(
-        _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords,
+        _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
         guard let filter = ClientFilter.read(words, into: &out) else { return }
-        unsafe filter.reply(to: [clients(filter, asker: session.pointee.id)], into: &out)
+        filter.reply(to: [clients(filter, asker: sessions[session].id)], into: &out)
     }
 
     /// This shard's part of the reply: its lines of CLIENT LIST, or how many clients it has closed.
@@ -30,29 +31,29 @@ extension Shard {
 
     private mutating func clientList(_ filter: ClientFilter, asker: UInt64) -> String {
         var text = ""
-        for place in unsafe 0..<resp.sessions.count {
-            let index = unsafe resp.sessions[place]
-            guard let session = unsafe transport.line(index).resp,
-                unsafe filter.matches(session, asker: asker)
+        for place in 0..<resp.sessionLines.count {
+            let index = resp.sessionLines[place]
+            guard let session = transport.line(index).resp,
+                filter.matches(sessions[session], asker: asker)
             else { continue }
-            text += unsafe clientLine(transport.line(index), session) + "\n"
+            text += clientLine(transport.line(index), session) + "\n"
         }
         return text
     }
 
     private mutating func killClients(_ filter: ClientFilter, asker: UInt64) -> Int {
         var killed = 0
-        for place in unsafe 0..<resp.sessions.count {
-            let line = unsafe transport.line(resp.sessions[place])
-            guard line.state == .open, let session = unsafe line.resp,
-                unsafe filter.matches(session, asker: asker)
+        for place in 0..<resp.sessionLines.count {
+            let line = transport.line(resp.sessionLines[place])
+            guard line.state == .open, let session = line.resp,
+                filter.matches(sessions[session], asker: asker)
             else { continue }
             if let how = filter.unblocks {
                 if unblock(line, error: how == .error ? Self.unblocked : nil) { killed += 1 }
                 continue
             }
             killed += 1
-            if unsafe session.pointee.id == asker {
+            if sessions[session].id == asker {
                 // The client still gets the reply before its connection closes.
                 line.flags.insert(.closeAfterReply)
             } else {
@@ -64,9 +65,9 @@ extension Shard {
 }
 
 extension ClientFilter {
-    fileprivate func matches(_ session: UnsafeMutablePointer<RESPSession>, asker: UInt64) -> Bool {
-        unsafe matches(
-            id: session.pointee.id, address: session.pointee.address, local: session.pointee.local,
-            user: session.pointee.user, isSubscribed: session.pointee.isSubscribed, asker: asker)
+    fileprivate func matches(_ session: borrowing RESPSession, asker: UInt64) -> Bool {
+        matches(
+            id: session.id, address: session.address, local: session.local,
+            user: session.user, isSubscribed: session.isSubscribed, asker: asker)
     }
 }

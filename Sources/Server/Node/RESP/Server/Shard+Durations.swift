@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Synchronization
 import Wire
 
@@ -34,9 +35,9 @@ extension Shard {
             timeS: turn.wallMs / 1000, durationUs: Int64(us),
             words: SlowLog.shortened(SlowLog.withoutSecrets(facts, words)))
         // The client's details are unknown if it is connected to another shard.
-        if let line = unsafe resp.served, let session = unsafe transport.line(line).resp {
-            entry.address = unsafe session.pointee.address
-            entry.name = unsafe session.pointee.name
+        if let line = resp.served, let session = transport.line(line).resp {
+            entry.address = sessions[session].address
+            entry.name = sessions[session].name
         }
         nodeState.redisAdmin.slowLog.withLock { $0.add(entry) }
     }

@@ -1,5 +1,6 @@
 import Monitoring
 import RedisCommands
+import Safety
 import Wire
 
 /// Counts error replies for INFO, on the shard of their connection.
@@ -38,7 +39,7 @@ extension Shard {
     /// Counts the error that the present command has written, if there is one.
     @inline(never)
     mutating func countWrittenError(_ line: Line, of command: RESPCommand?) {
-        guard let reply = unsafe resp.out.takeError(bytesMax: Self.errorBytesMax) else {
+        guard let reply = resp.out.takeError(bytesMax: Self.errorBytesMax) else {
             return
         }
         countError(reply, of: command, line)
@@ -48,15 +49,17 @@ extension Shard {
     mutating func countErrors(
         of transaction: RESPTransaction, _ reply: [UInt8]?, _ line: Line
     ) {
-        if let reply { return countError(reply, of: line.lastCommand, line) }
+        if let reply { return countError(reply, of: lastCommand(of: line), line) }
         for (entry, reply) in zip(transaction.queue.entries, transaction.replies)
         where RESPText.kind(of: reply) == .error {
             countError(reply, of: entry.facts.command, line)
         }
     }
-}
 
-extension Line {
     /// The command that runs, or for whose reply the connection is paused.
-    var lastCommand: RESPCommand? { unsafe resp?.pointee.lastCommand }
+    @inline(__always)
+    func lastCommand(of line: Line) -> RESPCommand? {
+        guard let session = line.resp else { return nil }
+        return sessions[session].lastCommand
+    }
 }

@@ -38,8 +38,8 @@ extension Shard {
     /// Computes the rate of commands when a new second begins. `seconds` have passed since the last
     /// second in which this shard was awake.
     mutating func rateCommands(overS seconds: Int64, atS second: Int64) {
-        let count = unsafe metrics.counters.commands &- resp.ratedCommands
-        unsafe resp.ratedCommands = metrics.counters.commands
+        let count = metrics.counters.commands &- resp.ratedCommands
+        resp.ratedCommands = metrics.counters.commands
         metrics.counters.commandsPerSecond = count / UInt64(max(1, seconds))
         metrics.counters.ratedS = UInt64(max(0, second))
     }

@@ -1,6 +1,7 @@
 import Keyspace
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -14,52 +15,52 @@ extension Shard {
     /// carried out.
     @inline(never)
     mutating func take(
-        _ hooks: CommandHooks, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ hooks: CommandHooks, _ line: Line, _ session: RESPSessionID,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict {
-        if hooks.contains(.trackers) { unsafe trackReads(session, facts, words) }
-        if hooks.contains(.paused), unsafe isPaused(session, facts, words) {
+        if hooks.contains(.trackers) { trackReads(session, facts, words) }
+        if hooks.contains(.paused), isPaused(session, facts, words) {
             // A command that was copied out of the input cannot be retried.
-            if unsafe resp.mustSend {
-                unsafe resp.out.error("ERR the node is paused, try again")
+            if resp.mustSend {
+                resp.out.error("ERR the node is paused, try again")
                 return .isAnswered
             }
-            unsafe pause(line, session)
+            pause(line, session)
             return .waits
         }
-        if hooks.contains(.narrowMemory), unsafe writesMore(session, facts), isOverMemoryMax() {
+        if hooks.contains(.narrowMemory), writesMore(session, facts), isOverMemoryMax() {
             if facts.command == .exec {
-                unsafe session.pointee.queue = nil
-                unsafe session.pointee.unwatch()
-                unsafe resp.out.error(
+                sessions[session].queue = nil
+                sessions[session].unwatch()
+                resp.out.error(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
             } else {
-                if unsafe session.pointee.queue != nil {
-                    unsafe session.pointee.queue?.isBroken = true
+                if sessions[session].queue != nil {
+                    sessions[session].queue?.isBroken = true
                 }
-                unsafe resp.out.error(
+                resp.out.error(
                     RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
             }
             return .isAnswered
         }
         let verdict =
-            hooks.contains(.cluster) ? unsafe takeInCluster(line, session, facts, words) : .proceed
+            hooks.contains(.cluster) ? takeInCluster(line, session, facts, words) : .proceed
         if verdict == .waits || line.state != .open { return verdict }
         let isQueued =
-            unsafe session.pointee.queue != nil && facts.command != .exec
+            sessions[session].queue != nil && facts.command != .exec
             && facts.command != .discard && facts.command != .multi
-        if hooks.contains(.monitors), !isQueued { unsafe showToMonitors(session, facts, words) }
+        if hooks.contains(.monitors), !isQueued { showToMonitors(session, facts, words) }
         return verdict
     }
 
     // MARK: CONFIG SET maxmemory
 
     private func writesMore(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+        _ session: RESPSessionID, _ facts: CommandFacts
     ) -> Bool {
         if facts.flags.contains(.denyoom) { return true }
-        guard facts.command == .exec, let queue = unsafe session.pointee.queue else { return false }
+        guard facts.command == .exec, let queue = sessions[session].queue else { return false }
         return !queue.isBroken && queue.entries.contains { $0.facts.flags.contains(.denyoom) }
     }
 
@@ -74,7 +75,7 @@ extension Shard {
     // MARK: CLIENT PAUSE
 
     private mutating func isPaused(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
         let redisAdmin = nodeState.redisAdmin
         guard turn.nowMs < redisAdmin.pausedUntilMs.load(ordering: .relaxed) else {
@@ -84,7 +85,7 @@ extension Shard {
         // The client that paused the node must be able to unpause it.
         if facts.command == .client || facts.command == .info { return false }
         if redisAdmin.pausesReads.load(ordering: .relaxed) { return true }
-        guard let queue = unsafe session.pointee.queue else { return isPausedWrite(facts, words) }
+        guard let queue = sessions[session].queue else { return isPausedWrite(facts, words) }
         guard facts.command == .exec else { return false }
         return queue.entries.indices.contains { number in
             queue.withWords(number) { isPausedWrite(queue.entries[number].facts, $0) }
@@ -99,31 +100,31 @@ extension Shard {
         }
     }
 
-    private mutating func pause(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        guard unsafe !session.pointee.isPaused else { return }
-        unsafe session.pointee.isPaused = true
-        unsafe resp.paused.append(line.number)
+    private mutating func pause(_ line: Line, _ session: RESPSessionID) {
+        guard !sessions[session].isPaused else { return }
+        sessions[session].isPaused = true
+        resp.paused.append(line.number)
         nodeState.blockedClients.add(1, ordering: .relaxed)
     }
 
     /// When the connections that CLIENT PAUSE delays will resume; nil: there are none.
     var pauseEndsMs: UInt64? {
         mutating get {
-            guard unsafe !resp.paused.isEmpty else { return nil }
+            guard !resp.paused.isEmpty else { return nil }
             return nodeState.redisAdmin.pausedUntilMs.load(ordering: .relaxed)
         }
     }
 
     mutating func resumePaused() {
         guard let endsMs = pauseEndsMs, turn.nowMs >= endsMs else { return }
-        let paused = unsafe resp.paused
-        unsafe resp.paused = []
+        let paused = resp.paused
+        resp.paused = []
         nodeState.blockedClients.subtract(paused.count, ordering: .relaxed)
         for number in paused {
             let line = transport.line(number)
             // The connection may have closed, and another may have taken its slot.
-            guard let session = unsafe line.resp, unsafe session.pointee.isPaused else { continue }
-            unsafe session.pointee.isPaused = false
+            guard let session = line.resp, sessions[session].isPaused else { continue }
+            sessions[session].isPaused = false
             makeRunnable(line)
         }
     }
@@ -162,11 +163,11 @@ extension Shard {
     // MARK: MONITOR
 
     mutating func monitor(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, into out: inout RESPWriter
+        _ line: Line, _ session: RESPSessionID, into out: inout RESPWriter
     ) {
-        if unsafe !session.pointee.isMonitor {
-            unsafe session.pointee.isMonitor = true
-            unsafe resp.monitors.insert(line.number)
+        if !sessions[session].isMonitor {
+            sessions[session].isMonitor = true
+            resp.monitors.insert(line.number)
             let redisAdmin = nodeState.redisAdmin
             redisAdmin.monitors.add(1, ordering: .relaxed)
             redisAdmin.set(.monitors, true)
@@ -174,10 +175,10 @@ extension Shard {
         out.ok()
     }
 
-    mutating func stopMonitoring(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
-        guard unsafe session.pointee.isMonitor else { return }
-        unsafe session.pointee.isMonitor = false
-        unsafe resp.monitors.remove(line.number)
+    mutating func stopMonitoring(_ line: Line, _ session: RESPSessionID) {
+        guard sessions[session].isMonitor else { return }
+        sessions[session].isMonitor = false
+        resp.monitors.remove(line.number)
         let redisAdmin = nodeState.redisAdmin
         if redisAdmin.monitors.subtract(1, ordering: .sequentiallyConsistent).newValue == 0 {
             redisAdmin.set(.monitors, false)
@@ -185,17 +186,17 @@ extension Shard {
     }
 
     private mutating func showToMonitors(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) {
         // The commands of a transaction are shown when they are carried out.
-        if facts.command == .exec, let queue = unsafe session.pointee.queue, !queue.isBroken {
+        if facts.command == .exec, let queue = sessions[session].queue, !queue.isBroken {
             for number in queue.entries.indices {
                 let entry = queue.entries[number].facts
-                queue.withWords(number) { unsafe showToMonitors(session, entry, $0) }
+                queue.withWords(number) { showToMonitors(session, entry, $0) }
             }
         }
         if facts.command == .monitor || facts.command == .reset || facts.command == .quit { return }
-        let (context, address) = unsafe (session.pointee.context, session.pointee.address)
+        let (context, address) = (sessions[session].context, sessions[session].address)
         showToMonitors(facts, words, context, from: "\(address)")
     }
 
@@ -213,7 +214,7 @@ extension Shard {
             bytes.append(UInt8(ascii: "\""))
         }
         bytes += [0x0D, 0x0A]
-        guard let publish = unsafe resp.facts(of: .publish) else { return }
+        guard let publish = resp.facts(of: .publish) else { return }
         var context = context
         context.transaction = 0
         context.step = .monitor
@@ -242,10 +243,10 @@ extension Shard {
     /// may send MONITOR. It sees only the commands of other anonymous connections, because users'
     /// commands contain their private data.
     mutating func deliverToMonitors(_ words: RESPWords, _ context: RESPContext) {
-        let monitors = unsafe resp.monitors
+        let monitors = resp.monitors
         for number in monitors {
-            guard let session = unsafe transport.line(number).resp else { continue }
-            let asker = unsafe session.pointee.context.asker
+            guard let session = transport.line(number).resp else { continue }
+            let asker = sessions[session].context.asker
             guard asker.mayAdminister || asker.principal == context.asker.principal else {
                 continue
             }

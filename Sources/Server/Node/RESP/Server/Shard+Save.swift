@@ -12,31 +12,31 @@ extension Shard {
 
     /// SAVE: requests a dump, and replies once the dump is written. Other clients are served
     /// meanwhile. Later commands on this connection wait, as in Redis.
-    mutating func save(_ line: Line, _ session: UnsafeMutablePointer<RESPSession>) {
+    mutating func save(_ line: Line, _ session: RESPSessionID) {
         guard let dump = store.durability.dumper?.request(at: turn.nowMs, libraries: libraryTexts)
         else {
-            return unsafe resp.out.error(Self.isSaving)
+            return resp.out.error(Self.isSaving)
         }
         // Without a reply, SAVE is the same as BGSAVE.
-        if unsafe resp.mutes { return }
+        if resp.mutes { return }
         flushReplies(line)
         guard line.state == .open else { return }
         let ticket = awaitAnswer(line, [], pauses: true)
-        unsafe resp.saves.append(SaveWaiter(ticket: ticket, dump: dump))
+        resp.saves.append(SaveWaiter(ticket: ticket, dump: dump))
     }
 
     /// Replies to the clients whose dumps have ended.
     mutating func answerSaves() {
-        guard unsafe !resp.saves.isEmpty, let dumper = store.durability.dumper else {
+        guard !resp.saves.isEmpty, let dumper = store.durability.dumper else {
             return
         }
         let ended = unsafe store.durability.signals.pointee.dumpsEnded.load(ordering: .acquiring)
-        let waiters = unsafe resp.saves
-        unsafe resp.saves.removeAll()
+        let waiters = resp.saves
+        resp.saves.removeAll()
         let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
         for waiter in waiters {
             guard waiter.dump <= ended else {
-                unsafe resp.saves.append(waiter)
+                resp.saves.append(waiter)
                 continue
             }
             answerWaiting(waiter.ticket, reply)

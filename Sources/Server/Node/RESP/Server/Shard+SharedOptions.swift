@@ -13,7 +13,7 @@ extension Shard {
     /// option to a valid value.
     @inline(never)
     mutating func optionChange(_ words: RESPWords) -> (option: SharedOption, value: String)? {
-        guard words.count == 4, unsafe words[1].isOption("set"), unsafe !resp.mutes,
+        guard words.count == 4, unsafe words[1].isOption("set"), !resp.mutes,
             !isLoading
         else { return nil }
         let name = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
@@ -51,7 +51,7 @@ extension Shard {
     mutating func changeOption(_ line: Line, _ facts: CommandFacts, _ words: RESPWords) -> Bool {
         flushReplies(line)
         guard line.state == .open, let (option, value) = optionChange(words) else { return true }
-        if unsafe !resp.mustSend, pauseForEarlier(line) { return false }
+        if !resp.mustSend, pauseForEarlier(line) { return false }
         guard mail.pending.hasFreeForRequest, mayWaitForCluster else {
             _ = refuseCommand(Self.busy)
             return true

@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -26,15 +27,15 @@ extension Shard {
         RESPText.error("ERR The command has run, but this node has no memory for its reply")
     }
 
-    func settings(of session: UnsafeMutablePointer<RESPSession>) -> GuestSettings {
-        let (context, options) = unsafe (session.pointee.context, session.pointee.tracking?.options)
+    func settings(of session: RESPSessionID) -> GuestSettings {
+        let (context, options) = (sessions[session].context, sessions[session].tracking?.options)
         var tracking = GuestSettings.Tracking.off
         if let options, options.mode != .broadcast {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
         }
         return GuestSettings(
             table: context.table, asker: context.asker, version: context.version,
-            readsLocally: unsafe session.pointee.readsLocally, tracking: tracking)
+            readsLocally: sessions[session].readsLocally, tracking: tracking)
     }
 
     // MARK: The client's connection

@@ -3,6 +3,7 @@ import Keyspace
 import Monitoring
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -27,15 +28,15 @@ extension Shard {
 
     /// The error MOVED, if the client has to ask another node.
     mutating func redirection(
-        _ slot: TableSlot, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts
+        _ slot: TableSlot, _ session: RESPSessionID, _ facts: CommandFacts
     ) -> [UInt8]? {
         guard facts.command != .publish, isRedirected(slot.table), let mapView = store.mapView,
             let primary = mapView.firstReplica(of: slot.group), primary != mapView.me
         else { return nil }
-        let settling = unsafe resp.settling
+        let settling = resp.settling
         if turn.nowMs < settling.untilMs, settling.groups.has(slot.group) { return nil }
-        if unsafe session.pointee.readsLocally, mapView.served.has(slot.group),
-            unsafe !mayWrite(session, facts)
+        if sessions[session].readsLocally, mapView.served.has(slot.group),
+            !mayWrite(session, facts)
         {
             return nil
         }
@@ -46,20 +47,20 @@ extension Shard {
 
     /// Redis redirects a command when it is queued, and EXEC then fails.
     mutating func redirectQueued(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
-        guard redirects, unsafe !session.pointee.isGuest, facts.command != .watch,
-            case .slot(let slot) = unsafe spreadUse(facts, words, session.pointee.context),
-            let moved = unsafe redirection(slot, session, facts)
+        guard redirects, !sessions[session].isGuest, facts.command != .watch,
+            case .slot(let slot) = spreadUse(facts, words, sessions[session].context),
+            let moved = redirection(slot, session, facts)
         else { return nil }
-        unsafe breakQueue(session)
+        breakQueue(session)
         unsafe moved.withUnsafeBytes { unsafe resp.out.add(reply: $0) }
         return .isAnswered
     }
 
     mutating func noteNewPrimaries(of groups: GroupSet) {
-        let before = unsafe resp.settling
-        unsafe resp.settling = (
+        let before = resp.settling
+        resp.settling = (
             turn.nowMs < before.untilMs ? before.groups.union(groups) : groups,
             turn.nowMs + Self.settlingMs
         )

@@ -2,6 +2,7 @@ import Cluster
 import Keyspace
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -15,8 +16,8 @@ extension Shard {
         packer.put(settings.version)
         packer.put(settings.readsLocally)
         packer.put(settings.tracking != .off)
-        packer.put(unsafe line.resp?.pointee.isTrusted ?? false)
-        packer.put(unsafe line.resp?.pointee.address ?? "")
+        packer.put(line.resp.map { sessions[$0].isTrusted } ?? false)
+        packer.put(line.resp.map { sessions[$0].address } ?? "")
         return packer.bytes
     }
 
@@ -26,20 +27,20 @@ extension Shard {
             let asker = takeAsker(&from, for: flow), let table = takeTable(&from, adding: true),
             let line = admitGuest(on: flow)
         else { return refuse(flow) }
-        let session = unsafe makeSession(line, allowsInline: false)
-        line.session = unsafe .resp(session)
-        unsafe session.pointee.refusedGroups = []
-        unsafe session.pointee.context.asker = asker
-        unsafe session.pointee.context.table = table
-        unsafe session.pointee.context.version = from.take(UInt8.self)
-        unsafe session.pointee.readsLocally = from.takeFlag()
+        let session = makeSession(line, allowsInline: false)
+        line.session = .resp(session)
+        sessions[session].refusedGroups = []
+        sessions[session].context.asker = asker
+        sessions[session].context.table = table
+        sessions[session].context.version = from.take(UInt8.self)
+        sessions[session].readsLocally = from.takeFlag()
         if from.takeFlag() {
             nodeState.redisAdmin.hasSelectedByName.store(
                 true, ordering: .sequentiallyConsistent)
         }
-        unsafe session.pointee.isTrusted = from.takeFlag()
-        unsafe session.pointee.address = from.takeText()
-        unsafe applyLogin(line, &session.pointee)
+        sessions[session].isTrusted = from.takeFlag()
+        sessions[session].address = from.takeText()
+        applyLogin(line, session)
         flow.handler = { shard, _, event in
             guard case .message(let error, GuestTalk.unblockTag) = event else {
                 return shard.guest(line, takes: event)
@@ -51,68 +52,68 @@ extension Shard {
 
     /// Bounces a command about a group that this node does not serve. nil: the command runs.
     mutating func takeAsGuest(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords, _ use: SpreadUse
     ) -> HookVerdict? {
-        if facts.command == .echo { return unsafe takeTalk(line, session, words) }
+        if facts.command == .echo { return takeTalk(line, session, words) }
         var groups = GroupSet.all
         switch use {
         case .slot(let slot): groups = GroupSet(group: slot.group)
         case .slots:
-            let table = unsafe session.pointee.context.table
+            let table = sessions[session].context.table
             groups = GroupSet(group: unsafe store.group(of: words[1], in: table))
         case .none, .everything, .refused: break
         }
-        let refused = unsafe session.pointee.refusedGroups ?? []
+        let refused = sessions[session].refusedGroups ?? []
         let isServed = groups == .all || groups.isSubset(of: store.mapView?.served ?? .all)
         guard isServed, refused != .all, groups == .all || !groups.isSubset(of: refused) else {
             // The commands around a transaction must not bounce without it.
             if [.multi, .unwatch, .client].contains(facts.command) { return nil }
-            unsafe session.pointee.refusedGroups = refused.union(groups)
-            return unsafe refuse(session, GuestTalk.elsewhere)
+            sessions[session].refusedGroups = refused.union(groups)
+            return refuse(session, GuestTalk.elsewhere)
         }
-        return unsafe coverLedGroups(line, session, facts, words)
+        return coverLedGroups(line, session, facts, words)
     }
 
     private mutating func takeTalk(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> HookVerdict {
         if unsafe words[1].isOption("catch-up") {
             guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
-            let id = unsafe session.pointee.id
+            let id = sessions[session].id
             catchUp { shard, hasAll in
-                if !hasAll, let session = unsafe line.resp, unsafe session.pointee.id == id {
-                    unsafe session.pointee.refusedGroups = .all
+                if !hasAll, let session = shard.session(of: line, withClientID: id) {
+                    shard.sessions[session].refusedGroups = .all
                 }
                 answer(&shard, RESPText.ok)
             }
             return .isAnswered
         }
         guard let groups = unsafe UInt128(String(decoding: words[1], as: UTF8.self)) else {
-            unsafe session.pointee.refusedGroups = []
-            return unsafe refuse(session, RESPText.ok)
+            sessions[session].refusedGroups = []
+            return refuse(session, RESPText.ok)
         }
         if store.mapView?.primaryGroups.rawValue == groups {
-            return unsafe refuse(session, RESPText.ok)
+            return refuse(session, RESPText.ok)
         }
-        unsafe session.pointee.refusedGroups = .all
-        return unsafe refuse(session, GuestTalk.elsewhere)
+        sessions[session].refusedGroups = .all
+        return refuse(session, GuestTalk.elsewhere)
     }
 
     /// Calls `step` once this node has every write that a living member has acknowledged. After a
     /// move many guests ask at once, so they share the queries.
     private mutating func catchUp(_ step: @escaping (inout Shard, Bool) -> Void) {
-        unsafe resp.catchUps.append(step)
-        if unsafe resp.catchUps.count == 1 { askForAllWrites() }
+        resp.catchUps.append(step)
+        if resp.catchUps.count == 1 { askForAllWrites() }
     }
 
     private mutating func askForAllWrites() {
-        let count = unsafe resp.catchUps.count
+        let count = resp.catchUps.count
         askPeers(.allWrites) { shard, result in
-            let steps = unsafe shard.resp.catchUps.prefix(count)
+            let steps = shard.resp.catchUps.prefix(count)
             for step in steps { step(&shard, result != nil) }
-            unsafe shard.resp.catchUps.removeFirst(count)
-            if unsafe !shard.resp.catchUps.isEmpty { shard.askForAllWrites() }
+            shard.resp.catchUps.removeFirst(count)
+            if !shard.resp.catchUps.isEmpty { shard.askForAllWrites() }
         }
     }
 
@@ -133,7 +134,7 @@ extension Shard {
             || old?.map.exceptions != mapView.map.exceptions
         {
             forgetTracked()
-            for client in unsafe resp.waiting.all { releaseIfMoved(client) }
+            for client in resp.waiting.all { releaseIfMoved(client) }
         }
         let changed = GroupSet { old?.firstReplica(of: $0) != mapView.firstReplica(of: $0) }
         if !changed.isEmpty { noteNewPrimaries(of: changed) }

@@ -3,6 +3,7 @@ import Cluster
 import Keyspace
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -17,51 +18,51 @@ extension Shard {
     /// nil: the command runs on this node, as it does without a map.
     @inline(never)
     mutating func takeSpread(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
-        if unsafe session.pointee.isSubscribed && session.pointee.context.version == 2 {
+        if sessions[session].isSubscribed && sessions[session].context.version == 2 {
             return nil
         }
-        if unsafe session.pointee.queue != nil, facts.command != .exec {
-            return unsafe redirectQueued(session, facts, words)
+        if sessions[session].queue != nil, facts.command != .exec {
+            return redirectQueued(session, facts, words)
         }
-        let use = unsafe spreadUse(session, facts, words)
-        if case .refused(let why) = use { return unsafe refuse(session, RESPText.error(why)) }
-        if unsafe session.pointee.isGuest {
-            return unsafe takeAsGuest(line, session, facts, words, use)
+        let use = spreadUse(session, facts, words)
+        if case .refused(let why) = use { return refuse(session, RESPText.error(why)) }
+        if sessions[session].isGuest {
+            return takeAsGuest(line, session, facts, words, use)
         }
-        if case .none = use, unsafe session.pointee.passing == nil { return nil }
-        let passing = unsafe session.pointee.passing ?? PassedCommands(line: line.number)
-        unsafe session.pointee.passing = passing
+        if case .none = use, sessions[session].passing == nil { return nil }
+        let passing = sessions[session].passing ?? PassedCommands(line: line.number)
+        sessions[session].passing = passing
         guard passing.bounced.isEmpty, passing.guests.allSatisfy({ $0.flow?.hasRoom != false }),
             mail.pending.hasFreeForRequest
         else { return awaitPassed(line, passing) }
         switch use {
-        case .slot(let slot): return unsafe take(slot, line, session, passing, facts, words)
-        case .slots: return unsafe split(line, session, passing, facts, words)
+        case .slot(let slot): return take(slot, line, session, passing, facts, words)
+        case .slots: return split(line, session, passing, facts, words)
         case .none, .everything, .refused: break
         }
         // Any other command may depend on the passed ones: PUBLISH tells of them, SELECT and AUTH
         // change the guest that the next ones get.
         guard passing.isIdle || facts.command == .multi else { return awaitPassed(line, passing) }
         if case .everything = use {
-            return unsafe coverGroups(line, session, passing, facts, words)
+            return coverGroups(line, session, passing, facts, words)
         }
         return facts.command == .wait ? passWait(line, passing, words) : nil
     }
 
     /// Answers a command with an error, and ends the transaction if the command is EXEC.
-    mutating func refuse(_ session: UnsafeMutablePointer<RESPSession>, _ reply: [UInt8])
+    mutating func refuse(_ session: RESPSessionID, _ reply: [UInt8])
         -> HookVerdict
     {
-        if unsafe session.pointee.queue.take() != nil { unsafe session.pointee.unwatch() }
+        if sessions[session].queue.take() != nil { sessions[session].unwatch() }
         unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0) }
         return .isAnswered
     }
 
-    func mayWrite(_ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts) -> Bool {
-        guard let queue = unsafe session.pointee.queue, facts.command == .exec else {
+    func mayWrite(_ session: RESPSessionID, _ facts: CommandFacts) -> Bool {
+        guard let queue = sessions[session].queue, facts.command == .exec else {
             return facts.flags.contains(.write) || facts.command.mayWriteByScript
                 || facts.command == .publish
         }
@@ -71,15 +72,15 @@ extension Shard {
     // MARK: One slot
 
     private mutating func take(
-        _ slot: TableSlot, _ line: Line, _ session: UnsafeMutablePointer<RESPSession>,
+        _ slot: TableSlot, _ line: Line, _ session: RESPSessionID,
         _ passing: PassedCommands, _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
-        if let moved = unsafe redirection(slot, session, facts) {
-            return unsafe refuse(session, moved)
+        if let moved = redirection(slot, session, facts) {
+            return refuse(session, moved)
         }
         let (group, me) = (slot.group, store.outbox.origin)
         guard let node = replica(of: group) else {
-            return unsafe refuse(session, RESPText.error(Self.replicasDown))
+            return refuse(session, RESPText.error(Self.replicasDown))
         }
         // A blocked command has a guest even here, so that it can follow its group.
         let blocks = facts.blocks(words)
@@ -89,26 +90,26 @@ extension Shard {
         if mustWait && !passing.isIdle || mayOvertake(line, passing, group, on: node) {
             return awaitPassed(line, passing)
         }
-        let writes = unsafe mayWrite(session, facts)
+        let writes = mayWrite(session, facts)
         if isDirect {
             passing.note(group, on: me, writes: writes)
             return nil
         }
         let state = respState
-        if facts.command.runsScript, unsafe !hasScript(facts, words, into: &state.value.out) {
+        if facts.command.runsScript, !hasScript(facts, words, into: &state.value.out) {
             return .isAnswered
         }
         let request = PassedRequest()
         (request.group, request.writes, request.blocks) = (group, writes, blocks)
         if blocks, facts.command == .xread { request.streamRead = PassedStreamRead(words) }
-        let bytes = unsafe session.pointee.queue?.bytes ?? words.packedBytes
+        let bytes = sessions[session].queue?.bytes ?? words.packedBytes
         let factor = request.streamRead == nil ? 1 : PassedStreamRead.memoryFactor
         guard reserve(bytes * factor, for: request) else {
-            return unsafe refuse(session, RESPText.error(RedisError.outOfRoom))
+            return refuse(session, RESPText.error(RedisError.outOfRoom))
         }
-        let guest = unsafe guestLink(on: node, settings(of: session), passing, shard: group)
-        if let reply = unsafe fill(request, for: guest, line, session, facts, words) {
-            return unsafe refuse(session, reply)
+        let guest = guestLink(on: node, settings(of: session), passing, shard: group)
+        if let reply = fill(request, for: guest, line, session, facts, words) {
+            return refuse(session, reply)
         }
         guard let answer = awaitPassedReply(line, pauses: blocks, isNeeded: writes) else {
             return .isAnswered
@@ -143,20 +144,20 @@ extension Shard {
     /// Writes the command, or the whole transaction. Returns a reply if nothing is to be passed.
     private mutating func fill(
         _ request: PassedRequest, for guest: GuestLink, _ line: Line,
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> [UInt8]? {
-        let watched = unsafe session.pointee.watched
+        let watched = sessions[session].watched
         // The guest is not told when its client stops watching.
         if watched.isEmpty, facts.command == .watch || facts.command == .exec {
             request.add(encoded: GuestTalk.command("unwatch"))
         }
         if facts.command == .watch {
-            guard unsafe mayWatch(line, session, words) else { return RESPTransaction.outOfRoom }
+            guard mayWatch(line, session, words) else { return RESPTransaction.outOfRoom }
             let key = unsafe Array(words[1].prefix(Key.bytesMax + 1))
-            unsafe session.pointee.watched.append(
+            sessions[session].watched.append(
                 WatchedKey(table: guest.settings.table, key: key, stamp: guest.watchMark))
         }
-        if let queue = unsafe session.pointee.queue {
+        if let queue = sessions[session].queue {
             guard watched.allSatisfy({ $0.stamp == guest.watchMark }) else {
                 return RESPText.nullArray(version: guest.settings.version)
             }
@@ -165,8 +166,8 @@ extension Shard {
             for (number, entry) in queue.entries.enumerated() {
                 queue.withWords(number) { add(entry.facts, $0, to: request) }
             }
-            unsafe session.pointee.queue = nil
-            unsafe session.pointee.unwatch()
+            sessions[session].queue = nil
+            sessions[session].unwatch()
         }
         add(facts, words, to: request)
         return nil
@@ -187,12 +188,12 @@ extension Shard {
 
     /// Passes one command for each group, or for each slot of a strong table, and joins the replies.
     private mutating func split(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ passing: PassedCommands,
+        _ line: Line, _ session: RESPSessionID, _ passing: PassedCommands,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
-        let (settings, step) = (unsafe settings(of: session), Int(facts.keyStep))
+        let (settings, step) = (settings(of: session), Int(facts.keyStep))
         guard (words.count - 1) % step == 0 else {
-            unsafe resp.out.wrongArity(facts.command)
+            resp.out.wrongArity(facts.command)
             return .isAnswered
         }
         guard words.count / step <= Self.splitKeysMax else {
@@ -289,7 +290,7 @@ extension Shard {
         let guests = passing.guests.filter(\.hasWritten)
         guard !guests.isEmpty, passing.receiptsMax == nil,
             let wanted = unsafe RESPNumber.integer(words[1]),
-            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, unsafe !resp.mutes
+            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, !resp.mutes
         else { return nil }
         for guest in guests {
             let request = PassedRequest()

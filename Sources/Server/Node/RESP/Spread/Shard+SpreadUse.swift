@@ -2,6 +2,7 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -76,10 +77,10 @@ extension Shard {
 
     /// Like `spreadUse`, for a command that a client has sent by itself.
     mutating func spreadUse(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> SpreadUse {
-        if facts.command == .exec { return unsafe spreadUse(ofTransaction: session) }
-        let context = unsafe session.pointee.context
+        if facts.command == .exec { return spreadUse(ofTransaction: session) }
+        let context = sessions[session].context
         // Only a replica knows the owner of the topic's record.
         guard facts.command == .publish, let path = unsafe Self.topic(ofChannel: words[1]) else {
             return spreadUse(facts, words, context)
@@ -91,13 +92,13 @@ extension Shard {
         return .slot(unsafe path.key.withUnsafeBytes { unsafe tableSlot(of: $0, in: table) })
     }
 
-    private mutating func spreadUse(ofTransaction session: UnsafeMutablePointer<RESPSession>)
+    private mutating func spreadUse(ofTransaction session: RESPSessionID)
         -> SpreadUse
     {
-        guard var queue = unsafe session.pointee.queue, !queue.isBroken else { return .none }
-        unsafe assignContexts(&queue, session)
+        guard var queue = sessions[session].queue, !queue.isBroken else { return .none }
+        assignContexts(&queue, session)
         var (slots, hasOthers, changesSession) = ([TableSlot](), false, false)
-        for one in unsafe session.pointee.watched {
+        for one in sessions[session].watched {
             guard store.isSpread(one.table) else {
                 hasOthers = true
                 continue

@@ -4,6 +4,7 @@ import HTTPAPI
 import Keyspace
 import Pools
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -26,13 +27,13 @@ extension Shard {
     }
 
     mutating func coverGroups(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ passing: PassedCommands,
+        _ line: Line, _ session: RESPSessionID, _ passing: PassedCommands,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
-        let settings = unsafe settings(of: session)
+        let settings = settings(of: session)
         // A cluster client asks every node itself.
         if facts.command != .flushall, isRedirected(settings.table) {
-            return unsafe coverLedGroups(line, session, facts, words)
+            return coverLedGroups(line, session, facts, words)
         }
         // No valid command has more words, and each node gets a copy.
         guard words.count <= 8, words.packedBytes <= 4 * Key.bytesMax else {
@@ -161,14 +162,14 @@ extension Shard {
     /// DBSIZE and FLUSHDB go through the records, because a table's count includes groups that
     /// other nodes lead. nil: the command runs as usual.
     mutating func coverLedGroups(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> HookVerdict? {
-        let context = unsafe session.pointee.context
+        let context = sessions[session].context
         guard facts.command == .dbsize || facts.command == .flushdb,
             store.isSpread(context.table), let groups = store.mapView?.primaryGroups
         else { return nil }
-        if let verdict = unsafe takeStrong(line, session, facts, words), verdict != .proceed {
+        if let verdict = takeStrong(line, session, facts, words), verdict != .proceed {
             return verdict
         }
         let hasOption =
@@ -179,14 +180,14 @@ extension Shard {
             return refuseCommand(RedisError.noPermission)
         }
         // A walk goes on after its client has left, so connections do not bound their number.
-        guard unsafe resp.tableWalks < Self.tableWalksMax else {
+        guard resp.tableWalks < Self.tableWalksMax else {
             return refuseCommand(Self.busy)
         }
         guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
         countCommand(facts)
-        unsafe resp.tableWalks += 1
+        resp.tableWalks += 1
         let finish = { (shard: inout Shard, parts: [PrefixTally]) in
-            unsafe shard.resp.tableWalks -= 1
+            shard.resp.tableWalks -= 1
             let tally = PrefixTally(joining: parts)
             if let failure = tally.failure {
                 return answer(&shard, RESPText.error("ERR \(failure.sentence)"))

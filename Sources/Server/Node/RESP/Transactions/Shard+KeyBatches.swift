@@ -36,12 +36,12 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         // The parts depend on the effects of earlier commands.
-        guard unsafe transaction.pending == 0 else { return false }
+        guard transaction.pending == 0 else { return false }
         let isSetting = entry.facts.command == .mset || entry.facts.command == .msetnx
         var batches =
-            unsafe transaction.batches
+            transaction.batches
             ?? KeyBatches(word: 1, checks: entry.facts.flags.contains(.write))
-        unsafe transaction.batches = nil
+        transaction.batches = nil
         if entry.facts.command == .mget, batches.values.isEmpty {
             batches.values = RESPText.array(words.count - 1)
         }
@@ -51,20 +51,20 @@ extension Shard {
             var (stepContext, one) = (context, entry)
             if batches.checks {
                 stepContext.step = .allow
-            } else if isSetting, let facts = unsafe resp.facts(of: .mset) {
+            } else if isSetting, let facts = resp.facts(of: .mset) {
                 // MSETNX continues as MSET. The first round has checked that no key exists, and a
                 // second check would fail for a key that is named twice.
                 one.facts = facts
             }
-            batches.isSent = unsafe sendOne(transaction, number, one, stepContext, part)
-            unsafe transaction.batches = batches
+            batches.isSent = sendOne(transaction, number, one, stepContext, part)
+            transaction.batches = batches
             return false
         }
         batches.isSent = false
-        let reply = unsafe transaction.replies[number]
-        unsafe transaction.replies[number] = []
+        let reply = transaction.replies[number]
+        transaction.replies[number] = []
         if let refusal = batches.take(reply, entry.facts) {
-            unsafe transaction.replies[number] = refusal
+            transaction.replies[number] = refusal
             return true
         }
         batches.word += part.count - 1
@@ -73,10 +73,10 @@ extension Shard {
             batches.word = 1
         }
         guard batches.word == words.count else {
-            unsafe transaction.batches = batches
+            transaction.batches = batches
             return false
         }
-        unsafe transaction.replies[number] = batches.reply(entry.facts)
+        transaction.replies[number] = batches.reply(entry.facts)
         return true
     }
 }

@@ -1,114 +1,115 @@
 import Buffers
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
 /// MULTI, EXEC, DISCARD, WATCH and UNWATCH on a connection.
 extension Shard {
     mutating func transaction(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts,
+        _ line: Line, _ session: RESPSessionID, _ facts: CommandFacts,
         _ words: RESPWords
     ) -> Bool {
         switch facts.command {
         case .multi:
-            if unsafe session.pointee.queue != nil {
-                unsafe resp.out.error("ERR MULTI calls can not be nested")
+            if sessions[session].queue != nil {
+                resp.out.error("ERR MULTI calls can not be nested")
                 return true
             }
-            unsafe session.pointee.queue = CommandQueue(heldBy: memory(forRedis: line))
-            unsafe resp.out.ok()
+            sessions[session].queue = CommandQueue(heldBy: memory(forRedis: line))
+            resp.out.ok()
         case .discard:
-            guard unsafe session.pointee.queue != nil else {
-                unsafe resp.out.error("ERR DISCARD without MULTI")
+            guard sessions[session].queue != nil else {
+                resp.out.error("ERR DISCARD without MULTI")
                 return true
             }
-            unsafe session.pointee.queue = nil
-            unsafe session.pointee.unwatch()
-            unsafe resp.out.ok()
+            sessions[session].queue = nil
+            sessions[session].unwatch()
+            resp.out.ok()
         case .unwatch:
-            unsafe session.pointee.unwatch()
-            unsafe resp.out.ok()
-        case .watch: return unsafe watch(line, session, words)
-        default: return unsafe exec(line, session)
+            sessions[session].unwatch()
+            resp.out.ok()
+        case .watch: return watch(line, session, words)
+        default: return exec(line, session)
         }
         return true
     }
 
     /// Queues a command after MULTI. False: the command must run now.
     mutating func queue(
-        _ session: UnsafeMutablePointer<RESPSession>, _ facts: CommandFacts, _ words: RESPWords
+        _ session: RESPSessionID, _ facts: CommandFacts, _ words: RESPWords
     ) -> Bool {
         switch facts.command {
         case .multi, .exec, .discard, .watch, .quit, .reset: return false
         case .auth, .subscribe, .unsubscribe, .psubscribe, .punsubscribe, .ssubscribe,
             .sunsubscribe, .save, .monitor:
-            unsafe session.pointee.queue?.isBroken = true
-            unsafe resp.out.error("ERR Command not allowed inside a transaction")
+            sessions[session].queue?.isBroken = true
+            resp.out.error("ERR Command not allowed inside a transaction")
             return true
         case .hello:
             for place in 2..<max(2, words.count) where unsafe words[place].isOption("auth") {
-                unsafe session.pointee.queue?.isBroken = true
-                unsafe resp.out.error("ERR Command not allowed inside a transaction")
+                sessions[session].queue?.isBroken = true
+                resp.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
         case .select where unsafe RESPDatabases.isName(words[1]):
-            unsafe session.pointee.queue?.selectsByName += 1
-            if unsafe session.pointee.queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
-                unsafe session.pointee.queue?.isBroken = true
-                unsafe resp.out.error(
+            sessions[session].queue?.selectsByName += 1
+            if sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
+                sessions[session].queue?.isBroken = true
+                resp.out.error(
                     "ERR a transaction selects at most 1024 tables by name")
                 return true
             }
         default: break
         }
-        let context = unsafe session.pointee.context
+        let context = sessions[session].context
         if context.asker.isOrdinaryUser,
-            unsafe session.pointee.queue?.entries.count == Weighing.commandsMax
+            sessions[session].queue?.entries.count == Weighing.commandsMax
         {
-            unsafe session.pointee.queue?.isBroken = true
-            unsafe resp.out.error("ERR a transaction takes at most 250000 commands")
+            sessions[session].queue?.isBroken = true
+            resp.out.error("ERR a transaction takes at most 250000 commands")
             return true
         }
         replyMemory.dropUnusedTexts(for: 2 * words.packedBytes)
         let isQueued: Bool?
-        if let arrived = unsafe session.pointee.arriving,
+        if let arrived = sessions[session].arriving,
             words.packedBytes >= CommandQueue.adoptedBytesMin
         {
-            isQueued = unsafe session.pointee.queue?.adopt(facts, context, arrived)
+            isQueued = sessions[session].queue?.adopt(facts, context, arrived)
         } else {
-            isQueued = unsafe session.pointee.queue?.append(facts, context, words)
+            isQueued = sessions[session].queue?.append(facts, context, words)
         }
         guard isQueued ?? false else {
-            unsafe session.pointee.queue?.isBroken = true
-            refuseToHold(unsafe session.pointee.queue?.held)
+            sessions[session].queue?.isBroken = true
+            refuseToHold(sessions[session].queue?.held)
             return true
         }
-        unsafe resp.out.simple("QUEUED")
+        resp.out.simple("QUEUED")
         return true
     }
 
     private mutating func refuseToHold(_ held: HeldBytes?) {
         if held?.isOverShare == true {
-            return unsafe resp.out.error(
+            return resp.out.error(
                 "OOM The open transactions of this user hold their share of --client-memory")
         }
         replyMemory.callForRoom()
-        unsafe resp.out.error(RedisError.outOfRoom)
+        resp.out.error(RedisError.outOfRoom)
     }
 
     // MARK: WATCH
 
     private mutating func watch(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
-        if unsafe session.pointee.queue != nil {
-            unsafe resp.out.error("ERR WATCH inside MULTI is not allowed")
+        if sessions[session].queue != nil {
+            resp.out.error("ERR WATCH inside MULTI is not allowed")
             return true
         }
-        let context = unsafe session.pointee.context
-        guard unsafe mayWatch(line, session, words) else {
-            refuseToHold(unsafe session.pointee.watchedBytes)
+        let context = sessions[session].context
+        guard mayWatch(line, session, words) else {
+            refuseToHold(sessions[session].watchedBytes)
             return true
         }
         var isLocal = !hasLocks
@@ -127,28 +128,28 @@ extension Shard {
             let key = unsafe words[place]
             guard key.count <= Key.bytesMax else { continue }
             guard let stamp = unsafe store.stamp(key, context.table, for: context.asker) else {
-                unsafe resp.out.error(RedisError.noPermission)
+                resp.out.error(RedisError.noPermission)
                 return true
             }
             unsafe watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
-        unsafe session.pointee.watched += watched
-        unsafe resp.out.ok()
+        sessions[session].watched += watched
+        resp.out.ok()
         return true
     }
 
     /// Reserves client memory for more watched keys. False: client memory is full. A name that is
     /// too long for a key can never exist or change, so nothing is stored for it.
     mutating func mayWatch(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>, _ words: RESPWords
+        _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> Bool {
         var bytes = 0
         for place in 1..<words.count {
             let count = unsafe words[place].count
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
-        let held = unsafe session.pointee.watchedBytes ?? memory(forRedis: line)
-        unsafe session.pointee.watchedBytes = held
+        let held = sessions[session].watchedBytes ?? memory(forRedis: line)
+        sessions[session].watchedBytes = held
         replyMemory.dropUnusedTexts(for: bytes)
         return held.grow(by: bytes)
     }
@@ -156,23 +157,23 @@ extension Shard {
     // MARK: EXEC
 
     private mutating func exec(
-        _ line: Line, _ session: UnsafeMutablePointer<RESPSession>
+        _ line: Line, _ session: RESPSessionID
     ) -> Bool {
         let state = respState
-        guard var queue = unsafe session.pointee.queue else {
-            unsafe resp.out.error("ERR EXEC without MULTI")
+        guard var queue = sessions[session].queue else {
+            resp.out.error("ERR EXEC without MULTI")
             return true
         }
-        let watched = unsafe session.pointee.watched
-        let watchedBytes = unsafe session.pointee.watchedBytes
-        unsafe session.pointee.queue = nil
-        unsafe session.pointee.unwatch()
+        let watched = sessions[session].watched
+        let watchedBytes = sessions[session].watchedBytes
+        sessions[session].queue = nil
+        sessions[session].unwatch()
         if queue.isBroken {
-            unsafe resp.out.error(
+            resp.out.error(
                 "EXECABORT Transaction discarded because of previous errors.")
             return true
         }
-        unsafe assignContexts(&queue, session)
+        assignContexts(&queue, session)
         // A script needs a coordinated transaction, because it waits for the replies to its
         // commands.
         var isLocal =
@@ -190,23 +191,23 @@ extension Shard {
         guard isLocal else {
             if begin(line, .exec, queue, watched: watched) { return true }
             // The node is too busy. EXEC is tried again next turn.
-            unsafe session.pointee.queue = queue
-            unsafe session.pointee.watched = watched
-            unsafe session.pointee.watchedBytes = watchedBytes
+            sessions[session].queue = queue
+            sessions[session].watched = watched
+            sessions[session].watchedBytes = watchedBytes
             return false
         }
         for one in watched {
             let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe store.stamp($0, one.table, for: session.pointee.context.asker)
+                unsafe store.stamp($0, one.table, for: sessions[session].context.asker)
             }
             if stamp != one.stamp {
-                unsafe resp.out.version = session.pointee.context.version
-                unsafe resp.out.nullArray()
+                resp.out.version = sessions[session].context.version
+                resp.out.nullArray()
                 return true
             }
         }
-        unsafe resp.out.version = session.pointee.context.version
-        unsafe resp.out.array(queue.entries.count)
+        resp.out.version = sessions[session].context.version
+        resp.out.array(queue.entries.count)
         scratch.isInTransaction = true
         defer { scratch.isInTransaction = false }
         let writes = queue.writes
@@ -216,15 +217,15 @@ extension Shard {
             queue.withWords(number) { words in
                 switch facts.command {
                 case .select, .client, .hello, .acl:
-                    unsafe sessionCommand(line, session, facts, words)
-                case .unwatch: unsafe resp.out.ok()
+                    sessionCommand(line, session, facts, words)
+                case .unwatch: resp.out.ok()
                 default:
-                    unsafe resp.out.version = session.pointee.context.version
-                    unsafe execute(
-                        facts, words, session.pointee.context, into: &state.value.out)
+                    resp.out.version = sessions[session].context.version
+                    execute(
+                        facts, words, sessions[session].context, into: &state.value.out)
                 }
             }
-            if unsafe !resp.out.isPlain { countWrittenError(line, of: facts.command) }
+            if !resp.out.isPlain { countWrittenError(line, of: facts.command) }
         }
         if writes { store.endAtomicWrites() }
         scratch.isInTransaction = false
@@ -259,9 +260,9 @@ extension Shard {
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
     /// it.
     mutating func assignContexts(
-        _ queue: inout CommandQueue, _ session: UnsafeMutablePointer<RESPSession>
+        _ queue: inout CommandQueue, _ session: RESPSessionID
     ) {
-        var context = unsafe session.pointee.context
+        var context = sessions[session].context
         for number in queue.entries.indices {
             queue.entries[number].context = context
             guard queue.entries[number].facts.command == .select else { continue }

@@ -15,7 +15,7 @@ extension Shard {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
         let home = unsafe store.shard(of: words[first], in: context.table)
-        switch unsafe transaction.step {
+        switch transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
@@ -29,38 +29,38 @@ extension Shard {
                     parts.append(RESPTransaction.Part(shard: shard, words: [place]))
                 }
             }
-            unsafe transaction.parts = parts
-            unsafe transaction.step = 1
+            transaction.parts = parts
+            transaction.step = 1
             var asked = context
             asked.step = .lend
             for part in parts.indices {
                 let names = parts[part].words.map { unsafe Array(words[$0]) }
-                unsafe sendPart(transaction, part, facts, asked, [Array("lend".utf8)] + names)
+                sendPart(transaction, part, facts, asked, [Array("lend".utf8)] + names)
             }
             return false
         case 1:
-            if let refusal = unsafe firstError(transaction) {
-                return unsafe answered(transaction, number, refusal)
+            if let refusal = firstError(transaction) {
+                return answered(transaction, number, refusal)
             }
             // `LentRecords` reads this layout.
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
-            for part in unsafe transaction.parts {
+            for part in transaction.parts {
                 let blocks = RESPText.elements(part.reply)
                 for (place, block) in zip(part.words, blocks) {
                     unsafe all.append(Array(words[place]))
                     all.append(RESPText.bulk(block) ?? [])
                 }
             }
-            unsafe transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
-            unsafe transaction.step = 2
+            transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
+            transaction.step = 2
             var asked = context
             asked.step = .borrow
-            unsafe sendPart(transaction, 0, facts, asked, all)
+            sendPart(transaction, 0, facts, asked, all)
             return false
         default:
-            let reply = unsafe transaction.parts[0].reply
-            return unsafe answered(transaction, number, reply)
+            let reply = transaction.parts[0].reply
+            return answered(transaction, number, reply)
         }
     }
 
@@ -100,14 +100,14 @@ extension Shard {
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
-        let step = unsafe transaction.step
+        let step = transaction.step
         let next = keys.dropped(before: first + step).first
         if step > 0 {
-            let reply = unsafe transaction.parts[0].reply
+            let reply = transaction.parts[0].reply
             let isNothing = RESPText.kind(of: reply) == .null
-            if !isNothing { return unsafe answered(transaction, number, reply) }
+            if !isNothing { return answered(transaction, number, reply) }
             if next == nil {
-                return unsafe wait(transaction, number, facts, context, words, Array(keys), reply)
+                return wait(transaction, number, facts, context, words, Array(keys), reply)
             }
         }
         let place = next ?? first
@@ -123,9 +123,9 @@ extension Shard {
             unsafe one += [Array(words[place]), Array(words[words.count - 1])]
         }
         let shard = unsafe store.shard(of: words[place], in: context.table)
-        unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
-        unsafe transaction.step = step + 1
-        unsafe sendPart(transaction, 0, facts, context, one)
+        transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+        transaction.step = step + 1
+        sendPart(transaction, 0, facts, context, one)
         return false
     }
 
@@ -140,49 +140,49 @@ extension Shard {
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),
         ]
-        guard let count = unsafe resp.facts(of: .scard),
-            let look = unsafe resp.facts(of: .sismember),
-            let add = unsafe resp.facts(of: .sadd), let remove = unsafe resp.facts(of: .srem)
+        guard let count = resp.facts(of: .scard),
+            let look = resp.facts(of: .sismember),
+            let add = resp.facts(of: .sadd), let remove = resp.facts(of: .srem)
         else { return true }
         let none = RESPText.integer(0)
-        switch unsafe transaction.step {
+        switch transaction.step {
         case 0:
-            unsafe transaction.parts = [0, 0, 1, 0, 1].map {
+            transaction.parts = [0, 0, 1, 0, 1].map {
                 RESPTransaction.Part(shard: shards[$0], words: [])
             }
-            unsafe transaction.step = 1
+            transaction.step = 1
             var checked = context
             checked.step = .check
             let name = Array("smove".utf8)
-            unsafe sendPart(transaction, 0, count, context, [name, source])
-            unsafe sendPart(transaction, 1, look, context, [name, source, member])
-            unsafe sendPart(transaction, 2, count, context, [name, target])
-            unsafe sendPart(transaction, 3, remove, checked, [name, source])
-            unsafe sendPart(transaction, 4, add, checked, [name, target])
+            sendPart(transaction, 0, count, context, [name, source])
+            sendPart(transaction, 1, look, context, [name, source, member])
+            sendPart(transaction, 2, count, context, [name, target])
+            sendPart(transaction, 3, remove, checked, [name, source])
+            sendPart(transaction, 4, add, checked, [name, target])
             return false
         case 1:
-            let counts = unsafe transaction.parts.map { RESPText.number($0.reply) }
+            let counts = transaction.parts.map { RESPText.number($0.reply) }
             // If the source does not exist, Redis does not check the target.
-            if counts[0] == 0 { return unsafe answered(transaction, number, none) }
-            if let refusal = unsafe firstError(transaction) {
-                return unsafe answered(transaction, number, refusal)
+            if counts[0] == 0 { return answered(transaction, number, none) }
+            if let refusal = firstError(transaction) {
+                return answered(transaction, number, refusal)
             }
-            if counts[1] == 0 { return unsafe answered(transaction, number, none) }
-            unsafe transaction.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
-            unsafe transaction.step = 2
-            unsafe sendPart(transaction, 0, add, context, [Array("sadd".utf8), target, member])
+            if counts[1] == 0 { return answered(transaction, number, none) }
+            transaction.parts = [RESPTransaction.Part(shard: shards[1], words: [])]
+            transaction.step = 2
+            sendPart(transaction, 0, add, context, [Array("sadd".utf8), target, member])
             return false
         case 2:
-            if let refusal = unsafe firstError(transaction) {
-                return unsafe answered(transaction, number, refusal)
+            if let refusal = firstError(transaction) {
+                return answered(transaction, number, refusal)
             }
-            unsafe transaction.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
-            unsafe transaction.step = 3
-            unsafe sendPart(transaction, 0, remove, context, [Array("srem".utf8), source, member])
+            transaction.parts = [RESPTransaction.Part(shard: shards[0], words: [])]
+            transaction.step = 3
+            sendPart(transaction, 0, remove, context, [Array("srem".utf8), source, member])
             return false
         default:
-            let reply = unsafe transaction.parts[0].reply
-            return unsafe answered(transaction, number, reply)
+            let reply = transaction.parts[0].reply
+            return answered(transaction, number, reply)
         }
     }
 }

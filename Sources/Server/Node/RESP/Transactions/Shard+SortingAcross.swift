@@ -27,41 +27,41 @@ extension Shard {
         asked.step = .lend
         let name = Array("lend".utf8)
         let source = unsafe Array(words[1])
-        switch unsafe transaction.step {
+        switch transaction.step {
         case 0:
             let shard = unsafe store.shard(of: words[1], in: context.table)
-            unsafe transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
-            unsafe transaction.step = 1
-            unsafe sendPart(transaction, 0, facts, asked, [name, source])
+            transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
+            transaction.step = 1
+            sendPart(transaction, 0, facts, asked, [name, source])
             return false
         case 1:
-            if let refusal = unsafe firstError(transaction) {
-                return unsafe answered(transaction, number, refusal)
+            if let refusal = firstError(transaction) {
+                return answered(transaction, number, refusal)
             }
-            unsafe transaction.kept = unsafe transaction.parts[0].reply
-            guard let named = unsafe namedKeys(transaction.kept, context, words) else {
-                return unsafe answered(
+            transaction.kept = transaction.parts[0].reply
+            guard let named = namedKeys(transaction.kept, context, words) else {
+                return answered(
                     transaction, number, RESPText.error(SortBudget.refusal))
             }
-            unsafe transaction.parts = named.map {
+            transaction.parts = named.map {
                 RESPTransaction.Part(shard: $0.shard, words: [])
             }
-            unsafe transaction.step = 2
+            transaction.step = 2
             for part in named.indices {
-                unsafe sendPart(transaction, part, facts, asked, [name] + named[part].keys)
+                sendPart(transaction, part, facts, asked, [name] + named[part].keys)
             }
             // If the patterns name no keys, no reply is pending, so run the next step now.
             return named.isEmpty
-                ? unsafe sendSorting(transaction, number, facts, context, words) : false
+                ? sendSorting(transaction, number, facts, context, words) : false
         case 2:
-            if let refusal = unsafe firstError(transaction) {
-                return unsafe answered(transaction, number, refusal)
+            if let refusal = firstError(transaction) {
+                return answered(transaction, number, refusal)
             }
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
             for place in 0..<words.count { unsafe all.append(Array(words[place])) }
-            let kept = unsafe transaction.kept
+            let kept = transaction.kept
             let named = namedKeys(kept, context, words) ?? []
-            let replies = unsafe [kept] + transaction.parts.map(\.reply)
+            let replies = [kept] + transaction.parts.map(\.reply)
             for (keys, reply) in zip([[source]] + named.map(\.keys), replies) {
                 let blocks = RESPText.elements(reply)
                 for (key, block) in zip(keys, blocks) {
@@ -70,13 +70,13 @@ extension Shard {
                 }
             }
             let home = unsafe store.shard(of: words[first], in: context.table)
-            unsafe transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
-            unsafe transaction.step = 3
+            transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
+            transaction.step = 3
             asked.step = .borrow
-            unsafe sendPart(transaction, 0, facts, asked, all)
+            sendPart(transaction, 0, facts, asked, all)
             return false
         default:
-            return unsafe answered(transaction, number, transaction.parts[0].reply)
+            return answered(transaction, number, transaction.parts[0].reply)
         }
     }
 

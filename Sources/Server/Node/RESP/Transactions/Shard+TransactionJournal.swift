@@ -54,21 +54,21 @@ extension Shard {
     mutating func decide(
         _ transaction: RESPTransaction, _ reply: [UInt8]?
     ) {
-        let others = unsafe transaction.lasts.filter { $0.shard != number }
-        unsafe transaction.reply = reply
-        unsafe transaction.decided = store.journalEnd(
+        let others = transaction.lasts.filter { $0.shard != number }
+        transaction.reply = reply
+        transaction.decided = store.journalEnd(
             TransactionEnd(id: transaction.id, others: others))
-        if unsafe mayEndAtOnce(transaction) {
-            if let line = unsafe line(of: transaction.ticket) {
+        if mayEndAtOnce(transaction) {
+            if let line = line(of: transaction.ticket) {
                 line.revealedTurn = turn.number
             }
-            return unsafe end(transaction, reply)
+            return end(transaction, reply)
         }
-        unsafe resp.decided.append(transaction)
+        resp.decided.append(transaction)
         guard store.hasStrongTables else { return }
         // The parts on other shards are synced, but recovery applies them only if the end record is
         // on disk, too.
-        for entry in unsafe transaction.queue.entries {
+        for entry in transaction.queue.entries {
             store.syncIfStrong(entry.context.table)
         }
     }
@@ -78,14 +78,14 @@ extension Shard {
     private func mayEndAtOnce(_ transaction: RESPTransaction) -> Bool {
         guard !store.commitPoint.waitsForDisk, !store.hasStrongTables else { return false }
         let shard = number
-        return unsafe transaction.kind == .single && transaction.queue.runsScripts
+        return transaction.kind == .single && transaction.queue.runsScripts
             && transaction.lockSets.allSatisfy { $0.shard == shard }
     }
 
     /// Whether the reply to a committed transaction can be sent.
     mutating func hasDecided() -> Bool {
         if resp.decided.isEmpty { return false }
-return resp.decided[0].decided <= store.commitPoint.safe || hasJournalFailed
+        return resp.decided[0].decided <= store.commitPoint.safe || hasJournalFailed
     }
 
     private var hasJournalFailed: Bool {
@@ -99,13 +99,13 @@ return resp.decided[0].decided <= store.commitPoint.safe || hasJournalFailed
     /// continue, so this must happen before the turn's commit point.
     mutating func endDecided() {
         while hasDecided() {
-let first = unsafe resp.decided.removeFirst()
-            if unsafe first.decided <= store.commitPoint.safe {
-                unsafe end(first, first.reply)
+            let first = resp.decided.removeFirst()
+            if first.decided <= store.commitPoint.safe {
+                end(first, first.reply)
             } else {
                 let refusal =
                     "-MISCONF The disk failed: this write may or may not have been applied\r\n"
-                unsafe end(first, Array(refusal.utf8))
+                end(first, Array(refusal.utf8))
             }
         }
     }

@@ -44,37 +44,37 @@ struct Weighing {
 extension Shard {
     /// Continues the weighing. True: it is complete.
     mutating func weigh(_ transaction: RESPTransaction) -> Bool {
-        guard unsafe transaction.writes || transaction.asker.isOrdinaryUser else {
+        guard transaction.writes || transaction.asker.isOrdinaryUser else {
             return true
         }
-        let queue = unsafe transaction.queue
-        unsafe transaction.isSending = true
-        defer { unsafe transaction.isSending = false }
-        while let number = unsafe transaction.weighing?.next, number < queue.entries.count,
-            unsafe transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
+        let queue = transaction.queue
+        transaction.isSending = true
+        defer { transaction.isSending = false }
+        while let number = transaction.weighing?.next, number < queue.entries.count,
+            transaction.weighing?.effortUs ?? 0 <= StoreLimits.effortUsMax
         {
-            let window = unsafe transaction.weighing?.target == nil ? Self.windowMax : 1
-            guard unsafe transaction.pending < window,
+            let window = transaction.weighing?.target == nil ? Self.windowMax : 1
+            guard transaction.pending < window,
                 mail.pending.hasFree(nodeState.shardCount)
             else {
-                unsafe stall(transaction)
+                stall(transaction)
                 return false
             }
             let entry = queue.entries[number]
             let isAsked = queue.withWords(number) { words in
                 let isAsked =
-                    unsafe countWork(entry, words, &transaction.weighing!, of: queue)
-                if isAsked { unsafe askWeight(transaction, entry, words) }
+                    countWork(entry, words, &transaction.weighing!, of: queue)
+                if isAsked { askWeight(transaction, entry, words) }
                 return isAsked
             }
             // An estimate may take milliseconds. If no reply is pending, this shard has made it.
-            let hasEstimated = unsafe isAsked && transaction.pending == 0
+            let hasEstimated = isAsked && transaction.pending == 0
             if hasEstimated || number & 15 == 15, isShareOver() {
-                unsafe pause(transaction)
+                pause(transaction)
                 return false
             }
         }
-        return unsafe transaction.pending == 0
+        return transaction.pending == 0
     }
 
     /// Counts the work that follows from a command's words and from the commands before it. True:
@@ -93,7 +93,7 @@ extension Shard {
         weighing.doubtUs += sent.bytes / 256
         if !facts.hasKeys, !facts.flags.contains(.fast) { weighing.doubtUs += 1000 }
         if facts.command == .publish {
-            weighing.doubtUs += unsafe min(1000, 10 * resp.channels.patternCount)
+            weighing.doubtUs += min(1000, 10 * resp.channels.patternCount)
         }
         if facts.command == .keys { weighing.doubtUs += effort(facts, words, entry.context) }
         guard queue.isCostly, !isDivided(facts, words) || facts.flags.contains(.denyoom),
@@ -154,17 +154,17 @@ extension Shard {
         _ words: RESPWords
     ) {
         var context = entry.context
-        context.transaction = unsafe transaction.id
+        context.transaction = transaction.id
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
             unsafe shards.insert(store.shard(of: words[place], in: context.table))
         }
         for shard in shards {
-            guard let ticket = unsafe takePlace(transaction, RESPTransaction.partSlot) else {
+            guard let ticket = takePlace(transaction, RESPTransaction.partSlot) else {
                 return invariant(false, "a reply slot that was free is gone")
             }
-            unsafe transaction.pending += 1
+            transaction.pending += 1
             post(entry.facts, words, context, to: shard, ticket: ticket)
         }
     }
@@ -188,33 +188,33 @@ extension Shard {
 
     /// True: the transaction may run now. Otherwise it has ended, or waits without its locks.
     mutating func admit(_ transaction: RESPTransaction) -> Bool {
-        guard let weighing = unsafe transaction.weighing else { return true }
-        if let refusal = unsafe refusal(transaction, weighing) {
-            let isExec = unsafe transaction.kind == .exec
+        guard let weighing = transaction.weighing else { return true }
+        if let refusal = refusal(transaction, weighing) {
+            let isExec = transaction.kind == .exec
             let lead = isExec ? "EXECABORT Transaction discarded because of: " : ""
-            unsafe end(transaction, RESPText.error("\(lead)\(refusal)"))
+            end(transaction, RESPText.error("\(lead)\(refusal)"))
             return false
         }
         // A script's commands are not known yet.
-        if unsafe weighing.effortUs + weighing.doubtUs > Weighing.longUs
+        if weighing.effortUs + weighing.doubtUs > Weighing.longUs
             || transaction.queue.runsScripts
         {
-            unsafe transaction.isLong = true
+            transaction.isLong = true
         }
-        let user = unsafe transaction.asker.principal
+        let user = transaction.asker.principal
         let waitsIfLong =
-            unsafe transactions.blocksLongWriters || resp.longUsers.contains(user)
-        guard unsafe transaction.writes,
-            unsafe transactions.blocksAllWriters || transaction.isLong && waitsIfLong
+            transactions.blocksLongWriters || resp.longUsers.contains(user)
+        guard transaction.writes,
+            transactions.blocksAllWriters || transaction.isLong && waitsIfLong
         else {
-            unsafe transaction.weighing = nil
-            unsafe beginWriter(transaction)
+            transaction.weighing = nil
+            beginWriter(transaction)
             return true
         }
-        unsafe transaction.lockedCount = 0
-        unsafe resp.waitingWriters.append(transaction)
-        for (shard, _) in unsafe transaction.lockSets {
-            unsafe askRelease(transaction.id, of: shard)
+        transaction.lockedCount = 0
+        resp.waitingWriters.append(transaction)
+        for (shard, _) in transaction.lockSets {
+            askRelease(transaction.id, of: shard)
         }
         return false
     }
@@ -222,14 +222,14 @@ extension Shard {
     private mutating func refusal(
         _ transaction: RESPTransaction, _ weighing: Weighing
     ) -> StaticString? {
-        if unsafe store.isHeldBack(transaction.asker),
-            unsafe transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
+        if store.isHeldBack(transaction.asker),
+            transaction.queue.entries.contains(where: { $0.facts.mayJournalMuch })
         {
             return Store.heldBack
         }
-        guard unsafe transaction.asker.isOrdinaryUser else { return nil }
-        guard unsafe transaction.kind == .exec else {
-            let isSliced = unsafe transaction.queue.entries[0].facts.isSliced
+        guard transaction.asker.isOrdinaryUser else { return nil }
+        guard transaction.kind == .exec else {
+            let isSliced = transaction.queue.entries[0].facts.isSliced
             return !isSliced && weighing.effortUs > StoreLimits.effortUsMax
                 ? RedisError.tooMuchWork : nil
         }
@@ -237,49 +237,49 @@ extension Shard {
             return "ERR a transaction may do at most 500 ms of work, and 70 ms in one step"
         }
         let mostUs = weighing.effortUs + weighing.doubtUs
-        return unsafe transaction.locksForeignKeys && mostUs > Weighing.foreignEffortUsMax
+        return transaction.locksForeignKeys && mostUs > Weighing.foreignEffortUsMax
             ? "ERR a transaction on records of other owners may do at most 100 ms of work" : nil
     }
 
     // MARK: Writers
 
     mutating func beginWriter(_ transaction: RESPTransaction) {
-        guard unsafe transaction.writes else { return }
-        invariant(unsafe !transaction.isWriter, "a writer was counted twice")
-        unsafe transaction.isWriter = true
+        guard transaction.writes else { return }
+        invariant(!transaction.isWriter, "a writer was counted twice")
+        transaction.isWriter = true
         transactions.activeWriters += 1
-        guard unsafe transaction.isLong else { return }
+        guard transaction.isLong else { return }
         transactions.longWriters += 1
-        let asker = unsafe transaction.asker
-        if asker.isOrdinaryUser, unsafe !transaction.queue.runsScripts {
-            unsafe resp.longUsers.insert(asker.principal)
+        let asker = transaction.asker
+        if asker.isOrdinaryUser, !transaction.queue.runsScripts {
+            resp.longUsers.insert(asker.principal)
         }
     }
 
     /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
     mutating func endWriter(_ transaction: RESPTransaction) {
-        let (isWriter, user) = unsafe (
+        let (isWriter, user) = (
             transaction.isWriter, transaction.asker.principal
         )
-        unsafe transaction.isWriter = false
+        transaction.isWriter = false
         if isWriter { transactions.activeWriters -= 1 }
-        guard unsafe transaction.isLong else { return }
+        guard transaction.isLong else { return }
         if isWriter {
             transactions.longWriters -= 1
-            unsafe resp.longUsers.remove(user)
+            resp.longUsers.remove(user)
         }
         if let place = resp.waitingWriters.firstIndex(where: { $0.asker.principal == user }) {
-let next = resp.waitingWriters.remove(at: place)
-pause(next)
-}
+            let next = resp.waitingWriters.remove(at: place)
+            pause(next)
+        }
     }
 
     /// Lets the transactions continue that waited for the end of a snapshot.
     mutating func unblockWriters() {
         transactions.blocksLongWriters = false
         transactions.blocksAllWriters = false
-        let waiting = unsafe resp.waitingWriters
-        unsafe resp.waitingWriters.removeAll()
+        let waiting = resp.waitingWriters
+        resp.waitingWriters.removeAll()
         for transaction in waiting { pause(transaction) }
     }
 }
