@@ -1,4 +1,5 @@
 public import Pools
+import Safety
 public import Wire
 import Machine
 import Synchronization
@@ -21,7 +22,7 @@ import Synchronization
 /// of the longest values, but lies between an eighth and a quarter.
 ///
 /// This is a handle: its copies share the counts, which live as long as the process.
-@safe public struct ClientMemory: @unchecked Sendable {
+public struct ClientMemory: @unchecked Sendable {
     struct Shared: ~Copyable {
         let bytesMax: Int
         let reserveBytes: Int
@@ -33,24 +34,23 @@ import Synchronization
         let pools: Guarded<MemoryPools>
     }
 
-    let shared: UnsafeMutablePointer<Shared>
+    let shared: Immortal<Shared>
 
     public init(bytesMax: Int, valueBytesMax: Int = 0, shardCount: Int = 1) {
         let pools = MemoryPools(
             bytesMax: bytesMax, valueBytesMax: valueBytesMax, shardCount: shardCount)
-        unsafe shared = .allocate(capacity: 1)
-        unsafe shared.initialize(
-            to: Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowMark, pools: Guarded(pools)))
+        shared = Immortal(
+            Shared(bytesMax: bytesMax, reserveBytes: pools.all.lowMark, pools: Guarded(pools)))
     }
 
-    public var bytesMax: Int { unsafe shared.pointee.bytesMax }
+    public var bytesMax: Int { shared.value.bytesMax }
 
     public var heldBytes: Int { max(0, balanceBytes) }
 
     /// Negative if more was released than counted, which is a bug.
-    public var balanceBytes: Int { unsafe shared.pointee.held.load(ordering: .relaxed) }
+    public var balanceBytes: Int { shared.value.held.load(ordering: .relaxed) }
 
-    public var reserveBytes: Int { unsafe shared.pointee.reserveBytes }
+    public var reserveBytes: Int { shared.value.reserveBytes }
 
     /// Whether there is room for further bytes now, with the reserve. Counts nothing.
     public func hasRoom(_ bytes: Int) -> Bool { balanceBytes + bytes <= bytesMax }
@@ -136,11 +136,11 @@ import Synchronization
 
     /// Counts a buffer of work that was admitted before. `PayerTests` lists the files that may call this.
     public func holdBuffer(_ bytes: Int) {
-        unsafe shared.pointee.held.add(bytes, ordering: .relaxed)
+        shared.value.held.add(bytes, ordering: .relaxed)
     }
 
     public func releaseBuffer(_ bytes: Int) {
-        unsafe shared.pointee.held.subtract(bytes, ordering: .relaxed)
+        shared.value.held.subtract(bytes, ordering: .relaxed)
     }
 
     /// Replaces what a shard has last said of its buffers.
@@ -168,12 +168,12 @@ import Synchronization
     }
 
     func withPools<Value>(_ body: (inout MemoryPools) -> Value) -> Value {
-        unsafe shared.pointee.pools.withLock(body)
+        shared.value.pools.withLock(body)
     }
 
     /// Two calls at the same moment may both fail where there was room for one.
     fileprivate func addWithinLimit(_ bytes: Int) -> Bool {
-        if unsafe shared.pointee.held.add(bytes, ordering: .relaxed).newValue <= bytesMax {
+        if shared.value.held.add(bytes, ordering: .relaxed).newValue <= bytesMax {
             return true
         }
         releaseBuffer(bytes)

@@ -1,4 +1,5 @@
 public import Compression
+import Safety
 public import Wire
 
 /// A part of a reply: a range of shared bytes.
@@ -11,7 +12,7 @@ public struct LongPart {
 
     public init(_ bytes: SharedBytes, _ range: Range<Int>? = nil) {
         self.bytes = bytes
-        self.range = unsafe range ?? 0..<bytes.bytes.count
+        self.range = range ?? 0..<bytes.count
     }
 
     public init(
@@ -56,8 +57,8 @@ public struct LongText {
         count += 1
     }
 
-    public mutating func append(_ bytes: UnsafeRawBufferPointer) {
-        unsafe text.append(contentsOf: bytes)
+    public mutating func append(_ bytes: RawSpan) {
+        text.append(bytes: bytes)
         count += bytes.count
     }
 
@@ -68,15 +69,15 @@ public struct LongText {
 
     /// Writes all of it, long values too.
     public func write(into writer: inout ByteWriter) {
-        unsafe text.withUnsafeBytes { bytes in
-            var from = 0
-            for one in parts {
-                unsafe writer.write(UnsafeRawBufferPointer(rebasing: bytes[from..<one.at]))
-                unsafe writer.write(one.part.raw)
-                from = one.at
-            }
-            unsafe writer.write(UnsafeRawBufferPointer(rebasing: bytes[from...]))
+        let bytes = text.bytes
+        var from = 0
+        for one in parts {
+            let shared = one.part.bytes
+            writer.write(bytes.extracting(from..<one.at))
+            writer.write(shared.span.extracting(one.part.range))
+            from = one.at
         }
+        writer.write(bytes.extracting(droppingFirst: from))
     }
 
     public mutating func append(_ other: LongText) {

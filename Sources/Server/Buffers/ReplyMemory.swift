@@ -1,5 +1,6 @@
 public import Machine
 public import Pools
+import Safety
 import Synchronization
 public import Wire
 
@@ -101,23 +102,23 @@ public struct ReplyMemory: ~Copyable {
     /// Memory was refused: wakes the other shards, so that they close connections that have stopped
     /// reading.
     public func callForRoom() {
-        unsafe client.shared.pointee.wantedMs.store(nowMs, ordering: .relaxed)
+        client.shared.value.wantedMs.store(nowMs, ordering: .relaxed)
         // Refusals may come faster than `retryAfterMs`. They must not postpone the next wake-up.
-        let called = unsafe client.shared.pointee.calledMs.load(ordering: .relaxed)
+        let called = client.shared.value.calledMs.load(ordering: .relaxed)
         guard nowMs >= called + Self.retryAfterMs else { return }
-        unsafe client.shared.pointee.calledMs.store(nowMs, ordering: .relaxed)
+        client.shared.value.calledMs.store(nowMs, ordering: .relaxed)
         for shard in otherShards { shard.wake() }
     }
 
     /// Whether any shard has refused an allocation since `answerCall`. The refusal may be old,
     /// because on a busy machine a shard is scheduled late.
     public var isWanted: Bool {
-        unsafe client.shared.pointee.wantedMs.load(ordering: .relaxed) > servedMs
+        client.shared.value.wantedMs.load(ordering: .relaxed) > servedMs
     }
 
     /// Drops unused texts, and takes all refusals so far as handled.
     public mutating func answerCall() {
-        servedMs = unsafe client.shared.pointee.wantedMs.load(ordering: .relaxed)
+        servedMs = client.shared.value.wantedMs.load(ordering: .relaxed)
         if !texts.isEmpty { texts.dropUnused(nowMs: nowMs) }
     }
 }

@@ -1,5 +1,7 @@
 /// A buffer that grows to fit the longest value. A buffer above `keptBytesMax` shrinks again at the
 /// next smaller value.
+///
+/// It is safe because it owns its memory, and only members marked `unsafe` reach it.
 @safe public struct ScratchBuffer: ~Copyable {
     @inlinable static var keptBytesMax: Int { 1 << 20 }
     public var base: UnsafeMutableRawPointer

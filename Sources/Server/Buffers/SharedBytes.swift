@@ -8,6 +8,8 @@ public import Wire
 /// A long value is copied out of the keyspace once, and the copy lives as long as a reply refers to
 /// it. So a hundred clients that read one record of 8 MB make the node hold 8 MB. `ClientMemory`
 /// counts the bytes until the last reference ends.
+///
+/// It is safe because it owns its memory, and `span` cannot outlive it.
 @safe public final class SharedBytes: @unchecked Sendable {
     public enum Form: UInt8 {
         case bytes
@@ -18,6 +20,9 @@ public import Wire
 
     public let bytes: UnsafeRawBufferPointer
     public var count: Int { unsafe bytes.count }
+    public var span: RawSpan {
+        @_lifetime(borrow self) borrowing get { unsafe RawSpan(unsafeBuffer: bytes) }
+    }
     public let form: Form
     /// What these were made from, if it must live as long. Set it before sharing these.
     public var source: AnyObject?
@@ -57,7 +62,7 @@ public import Wire
 
     deinit {
         unsafe bytes.deallocate()
-        unsafe clientMemory.releaseBuffer(bytes.count)
+        clientMemory.releaseBuffer(count)
     }
 
     // MARK: In messages and slabs, which hold plain data

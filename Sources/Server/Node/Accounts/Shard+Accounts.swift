@@ -115,7 +115,7 @@ extension Shard {
             return forgetLogin(LoginAsker(shard: number, ticket: ticket))
         }
         var message = Message.ForgetLogin(ticket: ticket)
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: 0) }
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: 0) }
     }
 
     mutating func forgetLogin(_ asker: LoginAsker) {
@@ -129,7 +129,7 @@ extension Shard {
             return runOrder(order, for: LoginAsker(shard: number, ticket: ticket))
         }
         var message = Message.Order(ticket: ticket, order: order)
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: 0) }
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: 0) }
     }
 
     mutating func receiveOrder(_ message: UnsafeRawBufferPointer, from shard: Int) {

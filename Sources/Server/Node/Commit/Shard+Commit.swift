@@ -98,7 +98,7 @@ extension Shard {
         if target == number {
             unsafe receive(message, from: number)
         } else {
-            unsafe postCopy(message, to: target)
+            unsafe postCopy(message.bytes, to: target)
         }
         unsafe bytes.deallocate()
     }

@@ -90,7 +90,8 @@ extension Shard {
     mutating func reply(_ session: FTPSession, _ reply: FTPReply) {
         let line = transport.line(session.control)
         guard !session.isOver, line.state == .open else { return }
-        guard unsafe reply.bytes.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) }) else {
+        guard unsafe reply.bytes.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
+        else {
             return close(line)
         }
         line.flags.remove(.awaitsFile)

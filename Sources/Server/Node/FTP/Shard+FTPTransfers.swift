@@ -172,7 +172,7 @@ extension Shard {
     {
         line.phase = .streaming
         if !run.text.isEmpty {
-            guard unsafe run.text.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) })
+            guard unsafe run.text.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
             else {
                 return close(line)
             }

@@ -172,7 +172,7 @@ extension Shard {
         var count: UInt64 = 0
         while let reply = unsafe replies.next() {
             count &+= 1
-            unsafe deliver(reply.ticket, whole: reply.bytes)
+            unsafe deliver(reply.ticket, whole: reply.bytes.bytes)
         }
         metrics.counters.answers2xx &+= count
         // Each reply counts as a message, and `readMailboxes` has counted one.

@@ -128,7 +128,7 @@ extension Shard {
         while left > 0 {
             let size = min(left, Self.filler.utf8CodeUnitCount)
             let bytes = unsafe UnsafeRawBufferPointer(start: Self.filler.utf8Start, count: size)
-            guard unsafe append(line, bytes) else { return close(line) }
+            guard unsafe append(line, bytes.bytes) else { return close(line) }
             left -= size
         }
     }
@@ -157,7 +157,7 @@ extension Shard {
         unsafe HTTPReplyHead.framing(.length(UInt64(request.body.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
-        guard unsafe append(line, request.body) else { return close(line) }
+        guard unsafe append(line, request.body.bytes) else { return close(line) }
     }
 
     mutating func produceFiller(_ line: Line) {

@@ -127,7 +127,7 @@ extension Shard {
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)
         }
-        unsafe withMessage(head, topic.bytes, after) { unsafe $0.postCopy($1, to: shard) }
+        unsafe withMessage(head, topic.bytes, after) { unsafe $0.postCopy($1.bytes, to: shard) }
     }
 
     /// A request in the form in which it travels between shards.

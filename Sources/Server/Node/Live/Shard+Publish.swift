@@ -99,7 +99,7 @@ extension Shard {
 
     private mutating func post(_ answer: Publisher.Answer) {
         let message = unsafe Message.CatchUpPage(memory: answer.memory)
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: answer.target) }
+        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: answer.target) }
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
@@ -150,7 +150,7 @@ extension Shard {
         guard store.events.recent.holds(cursor) else {
             // The subscribers on that shard restart from the current state.
             let message = Message.Lost()
-            unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
+            unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
             return isCaughtUp(target)
         }
         while let change = store.events.recent.look(&cursor),

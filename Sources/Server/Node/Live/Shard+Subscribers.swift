@@ -258,7 +258,7 @@ extension Shard {
             unsafe message.storeBytes(of: head, as: Message.Listen.self)
             unsafe UnsafeMutableRawBufferPointer(rebasing: message[headCount...])
                 .copyMemory(from: topic.bytes)
-            unsafe postCopy(UnsafeRawBufferPointer(message), to: owner)
+            unsafe postCopy(UnsafeRawBufferPointer(message).bytes, to: owner)
         }
     }
 

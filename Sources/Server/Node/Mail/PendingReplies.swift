@@ -255,8 +255,8 @@ import Wire
     }
 
     /// Adds bytes to a reply that waits for its turn.
-    mutating func append(_ place: UInt32, _ bytes: UnsafeRawBufferPointer) {
-        guard let start = bytes.baseAddress, bytes.count > 0 else { return }
+    mutating func append(_ place: UInt32, _ bytes: RawSpan) {
+        guard let start = unsafe bytes.unsafeBuffer.baseAddress, bytes.count > 0 else { return }
         unsafe extend(place, by: bytes.count, room: bytes.count)
             .copyMemory(from: start, byteCount: bytes.count)
     }

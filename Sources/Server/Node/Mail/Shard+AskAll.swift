@@ -122,7 +122,7 @@ extension Shard {
 
     private mutating func post(_ survey: ShardSurvey, to shard: Int) {
         let message = unsafe SurveyMessage(survey: .passRetained(survey))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: shard) }
+        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: shard) }
     }
 }
 

@@ -267,14 +267,14 @@ extension Shard {
     }
 
     /// Posts a message that must not get lost. It queues behind the backlog, if there is one.
-    mutating func postCopy(_ message: UnsafeRawBufferPointer, to target: Int) {
+    mutating func postCopy(_ message: RawSpan, to target: Int) {
         let reserved =
             unsafe mail.backlogs[target].isEmpty ? mailbox(to: target).reserve(message.count) : nil
         let place =
             unsafe reserved
             ?? UnsafeMutableRawPointer.allocate(byteCount: message.count, alignment: 8)
         unsafe place.copyMemory(
-            from: message.baseAddress.unsafelyUnwrapped, byteCount: message.count)
+            from: message.unsafeBuffer.baseAddress.unsafelyUnwrapped, byteCount: message.count)
         if unsafe reserved == nil {
             unsafe mail.backlogs[target].append(
                 UnsafeRawBufferPointer(start: place, count: message.count))

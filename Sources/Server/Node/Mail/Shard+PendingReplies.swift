@@ -1,6 +1,7 @@
 import Buffers
 import HTTPAPI
 import Pools
+import Safety
 import Wire
 
 /// Keeps pipelined replies in order when some of them come from other threads.
@@ -117,23 +118,23 @@ extension Shard {
     /// Delivers a reply that another shard has written. Usually it is next in order and fits the last
     /// block, and then it needs only a copy.
     @inline(always)
-    mutating func deliver(_ ticket: UInt64, whole reply: UnsafeRawBufferPointer) {
+    mutating func deliver(_ ticket: UInt64, whole reply: RawSpan) {
         guard let place = mail.pending.place(of: ticket) else { return }
         let entry = unsafe mail.pending.places + Int(place)
         let index = unsafe entry.pointee.connection
         guard index != Connection.noBlock, case let line = transport.line(index),
             line.firstPending == place, unsafe entry.pointee.count == 0,
-            unsafe !entry.pointee.pausesLine, unsafe copyToLastBlock(line, reply)
-        else { return unsafe deliverByAppending(ticket, reply) }
+            unsafe !entry.pointee.pausesLine, copyToLastBlock(line, reply)
+        else { return deliverByAppending(ticket, reply) }
         removeFirstPlace(line, place)
         sendFollowing(line)
         if line.input.count > 0 { makeRunnable(line) }
     }
 
     @inline(never)
-    private mutating func deliverByAppending(_ ticket: UInt64, _ reply: UnsafeRawBufferPointer) {
+    private mutating func deliverByAppending(_ ticket: UInt64, _ reply: RawSpan) {
         deliver(ticket) { shard, line, _ in
-            if unsafe !shard.append(line, reply, isNeeded: true) { shard.close(line) }
+            if !shard.append(line, reply, isNeeded: true) { shard.close(line) }
         }
     }
 
@@ -145,7 +146,8 @@ extension Shard {
             guard unsafe entry.pointee.count > 0 || entry.pointee.isReady else { return }
             let bytes = unsafe UnsafeRawBufferPointer(
                 start: entry.pointee.bytes, count: entry.pointee.count)
-            guard unsafe entry.pointee.parts == nil, unsafe copyToLastBlock(line, bytes) else {
+            guard unsafe entry.pointee.parts == nil, unsafe copyToLastBlock(line, bytes.bytes)
+            else {
                 return sendReady(line)
             }
             guard unsafe entry.pointee.isReady else { return emptyFirstPlace(line, place) }
@@ -188,7 +190,7 @@ extension Shard {
 
     /// Keeps a reply, or a part of one, that must wait for earlier ones.
     @inline(never)
-    mutating func deferReply(_ line: Line, _ bytes: UnsafeRawBufferPointer) {
+    mutating func deferReply(_ line: Line, _ bytes: RawSpan) {
         let place = deferredPlace(line)
         if unsafe mail.pending.places[Int(place)].parts == nil {
             unsafe mail.pending.append(place, bytes)
@@ -363,7 +365,7 @@ extension Shard {
         let entry = unsafe mail.pending.places + Int(place)
         let bytes = unsafe UnsafeRawBufferPointer(
             start: entry.pointee.bytes, count: entry.pointee.count)
-        guard unsafe append(line, bytes) else { return false }
+        guard unsafe append(line, bytes.bytes) else { return false }
         guard let parts = unsafe entry.pointee.parts?.pointee else { return true }
         for part in parts where !append(line, part) { return false }
         return true

@@ -18,7 +18,7 @@ extension Shard {
     mutating func run(on target: Int, _ task: @escaping (inout Shard) -> Void) {
         guard target != number else { return task(&self) }
         let message = unsafe TaskMessage(task: .passRetained(ShardTask(task)))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
+        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
     }
 
     /// Like `run`, but never before this call has returned.

@@ -29,7 +29,7 @@ extension Shard {
         _ = request.held?.grow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }
         let message = unsafe Message.Strong(request: .passRetained(request))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0, to: target) }
+        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
     }
 
     @inline(never)

@@ -355,14 +355,14 @@ extension Shard {
         }
         let isMuted = unsafe mail.pending.places[Int(place)].isMuted
         if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
-            return unsafe deliver(ticket, whole: bytes)
+            return unsafe deliver(ticket, whole: bytes.bytes)
         }
         deliver(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals) {
                 unsafe shard.logRefusal(line, ticket, reply: bytes)
             }
             if isMuted { return }
-            if unsafe !shard.append(line, bytes, parts) { shard.close(line) }
+            if unsafe !shard.append(line, bytes.bytes, parts) { shard.close(line) }
         }
     }
 

@@ -45,7 +45,7 @@ extension Shard {
             if let long = replies.long[number] {
                 piece.append(long)
             } else {
-                unsafe replies.short[number].withUnsafeBytes { unsafe piece.append($0) }
+                unsafe replies.short[number].withUnsafeBytes { unsafe piece.append($0.bytes) }
                 replies.short[number] = []
             }
             guard piece.text.count >= TransactionReplies.pieceBytes else { continue }

@@ -389,8 +389,8 @@ extension Shard {
             }
             let isSent =
                 unsafe resp.out.isPlain
-                ? append(line, resp.out.written, isNeeded: true)
-                : append(line, resp.out.written, Self.parts(resp.out))
+                ? append(line, resp.out.written.bytes, isNeeded: true)
+                : append(line, resp.out.written.bytes, Self.parts(resp.out))
             if !isSent { close(line) }
         }
         store.revealedWrite = 0

@@ -241,13 +241,13 @@ extension Shard {
         var lock = unsafe Message.Lock(
             transaction: transaction, ticket: ticket, user: user, isAll: lockSet.isAll,
             keyCount: UInt32(lockSet.keys.count), keys: keys)
-        unsafe withUnsafeBytes(of: &lock) { unsafe postCopy($0, to: target) }
+        unsafe withUnsafeBytes(of: &lock) { unsafe postCopy($0.bytes, to: target) }
     }
 
     mutating func askRelease(_ transaction: UInt64, of target: Int) {
         if target == number { return releaseLocks(transaction) }
         var release = Message.Release(transaction: transaction)
-        unsafe withUnsafeBytes(of: &release) { unsafe postCopy($0, to: target) }
+        unsafe withUnsafeBytes(of: &release) { unsafe postCopy($0.bytes, to: target) }
     }
 
     // MARK: Granting

@@ -123,7 +123,7 @@ extension Shard {
             }
             idleCalls = 0
             let frames = unsafe UnsafeRawBufferPointer(rebasing: transport.frameRoom[..<count])
-            guard unsafe append(line, frames) else { return close(line) }
+            guard unsafe append(line, frames.bytes) else { return close(line) }
         }
         guard line.state == .open, !session.hasOutput else { return }
         if session.isOver || acceptsNoMoreRequests && session.streamCount == 0 {

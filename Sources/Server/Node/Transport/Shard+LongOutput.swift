@@ -79,33 +79,34 @@ extension Shard {
     /// Adds text and the long values in it. Memory for the text was reserved while it was put
     /// together.
     mutating func append(_ line: Line, _ text: LongText) -> Bool {
-        unsafe text.text.withUnsafeBytes { unsafe append(line, $0, text.parts) }
+        let plain = text.text
+        return append(line, plain.bytes, text.parts)
     }
 
     mutating func append(
-        _ line: Line, _ text: UnsafeRawBufferPointer, _ parts: [LongText.Part]
+        _ line: Line, _ text: RawSpan, _ parts: [LongText.Part]
     ) -> Bool {
-        if parts.isEmpty { return unsafe append(line, text, isNeeded: true) }
+        if parts.isEmpty { return append(line, text, isNeeded: true) }
         // Text behind a long part begins a new block. If there are many parts, all text is copied
         // into one piece instead.
         let copy =
             parts.count > 1
-            ? SharedBytes(text.count, countedIn: clientMemory) { unsafe $0.write(text) } : nil
+            ? SharedBytes(text.count, countedIn: clientMemory) { $0.write(text) } : nil
         var from = 0
         for one in parts {
-            guard unsafe append(line, text, from..<one.at, copy), append(line, one.part) else {
+            guard append(line, text, from..<one.at, copy), append(line, one.part) else {
                 return false
             }
             from = one.at
         }
-        return unsafe append(line, text, from..<text.count, copy)
+        return append(line, text, from..<text.count, copy)
     }
 
     private mutating func append(
-        _ line: Line, _ text: UnsafeRawBufferPointer, _ range: Range<Int>, _ copy: SharedBytes?
+        _ line: Line, _ text: RawSpan, _ range: Range<Int>, _ copy: SharedBytes?
     ) -> Bool {
         if let copy { return append(line, LongPart(copy, range)) }
-        return unsafe append(line, UnsafeRawBufferPointer(rebasing: text[range]), isNeeded: true)
+        return append(line, text.extracting(range), isNeeded: true)
     }
 
     /// Whether free blocks or client memory can take a copy of some output.
@@ -118,13 +119,13 @@ extension Shard {
     /// Copies bytes into memory of their own, because they are too long for blocks or no block is
     /// free. False: there is no memory for that either.
     mutating func appendCopy(
-        _ line: Line, _ bytes: UnsafeRawBufferPointer, _ isNeeded: Bool
+        _ line: Line, _ bytes: RawSpan, _ isNeeded: Bool
     ) -> Bool {
         replyMemory.payer = payer(of: line)
         let isHeld = replyMemory.reserve(bytes.count)
         guard isHeld || isNeeded else { return false }
         let copy = SharedBytes(bytes.count, countedIn: clientMemory, isCounted: isHeld) {
-            unsafe $0.write(bytes)
+            $0.write(bytes)
         }
         return append(line, LongPart(copy))
     }

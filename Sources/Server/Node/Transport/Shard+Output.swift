@@ -95,19 +95,19 @@ extension Shard {
     @inline(__always)
     mutating func commit(_ line: Line, _ writer: ByteWriter) {
         if line.flags.contains(.defersReplies) {
-            return unsafe deferReply(line, UnsafeRawBufferPointer(writer.written))
+            return unsafe deferReply(line, UnsafeRawBufferPointer(writer.written).bytes)
         }
         commitToLastBlock(line, writer)
     }
 
     /// Copies replies that are next in order to the output. False: they need `append`, or must wait.
     @inline(always)
-    mutating func copyToLastBlock(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
+    mutating func copyToLastBlock(_ line: Line, _ bytes: RawSpan) -> Bool {
         guard bytes.count > 0, line.blockCount < ShardSettings.outputBlocksMax,
             lastBlockHasRoom(line, for: bytes.count) || addFirstBlock(line, for: bytes.count)
         else { return false }
         var writer = restOfLastBlock(line)
-        unsafe writer.write(bytes)
+        writer.write(bytes)
         commitToLastBlock(line, writer)
         return true
     }
@@ -137,24 +137,24 @@ extension Shard {
     /// `isNeeded`: allocate even beyond the limit, because memory was checked before the reply
     /// began.
     mutating func append(
-        _ line: Line, _ bytes: UnsafeRawBufferPointer, isNeeded: Bool = false
+        _ line: Line, _ bytes: RawSpan, isNeeded: Bool = false
     ) -> Bool {
         if line.flags.contains(.defersReplies) {
-            unsafe deferReply(line, bytes)
+            deferReply(line, bytes)
             return true
         }
         if bytes.count > ReplyMemory.copiedBytesMax {
-            return unsafe appendCopy(line, bytes, isNeeded)
+            return appendCopy(line, bytes, isNeeded)
         }
         var at = 0
         while at < bytes.count {
             guard lastBlockHasRoom(line, for: 1) || addBlock(line) else {
-                return unsafe appendCopy(
-                    line, UnsafeRawBufferPointer(rebasing: bytes[at...]), isNeeded)
+                return appendCopy(
+                    line, bytes.extracting(droppingFirst: at), isNeeded)
             }
             var writer = restOfLastBlock(line)
             let count = min(writer.remaining, bytes.count - at)
-            unsafe writer.write(UnsafeRawBufferPointer(rebasing: bytes[at..<at + count]))
+            writer.write(bytes.extracting(at..<at + count))
             commit(line, writer)
             at += count
         }

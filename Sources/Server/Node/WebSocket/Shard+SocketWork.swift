@@ -97,7 +97,7 @@ extension Shard {
             return true
         }
         commit(line, writer)
-        return unsafe append(line, message)
+        return unsafe append(line, message.bytes)
     }
 
     // MARK: Operations
@@ -337,11 +337,11 @@ extension Shard {
             let place = unsafe from - start
             isSent = append(line, LongPart(long, place..<(place + rest.count)))
         } else {
-            isSent = unsafe append(line, rest)
+            isSent = unsafe append(line, rest.bytes)
         }
         let isWhole =
             unsafe isSent
-            && append(line, UnsafeRawBufferPointer(start: tail.utf8Start, count: 1))
+            && append(line, UnsafeRawBufferPointer(start: tail.utf8Start, count: 1).bytes)
         if !isWhole { close(line) }
     }
 
@@ -416,7 +416,8 @@ extension Shard {
             unsafe writer.write(id)
             writer.write(middle)
             commit(transport.line(index), writer)
-            guard unsafe append(transport.line(index), keys), hasReplyRoom(transport.line(index))
+            guard unsafe append(transport.line(index), keys.bytes),
+                hasReplyRoom(transport.line(index))
             else { return false }
             writer = self.writer(transport.line(index))
             if let last = unsafe last {

@@ -79,7 +79,8 @@ extension Shard {
                 beginBackupReply(line, owedHead, bytes: totalBytes, lost: backup.lostFiles)
                 snapshots.backups[line.number]?.owedHead = nil
             }
-            guard unsafe bytes.withUnsafeBytes({ unsafe append(line, $0, isNeeded: true) }) else {
+            guard unsafe bytes.withUnsafeBytes({ unsafe append(line, $0.bytes, isNeeded: true) })
+            else {
                 return close(line)
             }
             if gathered != nil { backup.noteProgress() }

@@ -63,7 +63,7 @@ extension Shard {
         commit(line, writer)
         if shape.contains(.headOnly) { return }
         let isWhole = text.withUTF8 {
-            unsafe append(line, UnsafeRawBufferPointer($0), isNeeded: true)
+            unsafe append(line, UnsafeRawBufferPointer($0).bytes, isNeeded: true)
         }
         if !isWhole { close(line) }
     }

@@ -50,6 +50,6 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !append(line, bytes, isNeeded: true) { close(line) }
+        if unsafe !append(line, bytes.bytes, isNeeded: true) { close(line) }
     }
 }

@@ -239,7 +239,7 @@ extension Shard {
         if isOpen { return startStream(line, listener) }
         guard isChunked else { return _ = line.flags.insert(.closeAfterReply) }
         let last = Array("0\r\n\r\n".utf8)
-        if unsafe !last.withUnsafeBytes({ unsafe append(line, $0) }) { close(line) }
+        if unsafe !last.withUnsafeBytes({ unsafe append(line, $0.bytes) }) { close(line) }
     }
 
     /// The next events of a reader. If it can't go on, its reply ends, and its next request is told why.

@@ -242,7 +242,7 @@ extension Shard {
         var rest = Array(reply.fields.utf8) + "\r\n\r\n".utf8 + (hasBody ? errorBody : [])
         let long = body.flatMap { hasBody && $0.count > ReplyMemory.inlineBytesMax ? $0 : nil }
         if let body, hasBody, long == nil { unsafe rest += body.bytes }
-        let isSent = unsafe rest.withUnsafeBytes { unsafe append(line, $0) }
+        let isSent = unsafe rest.withUnsafeBytes { unsafe append(line, $0.bytes) }
         if !isSent || long.map({ append(line, LongPart($0)) }) == false { close(line) }
     }
 }

@@ -78,7 +78,7 @@ extension Shard {
         passed.take = { [unowned passed] shard, part in
             switch part {
             case .bytes(let bytes):
-                guard unsafe bytes.withUnsafeBytes({ unsafe shard.append(line, $0) }) else {
+                guard unsafe bytes.withUnsafeBytes({ unsafe shard.append(line, $0.bytes) }) else {
                     return shard.close(line)
                 }
                 if line.blockCount >= ShardSettings.frameBlocksMax { passed.flow?.isPaused = true }

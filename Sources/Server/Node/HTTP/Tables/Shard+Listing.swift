@@ -409,12 +409,12 @@ extension Shard {
     ) -> Bool {
         if unsafe bytes.isEmpty { return true }
         if unsafe listing.pointee.stage == .collecting {
-            unsafe listing.pointee.gathered.append(bytes)
+            unsafe listing.pointee.gathered.append(bytes.bytes)
             if let long { unsafe listing.pointee.gathered.append(LongPart(long)) }
             return true
         }
         if let reply = unsafe listing.pointee.coded {
-            unsafe listing.pointee.gathered.append(bytes)
+            unsafe listing.pointee.gathered.append(bytes.bytes)
             if let long { unsafe listing.pointee.gathered.append(LongPart(long)) }
             return unsafe listing.pointee.gathered.count < ListingPage.bytesMax
                 || sendCoded(line, listing, reply, endsReply: false)
@@ -426,12 +426,13 @@ extension Shard {
             HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
             commit(line, head)
         }
-        guard unsafe append(line, bytes) else { return false }
+        guard unsafe append(line, bytes.bytes) else { return false }
         if let long, !append(line, LongPart(long)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
         return unsafe append(
-            line, UnsafeRawBufferPointer(start: tail.utf8Start, count: tail.utf8CodeUnitCount))
+            line, UnsafeRawBufferPointer(start: tail.utf8Start, count: tail.utf8CodeUnitCount).bytes
+        )
     }
 
     private mutating func endListing(
@@ -509,7 +510,8 @@ extension Shard {
         unsafe listing.pointee.lastKey.withUnsafeBytes { last in
             unsafe query.writeLink(path: path, last: last, into: &writer)
         }
-        return unsafe append(line, UnsafeRawBufferPointer(writer.written)) && hasReplyRoom(line)
+        return unsafe append(line, UnsafeRawBufferPointer(writer.written).bytes)
+            && hasReplyRoom(line)
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
@@ -680,7 +682,7 @@ extension Shard {
             if shard == number {
                 unsafe receivePage($0, from: shard)
             } else {
-                unsafe postCopy($0, to: shard)
+                unsafe postCopy($0.bytes, to: shard)
             }
         }
     }

@@ -330,7 +330,7 @@ extension Shard {
                 unsafe keysRequest.pointee.window[slot].append(LongPart(long))
             } else if unsafe count(keysRequest, 2 * body.count) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
-                unsafe keysRequest.pointee.window[slot].append(body)
+                unsafe keysRequest.pointee.window[slot].append(body.bytes)
             }
         case (.read, .notFound): unsafe keysRequest.pointee.window[slot] = LongText()
         case (.store, .ok): break

@@ -183,7 +183,7 @@ extension Shard {
                 body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
                 capacity: count)
             outcome.writeBody(store.owners, into: &bodyWriter)
-            isSent = unsafe append(line, UnsafeRawBufferPointer(body))
+            isSent = unsafe append(line, UnsafeRawBufferPointer(body).bytes)
         }
         if !isSent { close(line) }
     }
@@ -201,7 +201,7 @@ extension Shard {
             if let long {
                 append(line, long, shape, answer.extras)
             } else {
-                unsafe append(line, answer.body)
+                unsafe append(line, answer.body.bytes)
             }
         if !isSent { close(line) }
     }
@@ -234,7 +234,7 @@ extension Shard {
         let writer = beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
-        if unsafe !bytes.withUnsafeBytes({ unsafe append(line, $0) }) { close(line) }
+        if unsafe !bytes.withUnsafeBytes({ unsafe append(line, $0.bytes) }) { close(line) }
     }
 
     /// Writes a reply whose text was put together here.

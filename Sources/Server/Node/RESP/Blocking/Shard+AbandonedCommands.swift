@@ -63,7 +63,7 @@ extension Shard {
 
     private mutating func sendAbandoned(_ shard: Int, _ about: Message.Abandoned) {
         var message = about
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: shard) }
     }
 
     /// Whether nobody waits for the reply to a ticket of this shard.

@@ -435,7 +435,7 @@ extension Shard {
         let bytes = Array(reply.utf8)
         deliver(ticket) { shard, line, _ in
             shard.countError(bytes, of: shard.lastCommand(of: line), line)
-            let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0) }
+            let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0.bytes) }
             if !isSent { shard.close(line) }
         }
     }

@@ -346,7 +346,7 @@ extension Shard {
         resp.pushed.version = sessions[session].context.version
         write(&resp.pushed)
         _ = writer(line)
-        if unsafe !append(line, resp.pushed.written) { close(line) }
+        if unsafe !append(line, resp.pushed.written.bytes) { close(line) }
     }
 
     // MARK: PUBSUB

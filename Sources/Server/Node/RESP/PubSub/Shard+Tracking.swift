@@ -160,7 +160,7 @@ extension Shard {
 
     private mutating func post(_ box: InvalidatedBox, to shard: Int) {
         var message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0, to: shard) }
+        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: shard) }
     }
 
     mutating func receiveInvalidated(_ message: UnsafeRawBufferPointer) {

@@ -700,7 +700,9 @@ extension Shard {
             if isMuted { return }
             let isSent =
                 if let reply {
-                    unsafe reply.withUnsafeBytes { unsafe shard.append(line, $0, isNeeded: true) }
+                    unsafe reply.withUnsafeBytes {
+                        unsafe shard.append(line, $0.bytes, isNeeded: true)
+                    }
                 } else {
                     shard.append(line, replies: &replies)
                 }
