@@ -36,7 +36,8 @@ struct Front: ~Copyable {
         return name.withUnsafeBytes { name in
             secret.withUnsafeBytes { secret in
                 service.login(
-                    name: name, secret: secret, from: address, asker: asker, nowMs: noonMs,
+                    name: name.bytes, secret: secret.bytes, from: address, asker: asker,
+                    nowMs: noonMs,
                     monotonicNs: elapsedS * 1_000_000_000)
             }
         }

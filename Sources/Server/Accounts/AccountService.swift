@@ -178,18 +178,18 @@ public enum LoginForm: UInt8 {
     /// client is on this machine and may create any number of accounts. If the name is empty, the
     /// e-mail address identifies the account.
     public mutating func login(
-        name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer, from address: IPAddress,
+        name: RawSpan, secret: RawSpan, from address: IPAddress,
         asker: UInt64, onlyKnown: Bool = false, isLocal: Bool = false,
-        newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
+        newSecret: RawSpan? = nil, email: EMailAddress? = nil,
         form: LoginForm = .token, nowMs: UInt64, monotonicNs: UInt64
     ) -> LoginAnswer? {
-        var known = unsafe UserName(name.bytes)
+        var known = unsafe UserName(name)
         if unsafe name.isEmpty, let email { known = logins.name(of: email) }
         guard let name = known else { return .badName }
-        guard let secret = unsafe Identity.Secret(secret.bytes) else { return .badSecret }
+        guard let secret = unsafe Identity.Secret(secret) else { return .badSecret }
         var changed: SharedSecret?
         if let newSecret = unsafe newSecret {
-            guard let given = unsafe Identity.Secret(newSecret.bytes) else { return .badSecret }
+            guard let given = unsafe Identity.Secret(newSecret) else { return .badSecret }
             changed = SharedSecret(given)
         }
         let verdict = logins.ask(

@@ -1,4 +1,6 @@
+public import Buffers
 public import Keyspace
+import Safety
 
 /// How far a shard's writes are safe, and the messages that wait for that.
 ///
@@ -8,12 +10,13 @@ public import Keyspace
 /// longer. Then a reply that reveals the write is *held*: it is kept as a message between shards,
 /// and released when the write's position is safe. Messages are released in the order of their
 /// positions.
-@safe public struct CommitPoint {
+public struct CommitPoint {
     /// A message that must not leave yet.
-    @safe @usableFromInline struct Held {
+    @usableFromInline struct Held {
         let position: CommitPosition
         let target: Int
-        let bytes: UnsafeMutableRawBufferPointer
+        /// nil once the message has left.
+        var bytes: OwnedBytes?
     }
 
     /// Writes up to this position may be revealed: they have the durability that the node promises.
@@ -63,29 +66,32 @@ public import Keyspace
     @inlinable
     public var heldCount: Int { held.count - firstHeld }
 
-    /// Keeps a message to a shard, and its memory, until the disk has confirmed the position.
+    /// Keeps a message to a shard until the disk has confirmed the position.
     /// Messages must come in the order of their positions.
     public mutating func hold(
-        _ message: UnsafeMutableRawBufferPointer, until position: CommitPosition, for target: Int
+        _ message: OwnedBytes, until position: CommitPosition, for target: Int
     ) {
-        unsafe held.append(Held(position: position, target: target, bytes: message))
+        held.append(Held(position: position, target: target, bytes: message))
     }
 
-    /// The next message whose position the disk has confirmed. The caller frees its memory.
-    public mutating func nextReleased() -> (target: Int, bytes: UnsafeMutableRawBufferPointer)? {
+    /// The next message whose position the disk has confirmed.
+    public mutating func nextReleased() -> (target: Int, bytes: OwnedBytes)? {
         guard firstHeld < held.count, held[firstHeld].position <= synced else { return nil }
-        return unsafe nextHeld()
+        return nextHeld()
     }
 
     /// The next message, whether the disk has confirmed its position or not.
-    public mutating func nextHeld() -> (target: Int, bytes: UnsafeMutableRawBufferPointer)? {
+    public mutating func nextHeld() -> (target: Int, bytes: OwnedBytes)? {
         guard firstHeld < held.count else { return nil }
-        let next = held[firstHeld]
+        let target = held[firstHeld].target
+        guard let bytes = held[firstHeld].bytes.take() else {
+            invariantBroken("a held message leaves twice")
+        }
         firstHeld += 1
         if firstHeld == held.count {
             held.removeAll(keepingCapacity: true)
             firstHeld = 0
         }
-        return unsafe (next.target, next.bytes)
+        return (target, bytes)
     }
 }

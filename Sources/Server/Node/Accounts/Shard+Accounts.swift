@@ -12,8 +12,9 @@ import Wire
 
 extension Message {
     /// Carries a login to `AccountService` on shard 0. The name and the secret follow this head.
-    struct Login {
-        var kind = Kind.login
+    struct Login: MessageHead {
+        static var kind: Kind { .login }
+        let kind = Self.kind
         var ticket: UInt64
         var address: IPAddress
         var nameCount: UInt32
@@ -29,14 +30,16 @@ extension Message {
     }
 
     /// The client that waited with this ticket is gone.
-    struct ForgetLogin {
-        var kind = Kind.forgetLogin
+    struct ForgetLogin: MessageHead {
+        static var kind: Kind { .forgetLogin }
+        let kind = Self.kind
         var ticket: UInt64
     }
 
     /// Carries an account operation other than a login to shard 0.
-    struct Order {
-        var kind = Kind.order
+    struct Order: MessageHead {
+        static var kind: Kind { .order }
+        let kind = Self.kind
         var ticket: UInt64
         var order: AccountOrder
     }
@@ -89,22 +92,22 @@ extension Shard {
 
     /// Sends a login to `AccountService` on shard 0. False: the mailbox to that shard is full.
     mutating func sendLogin(
-        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
+        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
         ticket: UInt64, onlyKnown: Bool, isLocal: Bool = false,
-        newSecret: UnsafeRawBufferPointer? = nil, email: EMailAddress? = nil,
+        newSecret: RawSpan? = nil, email: EMailAddress? = nil,
         form: LoginForm = .token
     ) -> Bool {
         if let place = mail.pending.place(of: ticket) {
             unsafe mail.pending.places[Int(place)].recipient = .login
         }
         if unsafe accounts.service != nil {
-            unsafe login(
+            login(
                 name, secret, from: address, asker: LoginAsker(shard: number, ticket: ticket),
                 onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
                 form: form)
             return true
         }
-        return unsafe post(
+        return post(
             name, secret, from: address, ticket: ticket, onlyKnown: onlyKnown, isLocal: isLocal,
             newSecret: newSecret, email: email, form: form)
     }
@@ -114,8 +117,8 @@ extension Shard {
         if unsafe accounts.service != nil {
             return forgetLogin(LoginAsker(shard: number, ticket: ticket))
         }
-        var message = Message.ForgetLogin(ticket: ticket)
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: 0) }
+        let message = Message.ForgetLogin(ticket: ticket)
+        postMessage(message, to: 0)
     }
 
     mutating func forgetLogin(_ asker: LoginAsker) {
@@ -128,12 +131,12 @@ extension Shard {
         if unsafe accounts.service != nil {
             return runOrder(order, for: LoginAsker(shard: number, ticket: ticket))
         }
-        var message = Message.Order(ticket: ticket, order: order)
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: 0) }
+        let message = Message.Order(ticket: ticket, order: order)
+        postMessage(message, to: 0)
     }
 
-    mutating func receiveOrder(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Order.self)
+    mutating func receiveOrder(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Order.self)
         runOrder(head.order, for: LoginAsker(shard: shard, ticket: head.ticket))
     }
 
@@ -148,8 +151,8 @@ extension Shard {
     // MARK: The service's side
 
     private mutating func login(
-        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
-        asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: UnsafeRawBufferPointer?,
+        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
+        asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginForm
     ) {
         guard let service = unsafe accounts.service else { return }
@@ -243,60 +246,43 @@ extension Shard {
         }
     }
 
-    mutating func receiveLogin(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Login.self)
-        let start = MemoryLayout<Message.Login>.size
-        let middle = start + Int(head.nameCount)
-        let end = middle + Int(head.secretCount)
-        let newSecret = unsafe UnsafeRawBufferPointer(
-            rebasing: message[end..<end + Int(head.newSecretCount)])
-        let address = end + Int(head.newSecretCount)
-        let email = unsafe Array(message[address..<address + Int(head.emailCount)])
-        unsafe login(
-            UnsafeRawBufferPointer(rebasing: message[start..<middle]),
-            UnsafeRawBufferPointer(rebasing: message[middle..<end]),
+    mutating func receiveLogin(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Login.self)
+        var body = message.body(after: head)
+        let name = body.take(head.nameCount)
+        let secrets = body.take(head.secretCount + head.newSecretCount)
+        let newSecret = secrets.extracting(last: Int(head.newSecretCount))
+        let email = Array(body.take(head.emailCount))
+        login(
+            name, secrets.extracting(first: Int(head.secretCount)),
             from: head.address, asker: LoginAsker(shard: shard, ticket: head.ticket),
             onlyKnown: head.onlyKnown, isLocal: head.isLocal,
             newSecret: newSecret.isEmpty ? nil : newSecret, email: EMailAddress(email),
             form: head.form)
         // Erases the secret now: the mailbox is a ring, which overwrites this memory only much
         // later.
-        unsafe explicit_bzero(
-            UnsafeMutableRawPointer(mutating: message.baseAddress.unsafelyUnwrapped) + middle,
-            Int(head.secretCount + head.newSecretCount))
+        unsafe explicit_bzero(.init(mutating: secrets.unsafeBuffer.baseAddress!), secrets.count)
     }
 
     private mutating func post(
-        _ name: UnsafeRawBufferPointer, _ secret: UnsafeRawBufferPointer, from address: IPAddress,
-        ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: UnsafeRawBufferPointer?,
+        _ name: RawSpan, _ secret: RawSpan, from address: IPAddress,
+        ticket: UInt64, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginForm
     ) -> Bool {
-        let newCount = unsafe newSecret?.count ?? 0
+        let newCount = newSecret?.count ?? 0
         let emailText = email?.text ?? []
-        let size =
-            MemoryLayout<Message.Login>.size + name.count + secret.count + newCount
-            + emailText.count
-        guard let place = unsafe mailbox(to: 0).reserve(size) else { return false }
-        unsafe place.storeBytes(
-            of: Message.Login(
-                ticket: ticket, address: address, nameCount: UInt32(name.count),
-                secretCount: UInt32(secret.count), newSecretCount: UInt32(newCount),
-                emailCount: UInt32(emailText.count), form: form,
-                onlyKnown: onlyKnown, isLocal: isLocal),
-            as: Message.Login.self)
-        let names = unsafe place + MemoryLayout<Message.Login>.size
-        unsafe UnsafeMutableRawBufferPointer(start: names, count: name.count).copyMemory(from: name)
-        unsafe UnsafeMutableRawBufferPointer(start: names + name.count, count: secret.count)
-            .copyMemory(from: secret)
-        if let newSecret = unsafe newSecret {
-            unsafe UnsafeMutableRawBufferPointer(
-                start: names + name.count + secret.count, count: newCount
-            ).copyMemory(from: newSecret)
+        let head = Message.Login(
+            ticket: ticket, address: address, nameCount: UInt32(name.count),
+            secretCount: UInt32(secret.count), newSecretCount: UInt32(newCount),
+            emailCount: UInt32(emailText.count), form: form,
+            onlyKnown: onlyKnown, isLocal: isLocal)
+        let count = name.count + secret.count + newCount + emailText.count
+        return mailbox(to: 0).post(head, bodyCount: count) { body in
+            body.write(name)
+            body.write(secret)
+            if let newSecret { body.write(newSecret) }
+            body.write(emailText.bytes)
         }
-        unsafe UnsafeMutableRawBufferPointer(
-            start: names + name.count + secret.count + newCount, count: emailText.count
-        ).copyBytes(from: emailText)
-        return true
     }
 
     mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {

@@ -1,5 +1,6 @@
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Buffers
 import Journal
@@ -62,45 +63,44 @@ extension Shard {
         guard let journal = unsafe store.journal, unsafe journal.pointee.trouble == .failed else {
             return
         }
-        while let (target, bytes) = unsafe store.commitPoint.nextHeld() {
-            unsafe withholdAnswer(bytes.baseAddress.unsafelyUnwrapped)
-            unsafe release(bytes, to: target)
+        while let (target, bytes) = store.commitPoint.nextHeld() {
+            unsafe withholdAnswer(bytes.start)
+            unsafe release(KeptMessage(unchecked: bytes), to: target)
         }
     }
 
     /// Replaces an answer that reveals a write with an error.
     private mutating func withholdAnswer(_ answer: UnsafeMutableRawPointer) {
-        if unsafe answer.load(as: Message.Kind.self) == .commandReply {
-            return unsafe withholdReply(answer)
-        }
-        let head = unsafe answer.assumingMemoryBound(to: Message.Answer.self)
-        let body = Array("The disk failed: this write may or may not have been applied".utf8)
-        if let long = unsafe head.pointee.long { _ = unsafe SharedBytes.taken(long) }
-        let text = SharedBytes(body.count, countedIn: clientMemory) { writer in
-            unsafe body.withUnsafeBytes { unsafe writer.write($0) }
-        }
-        unsafe head.pointee.long = unsafe text.retained
-        unsafe head.pointee.bodyCount = UInt32(body.count)
-        unsafe head.pointee.hasTag = false
-        unsafe head.pointee.reason = .error
-        unsafe head.pointee.status = HTTPStatus.serviceUnavailable.rawValue
+        let kind = unsafe answer.load(as: Message.Kind.self)
+        if kind == .commandReply { return unsafe withholdReply(answer) }
+        invariant(kind == .answer, "a message that is no answer waits for the commit point")
+        var head = unsafe answer.load(as: Message.Answer.self)
+        let body: StaticString = "The disk failed: this write may or may not have been applied"
+        if let long = unsafe head.long { _ = unsafe SharedBytes.taken(long) }
+        let text = SharedBytes(body.utf8CodeUnitCount, countedIn: clientMemory) { $0.write(body) }
+        unsafe head.long = text.retained
+        head.bodyCount = UInt32(text.count)
+        head.hasTag = false
+        head.reason = .error
+        head.status = HTTPStatus.serviceUnavailable.rawValue
+        unsafe answer.storeBytes(of: head, as: Message.Answer.self)
     }
 
     private mutating func releaseHeld() {
-        while let (target, bytes) = unsafe store.commitPoint.nextReleased() {
-            unsafe release(bytes, to: target)
+        invariant(
+            store.commitPoint.synced <= store.commitPoint.safe, "a write is durable but not safe")
+        while let (target, bytes) = store.commitPoint.nextReleased() {
+            unsafe release(KeptMessage(unchecked: bytes), to: target)
         }
     }
 
-    /// Hands a message to a shard, which may be this one, and frees it.
-    mutating func release(_ bytes: UnsafeMutableRawBufferPointer, to target: Int) {
-        let message = UnsafeRawBufferPointer(bytes)
+    /// Hands a message to a shard, which may be this one.
+    mutating func release(_ message: KeptMessage, to target: Int) {
         if target == number {
-            unsafe receive(message, from: number)
+            receive(message.view, from: number)
         } else {
-            unsafe postCopy(message.bytes, to: target)
+            postCopy(message.view, to: target)
         }
-        unsafe bytes.deallocate()
     }
 
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.

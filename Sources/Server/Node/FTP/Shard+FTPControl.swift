@@ -60,7 +60,7 @@ extension Shard {
         case .command(let command, let byteCount):
             if command.verb == .pass, session.name != nil,
                 unsafe command.argument.withUnsafeBytes({
-                    unsafe awaitsSignature(line, ofToken: $0)
+                    unsafe awaitsSignature(line, ofToken: $0.bytes)
                 })
             {
                 return 0
@@ -238,7 +238,8 @@ extension Shard {
         let ticket = awaitAnswer(line, [])
         let isSent = unsafe name.withUnsafeBytes { name in
             unsafe secret.withUnsafeBytes {
-                unsafe sendLogin(name, $0, from: session.peer, ticket: ticket, onlyKnown: true)
+                unsafe sendLogin(
+                    name.bytes, $0.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
             }
         }
         if !isSent { deliver(ticket) { shard, _, _ in shard.endFTP(session, because: .busy) } }

@@ -16,7 +16,7 @@ extension Shard {
     /// Whether a request has to wait until a worker has checked its token's signature.
     @inline(__always)
     mutating func awaitsSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
-        guard unsafe accounts.signatures != nil else { return false }
+        guard accounts.signatures != nil else { return false }
         return unsafe mustCheckSignature(line, raw)
     }
 
@@ -24,7 +24,8 @@ extension Shard {
     private mutating func mustCheckSignature(_ line: Line, _ raw: UnsafeRawBufferPointer) -> Bool {
         let request = unsafe Request(head: http.head, bytes: raw, body: .init(start: nil, count: 0))
         let place = request.tokenPlace ?? 0..<0
-        return unsafe awaitsSignature(line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]))
+        return unsafe awaitsSignature(
+            line, ofToken: UnsafeRawBufferPointer(rebasing: raw[place]).bytes)
     }
 
     /// Charges a connection to the sender of its request. Only behind a proxy can that change once

@@ -167,12 +167,12 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func receiveReadAnswer(_ message: UnsafeRawBufferPointer) {
-        var replies = unsafe MessageParts(of: message, after: MemoryLayout<Message.Kind>.size)
+    mutating func receiveReadAnswer(_ message: MessageView) {
+        var replies = MessageParts(of: message, after: MemoryLayout<Message.Kind>.size)
         var count: UInt64 = 0
-        while let reply = unsafe replies.next() {
+        while let reply = replies.next() {
             count &+= 1
-            unsafe deliver(reply.ticket, whole: reply.bytes.bytes)
+            deliver(reply.ticket, whole: reply.bytes)
         }
         metrics.counters.answers2xx &+= count
         // Each reply counts as a message, and `readMailboxes` has counted one.
@@ -212,7 +212,7 @@ extension Shard {
         let table = unsafe asked[next].head.pointee.table
         // The table may have stopped being public since the read was forwarded.
         guard store.rules(of: table).read == .open, !(store.agreesOnLogs && hasDivertedWrites),
-            unsafe mail.backlogs[shard].isEmpty
+            mail.backlogs[shard].isEmpty
         else { return next }
         let mayWait = hasLocks
         // It has no room until the first reply is known, so that no message is empty.

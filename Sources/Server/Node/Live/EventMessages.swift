@@ -4,8 +4,9 @@ import Pools
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
-    struct Listen {
-        var kind = Kind.listen
+    struct Listen: MessageHead {
+        static var kind: Kind { .listen }
+        let kind = Self.kind
         var subscription: UInt32
         var begins: Bool
         /// The shard has no other subscription of the topic.
@@ -18,8 +19,9 @@ extension Message {
 
     /// Requests the data that a subscription needs to catch up. The topic's bytes follow, then the
     /// key after which a list continues.
-    struct Ask {
-        var kind = Kind.ask
+    struct Ask: MessageHead {
+        static var kind: Kind { .ask }
+        let kind = Self.kind
         var connection: UInt32
         var stream: UInt32
         var subscription: UInt32
@@ -53,14 +55,16 @@ extension Message {
     }
 
     /// An `EventPage`, which travels as a pointer.
-    @safe struct CatchUpPage {
-        var kind = Kind.catchUpPage
+    @safe struct CatchUpPage: MessageHead {
+        static var kind: Kind { .catchUpPage }
+        let kind = Self.kind
         var memory: UnsafeMutableRawPointer
     }
 
     /// A change. Its key follows, then its text, unless that is long and has memory of its own.
-    @safe struct Event {
-        var kind = Kind.event
+    @safe struct Event: MessageHead {
+        static var kind: Kind { .event }
+        let kind = Self.kind
         var change: Change.Kind
         var isMessage: Bool
         var keyCount: UInt16
@@ -75,7 +79,8 @@ extension Message {
     }
 
     /// The receiver was too far behind: it has lost changes of the sending shard.
-    struct Lost {
-        var kind = Kind.lost
+    struct Lost: MessageHead {
+        static var kind: Kind { .lost }
+        let kind = Self.kind
     }
 }

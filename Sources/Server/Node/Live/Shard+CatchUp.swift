@@ -127,23 +127,19 @@ extension Shard {
         guard shard != self.number else {
             return unsafe answer(head, topic.bytes, after: after, from: shard)
         }
-        unsafe withMessage(head, topic.bytes, after) { unsafe $0.postCopy($1.bytes, to: shard) }
+        unsafe withMessage(head, topic.bytes, after) { $0.postCopy($1, to: shard) }
     }
 
     /// A request in the form in which it travels between shards.
     mutating func withMessage(
         _ ask: Message.Ask, _ bytes: UnsafeRawBufferPointer, _ after: UnsafeRawBufferPointer,
-        _ body: (inout Shard, UnsafeRawBufferPointer) -> Void
+        _ body: (inout Shard, MessageView) -> Void
     ) {
-        let headCount = MemoryLayout<Message.Ask>.size
-        let size = headCount + bytes.count + after.count
-        unsafe withUnsafeTemporaryAllocation(byteCount: size, alignment: 8) { message in
-            unsafe message.storeBytes(of: ask, as: Message.Ask.self)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: message[headCount...])
-                .copyMemory(from: bytes)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: message[(headCount + bytes.count)...])
-                .copyMemory(from: after)
-            unsafe body(&self, UnsafeRawBufferPointer(message))
+        ask.withMessage(bodyCount: bytes.count + after.count) {
+            unsafe $0.write(bytes)
+            unsafe $0.write(after)
+        } use: {
+            body(&self, $0)
         }
     }
 

@@ -58,17 +58,15 @@ extension Shard {
     }
 
     /// Queues a change of another shard for this shard's subscribers.
-    mutating func receiveEvent(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Event.self)
-        let start = MemoryLayout<Message.Event>.size
-        let middle = start + Int(head.keyCount)
-        let key = unsafe UnsafeRawBufferPointer(rebasing: message[start..<middle])
+    mutating func receiveEvent(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Event.self)
+        var body = message.body(after: head)
+        let key = unsafe body.take(head.keyCount).unsafeBuffer
         let text: UnsafeRawBufferPointer
         if let memory = unsafe head.textMemory {
             unsafe text = unsafe UnsafeRawBufferPointer(start: memory, count: Int(head.textCount))
         } else {
-            unsafe text = unsafe UnsafeRawBufferPointer(
-                rebasing: message[middle..<middle + Int(head.textCount)])
+            unsafe text = body.take(head.textCount).unsafeBuffer
         }
         let frame = unsafe live.subscribers.frames.make(key: key, text: text)
         if let memory = unsafe head.textMemory {
@@ -87,8 +85,8 @@ extension Shard {
         unsafe enqueue(frame)
     }
 
-    mutating func receiveCatchUpPage(_ message: UnsafeRawBufferPointer) {
-        let head = unsafe message.load(as: Message.CatchUpPage.self)
+    mutating func receiveCatchUpPage(_ message: MessageView) {
+        let head = message.head(as: Message.CatchUpPage.self)
         unsafe live.subscribers.queue.append(.page(head.memory))
     }
 

@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -82,15 +83,14 @@ extension Shard {
 
     /// Keeps the work of a publisher until its topic has room, behind its earlier messages to the key.
     @inline(never)
-    mutating func delayMessage(_ work: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe work.load(as: Message.Work.self)
+    mutating func delayMessage(_ work: MessageView, from shard: Int) {
+        let head = work.head(as: Message.Work.self)
         let name = WaitingMessages.Name(payer: WaitingMessages.payer(head.asker), hash: head.hash)
-        guard unsafe live.waitingMessages.take(Self.heldBytes(of: work), for: name.payer) else {
-            return unsafe refuseMessage(work, from: shard)
+        guard live.waitingMessages.take(Self.heldBytes(of: work), for: name.payer) else {
+            return refuseMessage(work, from: shard)
         }
         clientMemory.hold(work.count, for: name.payer)
-        let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: work.count, alignment: 8)
-        unsafe copy.copyMemory(from: work)
+        let copy = KeptMessage(copying: work)
         if live.waitingMessages.queues.isEmpty { runLater(on: number) { $0.resumeMessages() } }
         if live.waitingMessages.queues[name] == nil {
             let queue = WaitingMessages.Queue(name)
@@ -98,12 +98,12 @@ extension Shard {
             live.waitingMessages.turns.append(queue)
         }
         live.waitingMessages.queues[name]?.waiters.append(
-            unsafe RoomWaiter(message: copy, from: shard, payer: name.payer, sinceMs: turn.nowMs))
+            RoomWaiter(message: copy, from: shard, payer: name.payer, sinceMs: turn.nowMs))
     }
 
     /// A long value lies outside its work.
-    private static func heldBytes(of work: UnsafeRawBufferPointer) -> Int {
-        let head = unsafe work.load(as: Message.Work.self)
+    private static func heldBytes(of work: MessageView) -> Int {
+        let head = work.head(as: Message.Work.self)
         return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
     }
 
@@ -133,11 +133,11 @@ extension Shard {
     private mutating func resumeMessages(of queue: WaitingMessages.Queue, bytesMax: Int) -> Int {
         var bytes = 0
         while let waiter = queue.waiters.first {
-            let work = unsafe UnsafeRawBufferPointer(waiter.message)
-            let head = unsafe work.load(as: Message.Work.self)
-            let key = unsafe UnsafeRawBufferPointer(
-                rebasing: work.dropFirst(MemoryLayout<Message.Work>.size).prefix(Int(head.keyCount))
-            )
+            let message = waiter.message
+            let work = message.view
+            let head = work.head(as: Message.Work.self)
+            var body = work.body(after: head)
+            let key = unsafe body.take(head.keyCount).unsafeBuffer
             let target = unsafe TableWork(
                 kind: .publish, asker: head.asker, table: head.table, hash: head.hash, key: key)
             var delay: MessageDelay? = .ownFlood
@@ -149,26 +149,25 @@ extension Shard {
             if delay == nil, !hasWaitingWrite(head.hash), !hasLocks || !mustWait(head.hash) {
                 bytes += Int(head.valueCount) + 256
                 live.resumesMessage = true
-                unsafe receive(work, from: waiter.from)
+                receive(work, from: waiter.from)
                 live.resumesMessage = false
             } else if turn.nowMs >= waiter.sinceMs + Self.messageWaitMs {
                 if let delay {
                     countRefusedMessage(of: head.asker, queue.isFlood ? .ownFlood : delay)
                 }
-                unsafe refuseMessage(work, from: waiter.from)
+                refuseMessage(work, from: waiter.from)
             } else {
                 break
             }
             queue.waiters.removeFirst()
-            unsafe live.waitingMessages.give(Self.heldBytes(of: work), from: queue.name.payer)
+            live.waitingMessages.give(Self.heldBytes(of: work), from: queue.name.payer)
             clientMemory.give(work.count, from: queue.name.payer)
-            unsafe work.deallocate()
         }
         return bytes
     }
 
-    private mutating func refuseMessage(_ work: UnsafeRawBufferPointer, from shard: Int) {
-        unsafe refuseWork(
+    private mutating func refuseMessage(_ work: MessageView, from shard: Int) {
+        refuseWork(
             work, from: shard,
             with: .error(
                 .tooManyRequests, "Too many messages are queued for this topic: try again"))

@@ -1,3 +1,4 @@
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -99,16 +100,15 @@ extension Shard {
 
     private mutating func post(_ answer: Publisher.Answer) {
         let message = unsafe Message.CatchUpPage(memory: answer.memory)
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: answer.target) }
+        postMessage(message, to: answer.target)
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
     private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
         let isInline = unsafe change.text.count <= ReplyMemory.inlineBytesMax
-        let headCount = MemoryLayout<Message.Event>.size
-        let size = unsafe headCount + change.key.count + (isInline ? change.text.count : 0)
-        guard unsafe mail.backlogs[target].isEmpty,
-            let place = unsafe mailbox(to: target).reserve(size)
+        let bodyCount = unsafe change.key.count + (isInline ? change.text.count : 0)
+        guard mail.backlogs[target].isEmpty,
+            mailbox(to: target).hasRoom(Message.Event.messageBytes(bodyCount: bodyCount))
         else { return false }
         var memory: UnsafeMutableRawPointer? = nil
         if !isInline {
@@ -119,20 +119,14 @@ extension Shard {
             unsafe memory = copy.baseAddress
         }
         let entry = change.entry
-        unsafe place.storeBytes(
-            of: Message.Event(
-                change: entry.kind, isMessage: entry.isMessage, keyCount: entry.keyCount,
-                table: entry.table,
-                owner: entry.owner.rawValue, textCount: entry.textCount, seq: entry.seq,
-                hash: entry.hash, atNs: entry.atNs, skipped: entry.skipped, textMemory: memory),
-            as: Message.Event.self)
-        let bytes = unsafe place + headCount
-        unsafe UnsafeMutableRawBufferPointer(start: bytes, count: change.key.count)
-            .copyMemory(from: change.key)
-        if isInline {
-            unsafe UnsafeMutableRawBufferPointer(
-                start: bytes + change.key.count, count: change.text.count
-            ).copyMemory(from: change.text)
+        let head = unsafe Message.Event(
+            change: entry.kind, isMessage: entry.isMessage, keyCount: entry.keyCount,
+            table: entry.table,
+            owner: entry.owner.rawValue, textCount: entry.textCount, seq: entry.seq,
+            hash: entry.hash, atNs: entry.atNs, skipped: entry.skipped, textMemory: memory)
+        postMessage(head, to: target, bodyCount: bodyCount) { body in
+            unsafe body.write(change.key)
+            if isInline { unsafe body.write(change.text) }
         }
         return true
     }
@@ -150,7 +144,7 @@ extension Shard {
         guard store.events.recent.holds(cursor) else {
             // The subscribers on that shard restart from the current state.
             let message = Message.Lost()
-            unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
+            postMessage(message, to: target)
             return isCaughtUp(target)
         }
         while let change = store.events.recent.look(&cursor),
@@ -184,12 +178,12 @@ extension Shard {
 
     // MARK: Requests of subscriptions
 
-    mutating func receiveListen(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Listen.self)
-        let start = MemoryLayout<Message.Listen>.size
+    mutating func receiveListen(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Listen.self)
+        var body = message.body(after: head)
         let topic = unsafe Topic(
             head.table, isKey: head.isKey, hash: head.hash,
-            UnsafeRawBufferPointer(rebasing: message[start..<start + Int(head.byteCount)]))
+            body.take(head.byteCount).unsafeBuffer)
         listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
     }
 
@@ -208,14 +202,12 @@ extension Shard {
         }
     }
 
-    mutating func receiveAsk(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Ask.self)
-        let start = MemoryLayout<Message.Ask>.size
-        let middle = start + Int(head.byteCount)
-        unsafe answer(
-            head, UnsafeRawBufferPointer(rebasing: message[start..<middle]),
-            after: UnsafeRawBufferPointer(
-                rebasing: message[middle..<middle + Int(head.afterCount)]), from: shard)
+    mutating func receiveAsk(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Ask.self)
+        var body = message.body(after: head)
+        let topic = body.take(head.byteCount)
+        let after = body.take(head.afterCount)
+        unsafe answer(head, topic.unsafeBuffer, after: after.unsafeBuffer, from: shard)
     }
 
     /// Answers a subscription's catch-up request. The answer is delivered in order with the
@@ -263,7 +255,7 @@ extension Shard {
         guard hasRoom else {
             // The stream waits for memory. The records may have changed by then.
             page.drop()
-            return unsafe withMessage(ask, bytes, after) { unsafe $0.waitForRoom($1, from: shard) }
+            return unsafe withMessage(ask, bytes, after) { $0.waitForRoom($1, from: shard) }
         }
         if let place = ask.place {
             page.head.place = page.head.isLast ? place.finishingCurrent : place

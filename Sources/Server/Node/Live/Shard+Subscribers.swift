@@ -246,20 +246,12 @@ extension Shard {
         guard owner != number else {
             return listen(topic, listener, from: number, begins: begins, isLast: isLast)
         }
-        let headCount = MemoryLayout<Message.Listen>.size
         let count = unsafe topic.bytes.count
         let head = Message.Listen(
             subscription: listener, begins: begins, isLast: isLast, isKey: topic.isKey,
             table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
-        unsafe withUnsafeTemporaryAllocation(
-            byteCount: headCount + count, alignment: 8
-        ) { message in
-            unsafe message.storeBytes(of: head, as: Message.Listen.self)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: message[headCount...])
-                .copyMemory(from: topic.bytes)
-            unsafe postCopy(UnsafeRawBufferPointer(message).bytes, to: owner)
-        }
+        postMessage(head, to: owner, bodyCount: count) { unsafe $0.write(topic.bytes) }
     }
 
     /// A client that does not read must not make the kernel keep megabytes for it.

@@ -5,6 +5,8 @@ import Safety
 
 /// What a shard needs to work with the others: messages that found a mailbox full, and replies that
 /// are pending because another thread makes them.
+///
+/// It is safe because only code marked `unsafe` can follow its pointers.
 @safe struct Mail: ~Copyable {
     /// Replies that are pending, or that wait for earlier ones.
     var pending: PendingReplies
@@ -30,7 +32,7 @@ import Safety
     /// The requests about many groups that this shard has asked for, or serves.
     var gatherings = 0
     /// Answers to each shard that found its mailbox full.
-    var backlogs: [[UnsafeRawBufferPointer]]
+    var backlogs: [[KeptMessage]]
     /// In this turn a request waits for room in the mailbox of its key's shard.
     var awaitsMailRoom = false
 
@@ -44,6 +46,6 @@ import Safety
         self.pending = pending
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
         unsafe askedReads = .allocate(capacity: 2 * PlainRead.aheadMax)
-        unsafe backlogs = unsafe Array(repeating: [], count: shards)
+        backlogs = Array(repeating: [], count: shards)
     }
 }

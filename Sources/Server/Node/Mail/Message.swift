@@ -14,7 +14,6 @@ enum Message {
         case login
         case forgetLogin
         case order
-        case survey
         case task
         case listen
         case ask
@@ -29,21 +28,23 @@ enum Message {
         case readAnswer
         case invalidated
         case abandoned
-        case strong
     }
 
     /// The most bytes that a request takes as a message, unless heads may be longer than by
     /// default: the parts of its head that are sent along, and a value.
     static let requestBytesMax = ReplyMemory.inlineBytesMax + 16 * 1024
 
-    struct Connection {
-        var kind = Kind.connection
+    struct Connection: MessageHead {
+        static var kind: Kind { .connection }
+        let kind = Self.kind
         var fd: Int32
         var listener: UInt32
     }
 
-    @safe struct Work {
-        var kind = Kind.work
+    /// It is safe because only code marked `unsafe` can follow its reference.
+    @safe struct Work: MessageHead {
+        static var kind: Kind { .work }
+        let kind = Self.kind
         var work: TableWork.Kind
         var form: TableWork.Form
         var contentType: UInt16
@@ -61,22 +62,25 @@ enum Message {
         var ifMatchCount: Int32
         var argumentCount: UInt32
         var valueCount: UInt32
-        /// A separate allocation with the value, which the receiver frees. Nil: the value follows
+        /// A reference to a long value, which the receiver releases. Nil: the value follows
         /// the message.
-        var valueMemory: UnsafeMutableRawPointer?
+        var valueMemory: Unmanaged<OwnedBytes>?
     }
 
     /// GETs of keys in an open table, without fields that change the reply. The keys follow as
     /// `MessageParts`. The parts of a `.readAnswer` are whole HTTP replies, from the status line on.
-    struct Reads: BitwiseCopyable {
-        var kind = Kind.read
+    struct Reads: MessageHead, BitwiseCopyable {
+        static var kind: Kind { .read }
+        let kind = Self.kind
         var table: TableNumber
         var payer: Payer
         var asker: Asker
     }
 
-    @safe struct Answer {
-        var kind = Kind.answer
+    /// It is safe because only code marked `unsafe` can follow its reference.
+    @safe struct Answer: MessageHead {
+        static var kind: Kind { .answer }
+        let kind = Self.kind
         var status: UInt16
         var hasTag: Bool
         /// With a reason, the body is the error's sentence, and no JSON yet.
@@ -93,8 +97,9 @@ enum Message {
 
     /// Requests a page of a table's records, in key order. The prefix follows, then the key after
     /// which the page begins.
-    struct List {
-        var kind = Kind.list
+    struct List: MessageHead {
+        static var kind: Kind { .list }
+        let kind = Self.kind
         var connection: UInt32
         /// Distinguishes this listing from earlier ones of the same slot.
         var serial: UInt32
@@ -106,8 +111,9 @@ enum Message {
         var afterCount: UInt32
     }
 
-    @safe struct Page {
-        var kind = Kind.page
+    struct Page: MessageHead {
+        static var kind: Kind { .page }
+        let kind = Self.kind
         var connection: UInt32
         var serial: UInt32
         var page: ListingPage

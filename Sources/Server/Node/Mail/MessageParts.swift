@@ -4,29 +4,43 @@ import Wire
 
 /// Requests or replies that travel in one message. They follow its head, each as a ticket, a length
 /// and that many bytes.
-@safe struct MessageParts {
+///
+/// It is safe because it cannot outlive its message, and checks that each part lies within it.
+@safe struct MessageParts: ~Escapable {
+    struct Part: ~Escapable {
+        let ticket: UInt64
+        let bytes: RawSpan
+
+        @inline(always) @_lifetime(copy bytes)
+        init(ticket: UInt64, bytes: RawSpan) {
+            self.ticket = ticket
+            self.bytes = bytes
+        }
+    }
+
     /// The ticket and the length of a part.
     static var headBytes: Int { 16 }
 
     private var at: UnsafeRawPointer
-    private let end: UnsafeRawPointer
+    private var remaining: Int
 
-    @inline(always)
-    init(of message: UnsafeRawBufferPointer, after headBytes: Int) {
-        let start = unsafe message.baseAddress.unsafelyUnwrapped
-        unsafe at = unsafe start + headBytes
-        unsafe end = unsafe start + message.count
+    @inline(always) @_lifetime(copy message)
+    init(of message: MessageView, after headBytes: Int) {
+        checkIndex(headBytes, count: message.count &+ 1)
+        unsafe at = message.bytes.unsafeBuffer.baseAddress! + headBytes
+        remaining = message.count &- headBytes
     }
 
-    @inline(always)
-    mutating func next() -> (ticket: UInt64, bytes: UnsafeRawBufferPointer)? {
-        guard unsafe at < end else { return nil }
+    @inline(always) @_lifetime(copy self)
+    mutating func next() -> Part? {
+        guard remaining >= Self.headBytes else { return nil }
         let ticket = unsafe at.loadUnaligned(as: UInt64.self)
-        let count = unsafe at.loadUnaligned(fromByteOffset: 8, as: Int.self)
-        let start = unsafe at + Self.headBytes
-        unsafe at = unsafe start + count
-        invariant(unsafe at <= end, "a part reaches past the end of its message")
-        return unsafe (ticket, UnsafeRawBufferPointer(start: start, count: count))
+        let count = unsafe Int(at.loadUnaligned(fromByteOffset: 8, as: UInt32.self))
+        remaining &-= Self.headBytes &+ count
+        invariant(remaining >= 0, "a part reaches past the end of its message")
+        let bytes = unsafe UnsafeRawBufferPointer(start: at + Self.headBytes, count: count)
+        unsafe at += Self.headBytes &+ count
+        return unsafe Part(ticket: ticket, bytes: RawSpan(unsafeBuffer: bytes))
     }
 }
 
@@ -36,7 +50,8 @@ extension ByteWriter {
     mutating func addPart(ticket: UInt64, count: Int) -> UnsafeMutableRawPointer {
         let part = unsafe UnsafeMutableRawPointer(reserve(MessageParts.headBytes &+ count))
         unsafe part.storeBytes(of: ticket, as: UInt64.self)
-        unsafe part.storeBytes(of: count, toByteOffset: 8, as: Int.self)
+        unsafe part.storeBytes(
+            of: UInt32(truncatingIfNeeded: count), toByteOffset: 8, as: UInt32.self)
         return unsafe part + MessageParts.headBytes
     }
 }

@@ -15,14 +15,11 @@ private final class ShardSurvey: @unchecked Sendable {
         _ begin: @escaping @Sendable () -> (inout Shard) -> (any Sendable)?,
         _ then: @escaping (inout Shard, [(any Sendable)?]) -> Void
     ) {
-        (self.asker, self.begin, self.then) = (asker, begin, then)
+        self.asker = asker
+        self.begin = begin
+        self.then = then
         answers = Guarded(Array(repeating: nil, count: shards))
     }
-}
-
-@safe private struct SurveyMessage {
-    var kind = Message.Kind.survey
-    var survey: Unmanaged<ShardSurvey>
 }
 
 /// Long work that every shard does for itself, in short steps between other requests.
@@ -76,8 +73,7 @@ extension Shard {
         answer(survey, survey.begin())
     }
 
-    mutating func receiveSurvey(_ message: UnsafeRawBufferPointer) {
-        let survey = unsafe message.load(as: SurveyMessage.self).survey.takeRetainedValue()
+    private mutating func receive(_ survey: ShardSurvey) {
         if survey.asker == number { finish(survey) } else { answer(survey, survey.begin()) }
     }
 
@@ -121,8 +117,7 @@ extension Shard {
     }
 
     private mutating func post(_ survey: ShardSurvey, to shard: Int) {
-        let message = unsafe SurveyMessage(survey: .passRetained(survey))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: shard) }
+        run(on: shard) { $0.receive(survey) }
     }
 }
 

@@ -193,9 +193,9 @@ extension Shard {
     mutating func deferReply(_ line: Line, _ bytes: RawSpan) {
         let place = deferredPlace(line)
         if unsafe mail.pending.places[Int(place)].parts == nil {
-            unsafe mail.pending.append(place, bytes)
+            mail.pending.append(place, bytes)
         } else {
-            let copy = SharedBytes(bytes.count, countedIn: clientMemory) { unsafe $0.write(bytes) }
+            let copy = SharedBytes(bytes.count, countedIn: clientMemory) { $0.write(bytes) }
             mail.pending.append(place, LongPart(copy))
         }
         weigh(line, place, bytes.count)

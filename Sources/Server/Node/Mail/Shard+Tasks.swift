@@ -6,8 +6,10 @@ private final class ShardTask {
     init(_ run: @escaping (inout Shard) -> Void) { self.run = run }
 }
 
-@safe private struct TaskMessage {
-    var kind = Message.Kind.task
+/// It is safe because only code marked `unsafe` can follow its reference.
+@safe private struct TaskMessage: MessageHead {
+    static var kind: Message.Kind { .task }
+    let kind = Self.kind
     var task: Unmanaged<ShardTask>
 }
 
@@ -18,7 +20,7 @@ extension Shard {
     mutating func run(on target: Int, _ task: @escaping (inout Shard) -> Void) {
         guard target != number else { return task(&self) }
         let message = unsafe TaskMessage(task: .passRetained(ShardTask(task)))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
+        postMessage(message, to: target)
     }
 
     /// Like `run`, but never before this call has returned.
@@ -27,7 +29,7 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func receiveTask(_ message: UnsafeRawBufferPointer) {
-        unsafe message.load(as: TaskMessage.self).task.takeRetainedValue().run(&self)
+    mutating func receiveTask(_ message: MessageView) {
+        unsafe message.head(as: TaskMessage.self).task.takeRetainedValue().run(&self)
     }
 }

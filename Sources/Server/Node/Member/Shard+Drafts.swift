@@ -28,13 +28,7 @@ extension Shard {
         request.held = HeldBytes(countedIn: clientMemory, for: payer)
         _ = request.held?.grow(by: bytes, isNeeded: true)
         guard target != number else { return enqueue(request) }
-        let message = unsafe Message.Strong(request: .passRetained(request))
-        unsafe withUnsafeBytes(of: message) { unsafe postCopy($0.bytes, to: target) }
-    }
-
-    @inline(never)
-    mutating func receiveStrong(_ message: UnsafeRawBufferPointer) {
-        enqueue(unsafe message.load(as: Message.Strong.self).request.takeRetainedValue())
+        run(on: target) { $0.enqueue(request) }
     }
 
     /// Calls `step` once all shards have every strong write that was acknowledged before this call,

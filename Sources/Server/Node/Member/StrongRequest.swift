@@ -73,14 +73,6 @@ final class StrongRequest {
     }
 }
 
-extension Message {
-    @safe struct Strong {
-        var kind = Kind.strong
-        /// A retained reference, which the receiver takes over.
-        var request: Unmanaged<StrongRequest>
-    }
-}
-
 /// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
 @safe final class Draft {
     /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.

@@ -9,7 +9,7 @@ final class Followers {
     let transaction: UInt64
     /// A long command of the transaction is running.
     var isBlocked = true
-    var commands: ArraySlice<(message: [UInt8], asker: Int)> = []
+    var commands: ArraySlice<(message: KeptMessage, asker: Int)> = []
 
     init(of transaction: UInt64) { self.transaction = transaction }
 }
@@ -44,10 +44,10 @@ extension Shard {
 
     /// Queues a transaction's command if an earlier one has not finished. False: it can run now.
     mutating func queueAsFollower(
-        _ message: UnsafeRawBufferPointer, of transaction: UInt64, from shard: Int
+        _ message: MessageView, of transaction: UInt64, from shard: Int
     ) -> Bool {
         guard let queue = followers(of: transaction) else { return false }
-        queue.commands.append((unsafe Array(message), shard))
+        queue.commands.append((KeptMessage(copying: message), shard))
         return true
     }
 
@@ -63,9 +63,7 @@ extension Shard {
             let queue = resp.followers.remove(at: place)
             let (message, asker) = queue.commands.removeFirst()
             if !queue.commands.isEmpty { resp.followers.append(queue) }
-            unsafe message.withUnsafeBytes {
-                unsafe receiveCommand($0, from: asker, isFollower: true)
-            }
+            receiveCommand(message.view, from: asker, isFollower: true)
         }
     }
 }

@@ -10,8 +10,9 @@ import Wire
 extension Message {
     /// A RESP command, sent to the shard that owns its keys. The packed words follow in the same
     /// message, or are in memory of their own if they are long.
-    @safe struct Command {
-        var kind = Kind.command
+    @safe struct Command: MessageHead {
+        static var kind: Kind { .command }
+        let kind = Self.kind
         /// 0: no reply is expected.
         var ticket: UInt64
         var context: RESPContext
@@ -22,8 +23,9 @@ extension Message {
     }
 
     /// The complete reply to a command, as the client receives it.
-    @safe struct CommandReply {
-        var kind = Kind.commandReply
+    @safe struct CommandReply: MessageHead {
+        static var kind: Kind { .commandReply }
+        let kind = Self.kind
         var ticket: UInt64
         var count: UInt32
         /// The position of the last record that the command's transaction has in the journal of the
@@ -97,33 +99,25 @@ extension Shard {
     ) {
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
-        let headBytes = MemoryLayout<Message.Command>.stride
-        let size = headBytes + (isInline ? packed : 0)
-        let reserved =
-            unsafe target != number && mail.backlogs[target].isEmpty
-            ? mailbox(to: target).reserve(size) : nil
-        let place =
-            unsafe reserved ?? UnsafeMutableRawPointer.allocate(byteCount: size, alignment: 8)
         var memory: UnsafeMutableRawPointer? = nil
-        if isInline {
-            unsafe words.pack(to: place + headBytes)
-        } else {
+        if !isInline {
             clientMemory.hold(packed, for: Payer(context.asker))
             unsafe memory = .allocate(byteCount: packed, alignment: 8)
             unsafe words.pack(to: memory.unsafelyUnwrapped)
         }
-        unsafe place.storeBytes(
-            of: Message.Command(
-                ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
-                memory: memory),
-            as: Message.Command.self)
-        guard unsafe reserved == nil else { return }
-        let message = unsafe UnsafeRawBufferPointer(start: place, count: size)
+        let head = unsafe Message.Command(
+            ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
+            memory: memory)
+        let bodyCount = isInline ? packed : 0
+        func writeBody(_ body: inout ByteWriter) {
+            if isInline { unsafe words.pack(to: body.reserve(packed)) }
+        }
         if target == number {
-            unsafe receiveCommand(message, from: number)
-            unsafe place.deallocate()
+            head.withMessage(bodyCount: bodyCount, body: writeBody) {
+                receiveCommand($0, from: target)
+            }
         } else {
-            unsafe mail.backlogs[target].append(message)
+            postMessage(head, to: target, bodyCount: bodyCount, body: writeBody)
         }
     }
 
@@ -131,13 +125,13 @@ extension Shard {
 
     /// `isFollower`: the command has waited among its transaction's `Followers`, and is next.
     mutating func receiveCommand(
-        _ message: UnsafeRawBufferPointer, from shard: Int, isFollower: Bool = false
+        _ message: MessageView, from shard: Int, isFollower: Bool = false
     ) {
-        var head = unsafe message.load(as: Message.Command.self)
+        var head = message.head(as: Message.Command.self)
         replyMemory.payer = Payer(head.context.asker)
         let packed =
             unsafe head.memory.map { UnsafeRawPointer($0) }
-            ?? message.baseAddress.unsafelyUnwrapped + MemoryLayout<Message.Command>.stride
+            ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
         let words = unsafe RESPWords(packed: packed)
         if head.context.ownsLocks {
             if head.context.step == .weigh {
@@ -155,10 +149,10 @@ extension Shard {
                 return refuseToWait(head, from: shard, RedisError.outOfRoom)
             }
             let lockSet = lockSet(head.facts, words, head.context)
-            return unsafe queueBehindLock(message, lockSet, from: shard)
+            return queueBehindLock(message, lockSet, from: shard)
         }
         if head.context.ownsLocks, !isFollower, hasFollowers,
-            unsafe queueAsFollower(message, of: head.context.transaction, from: shard)
+            queueAsFollower(message, of: head.context.transaction, from: shard)
         {
             return
         }
@@ -252,15 +246,9 @@ extension Shard {
         if target == number {
             return unsafe deliverReply(ticket, bytes, parts, last, from: number)
         }
-        let size = unsafe Self.replyBytes(bytes, parts)
-        let reserved =
-            unsafe mail.backlogs[target].isEmpty ? mailbox(to: target).reserve(size) : nil
-        let place =
-            unsafe reserved ?? UnsafeMutableRawPointer.allocate(byteCount: size, alignment: 8)
-        unsafe write(bytes, parts, last: last, ticket: ticket, to: place)
-        if position > 0 { unsafe mail.revealingAnswers.append(place) }
-        if unsafe reserved == nil {
-            unsafe mail.backlogs[target].append(UnsafeRawBufferPointer(start: place, count: size))
+        let head = unsafe Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        postMessage(head, to: target, revealsWrite: position > 0, bodyCount: Int(head.count)) {
+            if head.count > 0 { unsafe $0.write(bytes) }
         }
     }
 
@@ -270,43 +258,26 @@ extension Shard {
         telling position: CommitPosition, last: CommitPosition = 0, to target: Int,
         ticket: UInt64
     ) {
-        let message = UnsafeMutableRawBufferPointer.allocate(
-            byteCount: unsafe Self.replyBytes(bytes, parts), alignment: 8)
-        unsafe write(
-            bytes, parts, last: last, ticket: ticket, to: message.baseAddress.unsafelyUnwrapped)
-        unsafe store.commitPoint.hold(message, until: position, for: target)
-    }
-
-    private static func isInline(
-        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part]
-    ) -> Bool {
-        parts.isEmpty && bytes.count <= ReplyMemory.inlineBytesMax
-    }
-
-    private static func replyBytes(
-        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part]
-    ) -> Int {
-        unsafe MemoryLayout<Message.CommandReply>.stride
-            + (isInline(bytes, parts) ? bytes.count : 0)
-    }
-
-    private func write(
-        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part], last: CommitPosition,
-        ticket: UInt64, to place: UnsafeMutableRawPointer
-    ) {
-        var long: UnsafeMutableRawPointer? = nil
-        if unsafe Self.isInline(bytes, parts) {
-            if let start = bytes.baseAddress {
-                unsafe (place + MemoryLayout<Message.CommandReply>.stride).copyMemory(
-                    from: start, byteCount: bytes.count)
-            }
-        } else {
-            unsafe long = unsafe LongReply(LongText(Array(bytes), parts)).retained
+        let head = unsafe Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let message = KeptMessage(head, bodyCount: Int(head.count)) {
+            if head.count > 0 { unsafe $0.write(bytes) }
         }
-        unsafe place.storeBytes(
-            of: Message.CommandReply(
-                ticket: ticket, count: UInt32(bytes.count), last: last, long: long),
-            as: Message.CommandReply.self)
+        store.commitPoint.hold(message.storage, until: position, for: target)
+    }
+
+    /// A long reply is copied, and its message has no body.
+    @inline(always)
+    private static func head(
+        ofReply bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part], last: CommitPosition,
+        ticket: UInt64
+    ) -> Message.CommandReply {
+        var head = unsafe Message.CommandReply(ticket: ticket, count: 0, last: last, long: nil)
+        if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
+            head.count = UInt32(bytes.count)
+        } else {
+            unsafe head.long = LongReply(LongText(Array(bytes), parts)).retained
+        }
+        return head
     }
 
     /// Marks a reply whose write did not reach the journal. See `Shard.commit`.
@@ -314,8 +285,8 @@ extension Shard {
         unsafe place.assumingMemoryBound(to: Message.CommandReply.self).pointee.isWithheld = true
     }
 
-    mutating func receiveReply(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.CommandReply.self)
+    mutating func receiveReply(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.CommandReply.self)
         let long = unsafe head.long.map { unsafe LongReply.taken($0) }
         if head.isWithheld {
             let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
@@ -330,10 +301,10 @@ extension Shard {
                 unsafe deliverReply(head.ticket, $0, long.text.parts, head.last, from: shard)
             }
         }
-        let start = MemoryLayout<Message.CommandReply>.stride
+        var body = message.body(after: head)
         unsafe deliverReply(
             head.ticket,
-            UnsafeRawBufferPointer(rebasing: message[start..<start + Int(head.count)]), [],
+            body.take(head.count).unsafeBuffer, [],
             head.last, from: shard)
     }
 
@@ -373,7 +344,7 @@ extension Shard {
     ) {
         let transaction = resp.coordinated[id]
         if last > 0 { transaction.note(last, of: shard) }
-        if unsafe Self.isInline(bytes, parts) {
+        if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
             let reply = unsafe keep(bytes, of: transaction, isNeeded: last > 0)
             return transactionReplied(transaction, slot, reply)
         }

@@ -150,7 +150,9 @@ extension Shard {
         sessions[session].userAsked = unsafe Array(name)
         let address = PeerAddress.of(transport.fd(of: line))
         let ticket = awaitAnswer(line, [], pauses: true)
-        if unsafe !sendLogin(name, secret, from: address, ticket: ticket, onlyKnown: true) {
+        if unsafe !sendLogin(
+            name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: true)
+        {
             deliver(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
         }
     }

@@ -42,7 +42,7 @@ import Wire
         let asker: Int
         let ticket: UInt64
         /// nil for a request for a lock.
-        let message: UnsafeMutableRawBufferPointer?
+        let message: KeptMessage?
     }
 
     /// While a request waits for the whole shard, this many others may still lock keys, because its
@@ -196,8 +196,9 @@ import Wire
 
 extension Message {
     /// Requests a lock on keys, given by their hashes. The receiver frees the memory of `keys`.
-    @safe struct Lock {
-        var kind = Kind.lock
+    @safe struct Lock: MessageHead {
+        static var kind: Kind { .lock }
+        let kind = Self.kind
         var transaction: UInt64
         var ticket: UInt64
         var user: Asker
@@ -206,8 +207,9 @@ extension Message {
         var keys: UnsafeMutablePointer<UInt64>?
     }
 
-    struct Release {
-        var kind = Kind.release
+    struct Release: MessageHead {
+        static var kind: Kind { .release }
+        let kind = Self.kind
         var transaction: UInt64
     }
 }
@@ -238,22 +240,22 @@ extension Shard {
             for (place, hash) in lockSet.keys.all.enumerated() { unsafe copy[place] = hash }
             unsafe keys = unsafe copy
         }
-        var lock = unsafe Message.Lock(
+        let lock = unsafe Message.Lock(
             transaction: transaction, ticket: ticket, user: user, isAll: lockSet.isAll,
             keyCount: UInt32(lockSet.keys.count), keys: keys)
-        unsafe withUnsafeBytes(of: &lock) { unsafe postCopy($0.bytes, to: target) }
+        postMessage(lock, to: target)
     }
 
     mutating func askRelease(_ transaction: UInt64, of target: Int) {
         if target == number { return releaseLocks(transaction) }
-        var release = Message.Release(transaction: transaction)
-        unsafe withUnsafeBytes(of: &release) { unsafe postCopy($0.bytes, to: target) }
+        let release = Message.Release(transaction: transaction)
+        postMessage(release, to: target)
     }
 
     // MARK: Granting
 
-    mutating func receiveLockRequest(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Lock.self)
+    mutating func receiveLockRequest(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Lock.self)
         let keys = unsafe Array(
             UnsafeBufferPointer(start: head.keys, count: Int(head.keyCount)))
         unsafe head.keys?.deallocate()
@@ -268,7 +270,7 @@ extension Shard {
     ) {
         let lockSet = user.isOrdinaryUser ? permitted(lockSet, for: transaction, user) : lockSet
         if transactions.locks.blocks(lockSet) {
-            return unsafe transactions.locks.wait(
+            return transactions.locks.wait(
                 KeyLocks.Waiting(
                     lockSet: lockSet, transaction: transaction, asker: asker, ticket: ticket,
                     message: nil))
@@ -300,16 +302,15 @@ extension Shard {
         defer { transactions.isReleasing = false }
         var (count, endNs) = (Int32(0), UInt64(0))
         while let next = transactions.locks.next() {
-            guard let message = unsafe next.message else {
+            guard let message = next.message else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
                 grant(next.lockSet, next.asker, next.ticket)
                 continue
             }
             clientMemory.releaseBuffer(message.count)
             transactions.passesLocks = true
-            unsafe receive(UnsafeRawBufferPointer(message), from: next.asker)
+            receive(message.view, from: next.asker)
             transactions.passesLocks = false
-            unsafe message.deallocate()
             if isLoopOver(&count, &endNs) {
                 resp.continues = true
                 break
@@ -358,13 +359,11 @@ extension Shard {
 
     /// Keeps a message until its keys are unlocked. Its bytes count as memory held for a client.
     mutating func queueBehindLock(
-        _ message: UnsafeRawBufferPointer, _ lockSet: KeyLocks.LockSet, from shard: Int
+        _ message: MessageView, _ lockSet: KeyLocks.LockSet, from shard: Int
     ) {
-        let copy = UnsafeMutableRawBufferPointer.allocate(
-            byteCount: message.count, alignment: 8)
-        unsafe copy.copyMemory(from: message)
+        let copy = KeptMessage(copying: message)
         clientMemory.holdBuffer(message.count)
-        unsafe transactions.locks.wait(
+        transactions.locks.wait(
             KeyLocks.Waiting(
                 lockSet: lockSet, transaction: 0, asker: shard, ticket: 0, message: copy))
     }

@@ -24,13 +24,7 @@ extension Shard {
     }
 
     private mutating func post(_ fd: Int32, listener: UInt32, to target: Int) -> Bool {
-        let writer = mailbox(to: target)
-        guard let place = unsafe writer.reserve(MemoryLayout<Message.Connection>.size) else {
-            return false
-        }
-        unsafe place.storeBytes(
-            of: Message.Connection(fd: fd, listener: listener), as: Message.Connection.self)
-        return true
+        mailbox(to: target).post(Message.Connection(fd: fd, listener: listener))
     }
 
     /// Begins to serve a socket.

@@ -27,34 +27,33 @@ extension Shard {
     }
 
     /// A message about a key of this shard that can't be answered yet.
-    @safe struct RoomWaiter {
-        let message: UnsafeMutableRawBufferPointer
+    struct RoomWaiter {
+        let message: KeptMessage
         let from: Int
         let payer: Payer
         let sinceMs: UInt64
 
         /// The hash of the key, if the message is a write.
         var writtenKey: UInt64? {
-            guard unsafe message.load(as: Message.Kind.self) == .work else { return nil }
-            let head = unsafe message.load(as: Message.Work.self)
+            guard message.view.kind == .work else { return nil }
+            let head = message.view.head(as: Message.Work.self)
             return head.work == .get ? nil : head.hash
         }
     }
 
     /// Keeps a message until there is memory for its answer.
-    mutating func waitForRoom(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        if unsafe message.load(as: Message.Kind.self) == .work,
-            unsafe message.load(as: Message.Work.self).work == .publish
+    mutating func waitForRoom(_ message: MessageView, from shard: Int) {
+        if message.kind == .work,
+            message.head(as: Message.Work.self).work == .publish
         {
-            return unsafe delayMessage(message, from: shard)
+            return delayMessage(message, from: shard)
         }
-        let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: message.count, alignment: 8)
-        unsafe copy.copyMemory(from: message)
+        let copy = KeptMessage(copying: message)
         if transport.room.waiters.isEmpty, replyMemory.retryMs != turn.nowMs {
             replyMemory.retryMs = turn.nowMs + ReplyMemory.retryAfterMs
         }
         transport.room.waiters.append(
-            unsafe RoomWaiter(
+            RoomWaiter(
                 message: copy, from: shard, payer: replyMemory.payer,
                 sinceMs: transport.room.resumedSinceMs ?? turn.nowMs))
         if let key = transport.room.waiters.last?.writtenKey {
@@ -83,11 +82,10 @@ extension Shard {
         guard !ended.isEmpty else { return }
         transport.room.ended = [:]
         transport.room.waiters = waiters.enumerated().compactMap { place, waiter in
-            guard unsafe waiter.message.load(as: Message.Kind.self) == .ask,
-                case let number = unsafe waiter.message.load(as: Message.Ask.self).subscription,
+            guard waiter.message.view.kind == .ask,
+                case let number = waiter.message.view.head(as: Message.Ask.self).subscription,
                 place < ended[.init(shard: waiter.from, number: number)] ?? 0
             else { return waiter }
-            unsafe waiter.message.deallocate()
             return nil
         }
     }
@@ -113,9 +111,8 @@ extension Shard {
             }
             let before = transport.room.waiters.count
             transport.room.resumedSinceMs = waiter.sinceMs
-            unsafe receive(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
+            receive(waiter.message.view, from: waiter.from)
             transport.room.resumedSinceMs = nil
-            unsafe waiter.message.deallocate()
             if transport.room.waiters.count == before {
                 served.insert(waiter.payer)
             } else {
@@ -139,15 +136,14 @@ extension Shard {
     private mutating func refuseLateWork() {
         let now = turn.nowMs
         func isLate(_ waiter: RoomWaiter) -> Bool {
-            unsafe now >= waiter.sinceMs + ShardSettings.roomWaitMs
-                && waiter.message.load(as: Message.Kind.self) == .work
+            now >= waiter.sinceMs + ShardSettings.roomWaitMs
+                && waiter.message.view.kind == .work
         }
         let late = transport.room.waiters.filter(isLate)
         guard !late.isEmpty else { return }
         transport.room.waiters.removeAll(where: isLate)
         for waiter in late {
-            unsafe refuseWork(UnsafeRawBufferPointer(waiter.message), from: waiter.from)
-            unsafe waiter.message.deallocate()
+            refuseWork(waiter.message.view, from: waiter.from)
         }
     }
 

@@ -39,7 +39,8 @@ extension Shard {
         // From here on the login has its own copy of the secret.
         defer { unsafe explicit_bzero(http.scratch + name.count, secret.count) }
         if unsafe !sendLogin(
-            name, secret, from: address, ticket: ticket, onlyKnown: !mayCreate, isLocal: isNear)
+            name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: !mayCreate,
+            isLocal: isNear)
         {
             deliverBusy(ticket)
         }
@@ -169,8 +170,9 @@ extension Shard {
         let address = client(of: request, from: peer)
         let ticket = awaitAnswer(line, shape)
         let isAsked = unsafe sendLogin(
-            store.owners.name(of: principal.owner), secret, from: address, ticket: ticket,
-            onlyKnown: true, newSecret: newSecret)
+            store.owners.name(of: principal.owner).bytes, secret.bytes, from: address,
+            ticket: ticket,
+            onlyKnown: true, newSecret: newSecret.bytes)
         if !isAsked { deliverBusy(ticket) }
     }
 

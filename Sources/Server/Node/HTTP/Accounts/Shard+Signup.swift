@@ -86,7 +86,8 @@ extension Shard {
         let isAsked = unsafe name.withUnsafeBytes { name in
             unsafe password.withUnsafeBytes { password in
                 unsafe sendLogin(
-                    name, password, from: address, ticket: ticket, onlyKnown: form == .session,
+                    name.bytes, password.bytes, from: address, ticket: ticket,
+                    onlyKnown: form == .session,
                     isLocal: isNear, email: asked.email, form: form)
             }
         }

@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -619,76 +620,55 @@ extension Shard {
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, after: UnsafeRawBufferPointer
     ) {
         unsafe listing.pointee.isAsked[number] = true
-        let size = unsafe Self.messageBytes(listing, after)
-        unsafe withUnsafeTemporaryAllocation(byteCount: size, alignment: 8) {
-            unsafe write(line, listing, after, to: $0.baseAddress.unsafelyUnwrapped)
-            unsafe waitForRoom(UnsafeRawBufferPointer($0), from: number)
-        }
+        let message = unsafe listMessage(line, listing, after)
+        waitForRoom(message.view, from: number)
     }
 
     private mutating func postList(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>, after: UnsafeRawBufferPointer,
         to target: Int
     ) -> Bool {
-        guard
-            let place = unsafe mailbox(to: target).reserve(Self.messageBytes(listing, after))
-        else { return false }
-        unsafe write(line, listing, after, to: place)
-        return true
+        let message = unsafe listMessage(line, listing, after)
+        return mailbox(to: target).post(copyOf: message.view)
     }
 
-    private static func messageBytes(
-        _ listing: UnsafeMutablePointer<Listing>, _ after: UnsafeRawBufferPointer
-    ) -> Int {
-        unsafe MemoryLayout<Message.List>.size + listing.pointee.prefix.count + after.count
-    }
-
-    private mutating func write(
+    private mutating func listMessage(
         _ line: Line, _ listing: UnsafeMutablePointer<Listing>,
-        _ after: UnsafeRawBufferPointer, to place: UnsafeMutableRawPointer
-    ) {
-        unsafe place.storeBytes(
-            of: Message.List(
-                connection: line.number, serial: listing.pointee.serial,
-                table: listing.pointee.table,
-                withRecords: listing.pointee.withRecords,
-                asker: listing.pointee.credential.asker(atMs: turn.wallMs),
-                payer: payer(of: line), prefixCount: UInt32(listing.pointee.prefix.count),
-                afterCount: UInt32(after.count)),
-            as: Message.List.self)
-        let names = unsafe place + MemoryLayout<Message.List>.size
+        _ after: UnsafeRawBufferPointer
+    ) -> KeptMessage {
+        let head = unsafe Message.List(
+            connection: line.number, serial: listing.pointee.serial,
+            table: listing.pointee.table,
+            withRecords: listing.pointee.withRecords,
+            asker: listing.pointee.credential.asker(atMs: turn.wallMs),
+            payer: payer(of: line), prefixCount: UInt32(listing.pointee.prefix.count),
+            afterCount: UInt32(after.count))
         let prefix = unsafe UnsafeRawBufferPointer(listing.pointee.prefix)
-        unsafe UnsafeMutableRawBufferPointer(start: names, count: prefix.count).copyMemory(
-            from: prefix)
-        unsafe UnsafeMutableRawBufferPointer(start: names + prefix.count, count: after.count)
-            .copyMemory(from: after)
-    }
-
-    mutating func receiveList(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.List.self)
-        replyMemory.payer = head.payer
-        let start = MemoryLayout<Message.List>.size
-        let middle = start + Int(head.prefixCount)
-        let ticks = Clock.ticks()
-        defer { if tookLong(since: ticks) { charge(head.asker, since: ticks, for: "a list") } }
-        let made = unsafe makePage(
-            head.table, prefix: UnsafeRawBufferPointer(rebasing: message[start..<middle]),
-            after: UnsafeRawBufferPointer(
-                rebasing: message[middle..<middle + Int(head.afterCount)]),
-            withRecords: head.withRecords, asker: head.asker)
-        guard let page = made else { return unsafe waitForRoom(message, from: shard) }
-        let answer = Message.Page(connection: head.connection, serial: head.serial, page: page)
-        unsafe withUnsafeBytes(of: answer) {
-            if shard == number {
-                unsafe receivePage($0, from: shard)
-            } else {
-                unsafe postCopy($0.bytes, to: shard)
-            }
+        return KeptMessage(head, bodyCount: prefix.count + after.count) { body in
+            unsafe body.write(prefix)
+            unsafe body.write(after)
         }
     }
 
-    mutating func receivePage(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let head = unsafe message.load(as: Message.Page.self)
+    mutating func receiveList(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.List.self)
+        replyMemory.payer = head.payer
+        var body = message.body(after: head)
+        let prefix = body.take(head.prefixCount)
+        let after = body.take(head.afterCount)
+        let ticks = Clock.ticks()
+        defer { if tookLong(since: ticks) { charge(head.asker, since: ticks, for: "a list") } }
+        let made = unsafe makePage(
+            head.table, prefix: prefix.unsafeBuffer, after: after.unsafeBuffer,
+            withRecords: head.withRecords, asker: head.asker)
+        guard let page = made else { return waitForRoom(message, from: shard) }
+        let answer = Message.Page(connection: head.connection, serial: head.serial, page: page)
+        guard shard == number else { return postMessage(answer, to: shard) }
+        answer.withMessage(use: { receivePage($0, from: shard) })
+    }
+
+    mutating func receivePage(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.Page.self)
         var page = head.page
         guard Int(head.connection) < transport.slotCount,
             let listing = unsafe transport.line(head.connection).listing,

@@ -4,8 +4,9 @@ import Wire
 
 extension Message {
     /// A message between the shard that runs a long command and the shard of the command's client.
-    struct Abandoned {
-        var kind = Kind.abandoned
+    struct Abandoned: MessageHead {
+        static var kind: Kind { .abandoned }
+        let kind = Self.kind
         /// True: asks whether the client is still there. False: reports that it is gone.
         var isQuestion: Bool
         /// The command has run for longer than `halfOpenMsMax`.
@@ -48,8 +49,8 @@ extension Shard {
         if isAbandoned(ticket, false) { endWaiting(ticket, of: asker) }
     }
 
-    mutating func receiveAbandoned(_ message: UnsafeRawBufferPointer, from shard: Int) {
-        let about = unsafe message.load(as: Message.Abandoned.self)
+    mutating func receiveAbandoned(_ message: MessageView, from shard: Int) {
+        let about = message.head(as: Message.Abandoned.self)
         if about.isQuestion {
             guard isAbandoned(about.ticket, about.isOld) else { return }
             return sendAbandoned(shard, Message.Abandoned(isQuestion: false, ticket: about.ticket))
@@ -62,8 +63,7 @@ extension Shard {
     }
 
     private mutating func sendAbandoned(_ shard: Int, _ about: Message.Abandoned) {
-        var message = about
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: shard) }
+        postMessage(about, to: shard)
     }
 
     /// Whether nobody waits for the reply to a ticket of this shard.

@@ -52,8 +52,9 @@ struct InvalidatedKeys {
 
 extension Message {
     /// Tells every other shard which keys have changed, while any client uses tracking.
-    @safe struct Invalidated {
-        var kind = Kind.invalidated
+    @safe struct Invalidated: MessageHead {
+        static var kind: Kind { .invalidated }
+        let kind = Self.kind
         /// An `InvalidatedBox`, retained for its receiver.
         var keys: UnsafeMutableRawPointer
     }
@@ -159,12 +160,12 @@ extension Shard {
     }
 
     private mutating func post(_ box: InvalidatedBox, to shard: Int) {
-        var message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
-        unsafe withUnsafeBytes(of: &message) { unsafe postCopy($0.bytes, to: shard) }
+        let message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
+        postMessage(message, to: shard)
     }
 
-    mutating func receiveInvalidated(_ message: UnsafeRawBufferPointer) {
-        let box = unsafe message.load(as: Message.Invalidated.self).keys
+    mutating func receiveInvalidated(_ message: MessageView) {
+        let box = unsafe message.head(as: Message.Invalidated.self).keys
         let keys = unsafe Unmanaged<InvalidatedBox>.fromOpaque(box).takeRetainedValue().keys
         if keys.receiver == nil { sendInvalidation(keys) } else { deliverRedirected(keys) }
     }
