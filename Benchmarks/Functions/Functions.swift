@@ -64,7 +64,7 @@ func parseHead(_ bytes: [UInt8]) {
     samples.pointee.respSet.withUnsafeBytes { bytes in
         for _ in 0..<times {
             var parser = RESPRequestParser()
-            guard case .command = parser.parse(bytes, limits, into: &arguments) else {
+            guard case .command = parser.parse(bytes.bytes, limits, into: &arguments) else {
                 return check(false, "SET was not read")
             }
         }
@@ -129,7 +129,7 @@ func parseHead(_ bytes: [UInt8]) {
     let samples = samples
     let empty = UnsafeRawBufferPointer(start: nil, count: 0)
     var seen = 0
-    var page = samples.pointee.space.list(0, prefix: empty, after: empty, steps: times)
+    var page = samples.pointee.space.list(0, prefix: empty.bytes, after: empty.bytes, steps: times)
     while samples.pointee.space.next(&page, at: Samples.start) != nil { seen += 1 }
     check(seen == times, "a list is short")
 }

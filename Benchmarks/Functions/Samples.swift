@@ -98,7 +98,7 @@ struct Samples: ~Copyable {
         record.table = UnsafeRawBufferPointer(start: table.utf8Start, count: 7)
         record.key = key
         record.value = value
-        record.slot = Slot.of(key)
+        record.slot = Slot.of(key.bytes)
         record.stamp = Stamp(milliseconds: Self.start, counter: 1, origin: 7)
         record.created = record.stamp
         record.version = 1

@@ -42,7 +42,7 @@ import Testing
 
     private func cursor(_ number: UInt64, _ primaries: [UInt8]) throws -> SpreadCursor {
         let read = unsafe Array("\(number)".utf8).withUnsafeBytes {
-            unsafe SpreadCursor($0, primaries: primaries)
+            unsafe SpreadCursor($0.bytes, primaries: primaries)
         }
         return try #require(read)
     }

@@ -9,19 +9,19 @@ import Testing
             let rows = CommandTable.rows.filter { $0.command == command }
             #expect(rows.count == 1, "\(command)")
             for name in [command.rawValue, command.rawValue.uppercased()] {
-                let facts = Array(name.utf8).withUnsafeBytes { lookup.find($0) }
+                let facts = Array(name.utf8).withUnsafeBytes { lookup.find($0.bytes) }
                 #expect(facts?.command == command)
             }
         }
         for name in ["", "nothing", "gets", "ge", "averylongcommandname", "get\u{0}"] {
-            #expect(Array(name.utf8).withUnsafeBytes { lookup.find($0) == nil }, "\(name)")
+            #expect(Array(name.utf8).withUnsafeBytes { lookup.find($0.bytes) == nil }, "\(name)")
         }
     }
 
     @Test func `the row of a command with several keys says how it runs across shards`() throws {
         let lookup = CommandLookup.make()
         for row in CommandTable.rows {
-            let facts = try #require(Array(row.name.utf8).withUnsafeBytes { lookup.find($0) })
+            let facts = try #require(Array(row.name.utf8).withUnsafeBytes { lookup.find($0.bytes) })
             #expect(
                 facts.acrossShards == row.acrossShards && facts.slices == row.slices, "\(row.name)")
             // Scripts and WATCH have a coordinator of their own, and channels are not keys.

@@ -25,7 +25,7 @@ import Wire
         let bytes = Array(example.text.utf8)
         let commands = CommandLookup.make()
         let verdicts = (0...bytes.count).map { count in
-            bytes[..<count].withUnsafeBytes { FirstLine($0, commands) }
+            bytes[..<count].withUnsafeBytes { FirstLine($0.bytes, commands) }
         }
         #expect(verdicts.last == example.protocol)
         #expect(verdicts.drop { $0 == .undecided }.allSatisfy { $0 == example.protocol })
@@ -37,7 +37,7 @@ import Wire
             (String(repeating: "\n", count: 20), FirstLine.http),
             ("SET " + String(repeating: "x", count: 70_000), .inlineRESP),
         ] {
-            #expect(Array(text.utf8).withUnsafeBytes { FirstLine($0, commands) } == expected)
+            #expect(Array(text.utf8).withUnsafeBytes { FirstLine($0.bytes, commands) } == expected)
         }
     }
 }

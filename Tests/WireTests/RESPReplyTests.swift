@@ -1,3 +1,4 @@
+import Safety
 import Testing
 
 @testable import Wire
@@ -125,7 +126,7 @@ import Testing
 
 @Suite("RESP numbers and patterns") struct RESPNumberTests {
     private func integer(_ text: String) -> Int64? {
-        Array(text.utf8).withUnsafeBytes { RESPNumber.integer($0) }
+        Array(text.utf8).withUnsafeBytes { RESPNumber.integer($0.bytes) }
     }
 
     @Test func `a whole number has one way to be written`() {
@@ -143,12 +144,12 @@ import Testing
     }
 
     private func long(_ text: String) -> RESPNumber.Long? {
-        Array(text.utf8).withUnsafeBytes { RESPNumber.long($0) }
+        Array(text.utf8).withUnsafeBytes { RESPNumber.long($0.bytes) }
     }
 
     private func shown(_ value: RESPNumber.Long) -> String {
         var result = ""
-        RESPNumber.text(value) { result = String(decoding: $0, as: UTF8.self) }
+        RESPNumber.text(value) { result = String(decoding: $0) }
         return result
     }
 
@@ -181,7 +182,7 @@ import Testing
     func `a pattern matches what it matches in Redis`(_ number: Int) {
         let (pattern, text, expected) = Self.globs[number]
         let result = Array(pattern.utf8).withUnsafeBytes { pattern in
-            Array(text.utf8).withUnsafeBytes { Glob.matches(pattern, $0) }
+            Array(text.utf8).withUnsafeBytes { Glob.matches(pattern.bytes, $0.bytes) }
         }
         #expect(result == expected, "\(pattern) \(text)")
     }
@@ -192,7 +193,7 @@ import Testing
         if text.isEmpty { return }
         let same = String(repeating: "x", count: 300)
         let result = Array((same + pattern).utf8).withUnsafeBytes { pattern in
-            Array((same + text).utf8).withUnsafeBytes { Glob.matches(pattern, $0) }
+            Array((same + text).utf8).withUnsafeBytes { Glob.matches(pattern.bytes, $0.bytes) }
         }
         #expect(result == expected, "\(pattern) \(text)")
     }
@@ -200,7 +201,9 @@ import Testing
     @Test(arguments: [("GE[S-U]", true), ("*E?", true), ("ge[^T]", false), ("GE\u{14}", false)])
     func `a name is found whatever the case of the pattern`(_ pattern: String, _ expected: Bool) {
         let result = Array(pattern.utf8).withUnsafeBytes { pattern in
-            Array("get".utf8).withUnsafeBytes { Glob.matches(pattern, $0, ignoringCase: true) }
+            Array("get".utf8).withUnsafeBytes {
+                Glob.matches(pattern.bytes, $0.bytes, ignoringCase: true)
+            }
         }
         #expect(result == expected)
     }
@@ -209,7 +212,7 @@ import Testing
         let pattern = Array(String(repeating: "a*", count: 50).utf8) + [0x62]
         let text = [UInt8](repeating: 0x61, count: 5_000)
         let result = pattern.withUnsafeBytes { pattern in
-            text.withUnsafeBytes { Glob.matches(pattern, $0) }
+            text.withUnsafeBytes { Glob.matches(pattern.bytes, $0.bytes) }
         }
         #expect(!result)
     }

@@ -21,7 +21,7 @@ func understand(
         unread += piece
         while !unread.isEmpty {
             if !gathering { parser = RESPRequestParser() }
-            let step = unread.withUnsafeBytes { parser.parse($0, limits, into: &arguments) }
+            let step = unread.withUnsafeBytes { parser.parse($0.bytes, limits, into: &arguments) }
             switch step {
             case .needMore(let bytes):
                 #expect(bytes > 0)

@@ -6,7 +6,7 @@ import Testing
     private func read(_ bytes: [UInt8]) -> (HyperLogLog?, HyperLogLog.Damage?) {
         unsafe bytes.withUnsafeBytes { bytes -> (HyperLogLog?, HyperLogLog.Damage?) in
             do throws(HyperLogLog.Damage) {
-                return (try unsafe HyperLogLog(bytes), nil)
+                return (try unsafe HyperLogLog(bytes.bytes), nil)
             } catch {
                 return (nil, error)
             }
@@ -16,7 +16,7 @@ import Testing
     private func filled(_ count: Int) -> HyperLogLog {
         var one = HyperLogLog()
         for number in 0..<count {
-            _ = unsafe Array("\(number)".utf8).withUnsafeBytes { unsafe one.add($0) }
+            _ = unsafe Array("\(number)".utf8).withUnsafeBytes { unsafe one.add($0.bytes) }
         }
         return one
     }

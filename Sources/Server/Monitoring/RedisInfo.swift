@@ -1,6 +1,7 @@
 import Glibc
 import Keyspace
 import Machine
+import Safety
 public import Storage
 import Synchronization
 public import Wire
@@ -70,7 +71,7 @@ public struct RedisInfo {
     private static func sections(_ words: RESPWords) -> [String] {
         var wanted: [String] = []
         for place in 1..<max(1, words.count) {
-            let name = unsafe String(decoding: words[place], as: UTF8.self).lowercased()
+            let name = String(decoding: words[place]).lowercased()
             if ["all", "everything"].contains(name) { return Self.sections }
             wanted += name == "default" ? Self.usualSections : [name]
         }

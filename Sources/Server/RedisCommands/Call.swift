@@ -1,14 +1,16 @@
 public import Keyspace
+public import Safety
 public import Storage
 public import Wire
 
 /// One command while it runs, on the shard that has its keys: its words, who sent it, and its reply.
 ///
-/// A call is a handle of pointers. It owns nothing, and is valid only until the shard goes on.
+/// It is safe because it can't escape the scope that lends it the words and the writer, and the store
+/// and the scratch space live as long as the shard.
 ///
 /// What a plain GET or SET needs is inlinable, and passes no `Call` to a function that is not. So
 /// the shard keeps those two calls in registers.
-@safe public struct Call {
+@safe public struct Call: ~Escapable {
     public let facts: CommandFacts
     @usableFromInline var words: RESPWords
     @usableFromInline var context: RESPContext
@@ -19,6 +21,7 @@ public import Wire
     @usableFromInline let scratchPlace: UnsafeMutablePointer<CommandScratch>
 
     @inlinable @inline(__always)
+    @_lifetime(copy words)
     public init(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
@@ -34,6 +37,7 @@ public import Wire
     }
 
     /// A call that is only asked about, as by `effortUs`. What it writes as a reply is dropped.
+    @_lifetime(copy words)
     public init(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
@@ -59,6 +63,7 @@ public import Wire
     }
 
     /// The same call with other words.
+    @_lifetime(copy self, copy words)
     func with(_ words: RESPWords) -> Call {
         var other = self
         other.words = words
@@ -66,6 +71,7 @@ public import Wire
     }
 
     /// The same call in another database.
+    @_lifetime(copy self)
     func inTable(_ table: TableNumber) -> Call {
         var other = self
         other.context.table = table
@@ -73,11 +79,13 @@ public import Wire
     }
 
     /// The same call for a further part of the reply. An error replaces only that part.
+    @_lifetime(copy self)
     func continued() -> Call {
         unsafe Call(facts, words, context, storePlace, scratchPlace, into: outPlace)
     }
 
     /// The same call, whose reply is dropped.
+    @_lifetime(copy self)
     func silenced() -> Call { unsafe Call(facts, words, context, storePlace, scratchPlace) }
 
     // MARK: Reading
@@ -91,13 +99,15 @@ public import Wire
 
     /// The key's record, if the client may read it.
     @inlinable @inline(__always)
-    public func look(_ key: UnsafeRawBufferPointer) -> Found {
+    public func look(_ key: RawSpan) -> Found {
         guard
             let record = unsafe store.keyspace.get(
-                Key(context.table, key, store.keyspace.hashing), at: store.wallMs)
+                Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)
         else {
             store.counts.misses &+= 1
-            if unsafe store.reading(context.table, context.asker).admits(key) { return .missing }
+            if unsafe store.reading(context.table, context.asker).admits(key.unsafeBuffer) {
+                return .missing
+            }
             out.error(RedisError.noPermission)
             return .refused
         }
@@ -123,27 +133,28 @@ public import Wire
     }
 
     /// The text of a string. Valid until the next change or the next text.
-    @inlinable @inline(__always)
-    func text(_ record: Record) -> UnsafeRawBufferPointer { unsafe scratch.text(record) }
+    @unsafe @inlinable @inline(__always) @_lifetime(immortal)
+    func text(_ record: Record) -> RawSpan { unsafe RawSpan(unsafeBuffer: scratch.text(record)) }
 
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
-    func integer(_ word: UnsafeRawBufferPointer) -> Int64? { unsafe out.requireInteger(word) }
+    func integer(_ word: RawSpan) -> Int64? { out.requireInteger(word) }
 
     var noBytes: UnsafeRawBufferPointer { unsafe UnsafeRawBufferPointer(start: nil, count: 0) }
 
     // MARK: Writing
 
-    /// A command for the store, on behalf of the client.
-    @inlinable @inline(__always)
+    /// A command for the store, on behalf of the client. It must not outlive `key`.
+    @unsafe @inlinable @inline(__always)
     func command(
-        _ kind: Command.Kind, _ key: UnsafeRawBufferPointer, value: Value = .none,
+        _ kind: Command.Kind, _ key: RawSpan, value: Value = .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
         let reach = unsafe store.writing(context.table, context.asker).reach(
-            at: key, deletes: kind == .delete)
+            at: key.unsafeBuffer, deletes: kind == .delete)
         return unsafe Command(
-            kind, Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
+            kind, Key(context.table, key.unsafeBuffer, store.keyspace.hashing),
+            by: context.asker.author,
             reach: reach, value: value, expiry: expiry, condition: condition)
     }
 
@@ -152,6 +163,23 @@ public import Wire
     @inlinable @inline(__always) @discardableResult
     func write(_ command: borrowing Command, event: KeyEvent?) -> Bool {
         outcome(ofWriting: command, event: event) != nil
+    }
+
+    /// Stores `bytes` under a key, as `write` does.
+    @inlinable @inline(__always) @discardableResult
+    func put(
+        _ key: RawSpan, _ kind: ValueKind, _ bytes: RawSpan, expiry: Expiry = .never,
+        event: KeyEvent?
+    ) -> Bool {
+        unsafe write(
+            command(.put, key, value: Value(kind, bytes.unsafeBuffer), expiry: expiry), event: event
+        )
+    }
+
+    /// Deletes a key, as `write` does.
+    @discardableResult
+    func delete(_ key: RawSpan, event: KeyEvent?) -> Bool {
+        unsafe write(command(.delete, key), event: event)
     }
 
     /// `write`, for a command whose reply depends on what happened. nil: the write was refused.
@@ -178,33 +206,35 @@ public import Wire
     }
 
     /// Announces a further event of a write, such as the deletion of a list that became empty.
-    func note(_ event: KeyEvent, _ key: UnsafeRawBufferPointer) {
-        unsafe store.note(event, key, in: context.table)
+    func note(_ event: KeyEvent, _ key: RawSpan) {
+        unsafe store.note(event, key.unsafeBuffer, in: context.table)
     }
 
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
-    func isThere(_ key: UnsafeRawBufferPointer) -> Bool {
-        guard unsafe store.writing(context.table, context.asker).admits(key) else { return false }
-        let key = unsafe Key(context.table, key, store.keyspace.hashing)
+    func isThere(_ key: RawSpan) -> Bool {
+        guard unsafe store.writing(context.table, context.asker).admits(key.unsafeBuffer) else {
+            return false
+        }
+        let key = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
         return store.keyspace.get(key, at: store.wallMs) != nil
     }
 
     /// Why the key at `place` can't be replaced or deleted. A command with several keys asks before
     /// its first write.
     func refusal(ofReplacing place: Int) -> Reply.Status? {
-        guard unsafe mayOverwrite(words[place]) else { return .notOwner }
+        guard mayOverwrite(words[place]) else { return .notOwner }
         guard store.agreesOnLogs, !store.isDrafting else { return nil }
-        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
         return store.holdsStrongLog(key) ? .strongLog : nil
     }
 
-    public func mayOverwrite(_ key: UnsafeRawBufferPointer) -> Bool {
+    public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writing(context.table, context.asker)
-        guard unsafe access.reach(at: key) != .nothing else { return false }
+        guard unsafe access.reach(at: key.unsafeBuffer) != .nothing else { return false }
         guard
             let record = unsafe store.keyspace.get(
-                Key(context.table, key, store.keyspace.hashing), at: store.wallMs)
+                Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)
         else { return true }
         return access.covers(record)
     }

@@ -129,7 +129,7 @@ extension Call {
         // The server.
         case .ping where words.count > 2: out.wrongArity(.ping)
         case .ping where words.count == 1: out.simple("PONG")
-        case .ping, .echo: unsafe out.bulk(words[1])
+        case .ping, .echo: out.bulk(words[1])
         case .command: commandCommand()
         case .debug: debug()
         default: runAllSlices()
@@ -175,7 +175,7 @@ extension Call {
     /// Continues a command for as many members as `walk.steps` allows. True: the reply is complete.
     private func continueWalk(_ walk: inout MembersWalk) -> Bool {
         // Gathering keeps the target locked, so check the client's permission first.
-        if !walk.hasBegun, facts.storesResult, unsafe !mayOverwrite(words[1]) {
+        if !walk.hasBegun, facts.storesResult, !mayOverwrite(words[1]) {
             out.error(RedisError.noPermission)
             return true
         }
@@ -220,7 +220,7 @@ extension Call {
 
     public func step(_ walk: inout KeysWalk) -> Bool {
         // A long pattern may be compared at every position of a long key.
-        let length = unsafe max(8, words[1].count)
+        let length = max(8, words[1].count)
         return continueWalk(&walk, steps: max(1, Self.stepKeys * 64 / (length * length)))
     }
 

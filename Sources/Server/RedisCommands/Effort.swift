@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Storage
 public import Wire
 
@@ -42,15 +43,15 @@ extension Call {
         switch facts.command {
         case .keys:
             // A pattern may be compared at every position of a key.
-            return store.keyspace.count(of: context.table) * max(8, unsafe words[1].count) / 64
+            return store.keyspace.count(of: context.table) * max(8, words[1].count) / 64
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
-            let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
+            let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
             return (store.keyspace.get(key, at: store.wallMs)?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
-            let name = unsafe words[facts.command == .object ? words.count - 1 : 1]
-            let key = unsafe Key(context.table, name, store.keyspace.hashing)
+            let name = words[facts.command == .object ? words.count - 1 : 1]
+            let key = unsafe Key(context.table, name.unsafeBuffer, store.keyspace.hashing)
             guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .json
             else {
                 return 1
@@ -62,7 +63,7 @@ extension Call {
             .xdel, .xinfo, .xgroup, .xack, .xpending, .xclaim, .xautoclaim:
             return effortOfStreams()
         case .hrandfield:
-            let fields = unsafe peekMembers(words[1], context.table)
+            let fields = peekMembers(words[1], context.table)
             let expiringUs = fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
             return expiringUs + facts.effort(words, on: size()) + 1
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
@@ -70,7 +71,7 @@ extension Call {
             if facts.hasOneKey, words.count == 2 { return 1 }
             return facts.effort(words, on: size()) + 1
         case .lmove, .rpoplpush, .blmove, .brpoplpush:
-            guard let value = unsafe peek(words[1], context.table), value.kind == .list else {
+            guard let value = peek(words[1], context.table), value.kind == .list else {
                 return 1
             }
             let list = unsafe ListForm(value.bytes)
@@ -100,7 +101,7 @@ extension Call {
         var size = ValueSize()
         let target = facts.targetPlace(words)
         for place in facts.keys(words) where place != target {
-            guard let value = unsafe peek(words[place], context.table) else { continue }
+            guard let value = peek(words[place], context.table) else { continue }
             size.bytes += unsafe value.bytes.count
             if value.kind == .list { size.count += unsafe ListForm(value.bytes).count }
             if value.kind.hasMembers { size.count += unsafe Members(value.bytes).count }
@@ -111,12 +112,12 @@ extension Call {
     /// A command may visit all members of its collections, or only those that it returns.
     private func effortOfMembers() -> Int {
         // The command is refused at once. It must not wait with its target locked.
-        if facts.storesResult, unsafe !mayOverwrite(words[1]) { return 1 }
+        if facts.storesResult, !mayOverwrite(words[1]) { return 1 }
         // Members processed per microsecond.
         let speed = facts.hasOneKey && !facts.flags.contains(.write) ? 32 : 4
         var effort = 0
         for place in facts.keys(words) {
-            guard let members = unsafe peekMembers(words[place], context.table) else { continue }
+            guard let members = peekMembers(words[place], context.table) else { continue }
             // A reply or a result copies about 4 KiB per microsecond.
             let copyUs = members.bytes / 4096
             let isMany = members.count / speed + copyUs > Self.longEffortUs
@@ -130,7 +131,7 @@ extension Call {
     }
 
     private func effortOfWalk() -> Int {
-        let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
         guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .list else {
             return 1
         }
@@ -138,13 +139,13 @@ extension Call {
         let used = unsafe ListForm(record.value).used
         let hasRange = facts.command == .lrange || facts.command == .ltrim
         if facts.command == .lindex || facts.command == .lset || hasRange,
-            let index = unsafe RESPNumber.integer(words[2])
+            let index = RESPNumber.integer(words[2])
         {
             var fromStart = index < 0 ? Int64(count) + index : index
             guard fromStart < Int64(count) else { return 1 }
             if hasRange {
                 fromStart = max(0, fromStart)
-                guard let last = unsafe RESPNumber.integer(words[3]) else { return 1 }
+                guard let last = RESPNumber.integer(words[3]) else { return 1 }
                 let end = min(Int64(count) - 1, last < 0 ? Int64(count) + last : last) + 1
                 guard end > fromStart else { return 1 }
                 // Both ends of the range are searched from the nearer end of the list.
@@ -168,7 +169,7 @@ extension CommandFacts {
         switch command {
         case .sort, .sortRO:
             // A pattern may name keys of any size. `SortBudget` limits what is copied from them.
-            let patterns = (1..<words.count).count { unsafe words[$0].contains(UInt8(ascii: "*")) }
+            let patterns = (1..<words.count).count { words[$0].contains(UInt8(ascii: "*")) }
             return copyUs + size.count * (1 + 3 * patterns)
         case .dump: return 2 * copyUs + size.count / 4
         // What these do depends on their words, or has a limit of its own.
@@ -185,7 +186,7 @@ extension CommandFacts {
         case .copy, .rename, .renamenx, .move, .lrem, .linsert: return copyUs + size.count / 64
         case .restore:
             // The first byte is the type: a string, a plain collection, or a compressed one.
-            let type = unsafe words[3].first ?? 0
+            let type = words[3].first ?? 0
             return words.packedBytes * (type == 0 ? 1 : type <= 5 ? 40 : 256) / 128
         default:
             let isWalk =
@@ -197,8 +198,8 @@ extension CommandFacts {
     /// Pops and random draws cost as much as they take. A negative count draws with repetition,
     /// and one member that arrives later in a transaction is enough for that.
     private func effortOfTaking(_ words: RESPWords, from size: ValueSize) -> Int {
-        guard unsafe hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count"),
-            let asked = unsafe RESPNumber.integer(words[hasOneKey ? 2 : words.count - 1])
+        guard hasOneKey ? words.count > 2 : words[words.count - 2].isOption("count"),
+            let asked = RESPNumber.integer(words[hasOneKey ? 2 : words.count - 1])
         else { return 0 }
         let repeats = asked < 0 && !flags.contains(.write)
         let count = Int(min(asked.magnitude, UInt64(repeats ? 1 << 26 : size.count)))

@@ -1,6 +1,7 @@
 import Buffers
 public import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -25,7 +26,7 @@ extension Call {
     func countKeys() {
         var found = 0
         for place in 1..<words.count {
-            switch unsafe look(words[place]) {
+            switch look(words[place]) {
             case .refused: return
             case .missing: break
             case .record: found += 1
@@ -35,7 +36,7 @@ extension Call {
     }
 
     func type() {
-        switch unsafe look(words[1]) {
+        switch look(words[1]) {
         case .refused: break
         case .missing: out.simple("none")
         case .record(let record):
@@ -51,24 +52,24 @@ extension Call {
     }
 
     func object() {
-        let name = unsafe words[1]
-        if unsafe name.isOption("help"), words.count == 2 { return out.help(.object) }
+        let name = words[1]
+        if name.isOption("help"), words.count == 2 { return out.help(.object) }
         let isKnown =
-            unsafe name.isOption("encoding") || name.isOption("refcount")
+            name.isOption("encoding") || name.isOption("refcount")
             || name.isOption("idletime")
             || name.isOption("freq")
-        guard isKnown else { return unsafe out.unknownSubcommand(.object, name) }
+        guard isKnown else { return out.unknownSubcommand(.object, name) }
         guard words.count == 3 else {
-            return unsafe out.wrongSubcommandArity(.object, name)
+            return out.wrongSubcommandArity(.object, name)
         }
-        let found = unsafe look(words[2])
+        let found = look(words[2])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.null() }
-        if unsafe name.isOption("refcount") {
+        if name.isOption("refcount") {
             out.integer(1)
-        } else if unsafe name.isOption("idletime") {
+        } else if name.isOption("idletime") {
             out.integer(max(0, (store.wallMs - record.timestamp) / 1000))
-        } else if unsafe name.isOption("freq") {
+        } else if name.isOption("freq") {
             out.error(
                 "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
             )
@@ -84,7 +85,7 @@ extension Call {
         if record.kind.hasMembers { return unsafe encoding(of: Members(record.value)) }
         let text = unsafe text(record)
         let embeddedMax = 44
-        if unsafe RESPNumber.integer(text) != nil { return "int" }
+        if RESPNumber.integer(text) != nil { return "int" }
         return text.count <= embeddedMax ? "embstr" : "raw"
     }
 
@@ -101,7 +102,7 @@ extension Call {
             guard Int64(members.count) <= numbersMax else { return "hashtable" }
             var areNumbers = true
             members.each(all) {
-                areNumbers = unsafe areNumbers && RESPNumber.integer($0.name) != nil
+                areNumbers = unsafe areNumbers && RESPNumber.integer($0.name.bytes) != nil
             }
             return areNumbers ? "intset" : "hashtable"
         }
@@ -118,24 +119,24 @@ extension Call {
     }
 
     /// The kind of value for a type name that TYPE returns.
-    private static func kind(named word: UnsafeRawBufferPointer) -> ValueKind? {
-        if unsafe word.isOption("string") { return .bytes }
-        if unsafe word.isOption("list") { return .list }
-        if unsafe word.isOption("hash") { return .hash }
-        if unsafe word.isOption("set") { return .set }
-        if unsafe word.isOption("stream") { return .log }
-        return unsafe word.isOption("zset") ? .sortedSet : nil
+    private static func kind(named word: RawSpan) -> ValueKind? {
+        if word.isOption("string") { return .bytes }
+        if word.isOption("list") { return .list }
+        if word.isOption("hash") { return .hash }
+        if word.isOption("set") { return .set }
+        if word.isOption("stream") { return .log }
+        return word.isOption("zset") ? .sortedSet : nil
     }
 
     // MARK: Renaming and copying
 
     /// RENAME and RENAMENX. False: a part of a large value is still to be copied.
     func rename(_ walk: inout MembersWalk, onlyNew: Bool) -> Bool {
-        let source = unsafe words[1]
-        let target = unsafe words[2]
-        let found = unsafe look(source)
+        let source = words[1]
+        let target = words[2]
+        let found = look(source)
         guard case .record(let record) = found else {
-            guard unsafe endWithoutSource(walk, found, target) else {
+            guard endWithoutSource(walk, found, target) else {
                 return true
             }
             guard walk.isChanging else {
@@ -146,7 +147,7 @@ extension Call {
             return true
         }
         if !walk.isChanging {
-            guard unsafe mayRename(source, target, onlyNew) else {
+            guard mayRename(source, target, onlyNew) else {
                 return true
             }
             // Both changes need journal space. With space for only one, the record would exist
@@ -159,17 +160,16 @@ extension Call {
                 return true
             }
         }
-        switch unsafe copy(&walk, record, to: target, .renameTo) {
+        switch copy(&walk, record, to: target, .renameTo) {
         case .more: return false
         case .refused: return true
         case .done: break
         }
         if walk.isChanging {
-            unsafe deleteAfterParts(source)
-            unsafe note(.renameFrom, source)
+            deleteAfterParts(source)
+            note(.renameFrom, source)
         } else {
-            let deletion = unsafe command(.delete, source)
-            guard write(deletion, event: .renameFrom) else { return true }
+            guard delete(source, event: .renameFrom) else { return true }
         }
         if onlyNew { out.integer(1) } else { out.ok() }
         return true
@@ -177,17 +177,17 @@ extension Call {
 
     /// Checks whether a rename should go ahead. False: the reply has been written.
     private func mayRename(
-        _ source: UnsafeRawBufferPointer, _ target: UnsafeRawBufferPointer, _ onlyNew: Bool
+        _ source: RawSpan, _ target: RawSpan, _ onlyNew: Bool
     ) -> Bool {
-        if unsafe source.isSame(as: target) {
+        if source.equals(target) {
             if onlyNew { out.integer(0) } else { out.ok() }
             return false
         }
-        if onlyNew, unsafe isThere(target) {
+        if onlyNew, isThere(target) {
             out.integer(0)
             return false
         }
-        guard unsafe mayOverwrite(source), unsafe mayOverwrite(target) else {
+        guard mayOverwrite(source), mayOverwrite(target) else {
             out.error(RedisError.noPermission)
             return false
         }
@@ -200,9 +200,9 @@ extension Call {
     /// A source that expires during the copy is not an error: the target would have expired at the
     /// same time.
     private func endWithoutSource(
-        _ walk: MembersWalk, _ found: Found, _ target: UnsafeRawBufferPointer
+        _ walk: MembersWalk, _ found: Found, _ target: RawSpan
     ) -> Bool {
-        if walk.isChanging { unsafe deleteAfterParts(target) }
+        if walk.isChanging { deleteAfterParts(target) }
         if case .refused = found { return false }
         let hasExpired = walk.sourceExpiresAt != 0 && walk.sourceExpiresAt <= store.wallMs
         guard walk.isChanging, store.limits.evicts, !hasExpired else { return true }
@@ -233,7 +233,7 @@ extension Call {
 
     /// Copies a record's value and expiry to another key, or the next part of them.
     func copy(
-        _ walk: inout MembersWalk, _ record: Record, to key: UnsafeRawBufferPointer,
+        _ walk: inout MembersWalk, _ record: Record, to key: RawSpan,
         _ event: KeyEvent
     ) -> Storing {
         guard mayLeaveKey(record) else { return .refused }
@@ -265,12 +265,12 @@ extension Call {
         }
         let value = unsafe Value(
             record.kind, UnsafeRawBufferPointer(room), contentType: record.contentType)
-        return unsafe writeCopy(value, to: key, expiry, event) ? .done : .refused
+        return writeCopy(value, to: key, expiry, event) ? .done : .refused
     }
 
     /// Stores the whole value of another key. False: the error has been written.
     func writeCopy(
-        _ value: Value, to key: UnsafeRawBufferPointer, _ expiry: Expiry, _ event: KeyEvent
+        _ value: Value, to key: RawSpan, _ expiry: Expiry, _ event: KeyEvent
     ) -> Bool {
         store.keyspace.setCopyingLog(value.kind == .log)
         defer { store.keyspace.setCopyingLog(false) }
@@ -282,22 +282,22 @@ extension Call {
         if walk.copyOptions == nil { walk.copyOptions = copyOptions() }
         guard let options = walk.copyOptions else { return true }
         let target = inTable(options.table)
-        if options.table == context.table, unsafe words[1].isSame(as: words[2]) {
+        if options.table == context.table, words[1].equals(words[2]) {
             out.error(Self.sameObjects)
             return true
         }
-        let found = unsafe look(words[1])
+        let found = look(words[1])
         guard case .record(let record) = found else {
-            if unsafe target.endWithoutSource(walk, found, words[2]) {
+            if target.endWithoutSource(walk, found, words[2]) {
                 out.integer(walk.isChanging ? 1 : 0)
             }
             return true
         }
-        if !walk.isChanging, !options.replaces, unsafe target.isThere(words[2]) {
+        if !walk.isChanging, !options.replaces, target.isThere(words[2]) {
             out.integer(0)
             return true
         }
-        switch unsafe target.copy(&walk, record, to: words[2], .copyTo) {
+        switch target.copy(&walk, record, to: words[2], .copyTo) {
         case .more: return false
         case .refused: break
         case .done: out.integer(1)
@@ -308,19 +308,19 @@ extension Call {
     func move() {
         guard let options = copyOptions() else { return }
         let target = inTable(options.table)
-        let key = unsafe words[1]
-        let found = unsafe look(key)
+        let key = words[1]
+        let found = look(key)
         if case .refused = found { return }
-        guard case .record(let record) = found, unsafe !target.isThere(key) else {
+        guard case .record(let record) = found, !target.isThere(key) else {
             return out.integer(0)
         }
-        guard unsafe mayOverwrite(key) else { return out.error(RedisError.noPermission) }
+        guard mayOverwrite(key) else { return out.error(RedisError.noPermission) }
         guard store.hasJournalRoom(changes: 2, valueBytes: record.valueCount) else {
             return refuse(.unwritable)
         }
         var walk = MembersWalk()
-        guard case .done = unsafe target.copy(&walk, record, to: key, .moveTo),
-            unsafe write(command(.delete, key), event: .moveFrom)
+        guard case .done = target.copy(&walk, record, to: key, .moveTo),
+            delete(key, event: .moveFrom)
         else { return }
         out.integer(1)
     }
@@ -330,7 +330,7 @@ extension Call {
     public func copyOptions() -> CopyOptions? {
         var options = CopyOptions(replaces: facts.command == .rename, table: context.table)
         if facts.command == .move {
-            guard let table = unsafe database(words[2]) else { return nil }
+            guard let table = database(words[2]) else { return nil }
             guard table != context.table else {
                 out.error(Self.sameObjects)
                 return nil
@@ -339,11 +339,11 @@ extension Call {
         }
         var place = 3
         while place < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isOption("replace") {
+            let option = words[place]
+            if option.isOption("replace") {
                 options.replaces = true
-            } else if unsafe option.isOption("db"), place + 1 < words.count {
-                guard let table = unsafe database(words[place + 1]) else { return nil }
+            } else if option.isOption("db"), place + 1 < words.count {
+                guard let table = database(words[place + 1]) else { return nil }
                 options.table = table
                 place += 1
             } else {
@@ -360,8 +360,8 @@ extension Call {
     }
 
     /// The table of one of the client's databases, created if needed. nil: the error has been written.
-    private func database(_ word: UnsafeRawBufferPointer) -> TableNumber? {
-        guard let number = unsafe integer(word) else { return nil }
+    private func database(_ word: RawSpan) -> TableNumber? {
+        guard let number = integer(word) else { return nil }
         if let table = store.databaseTable(number, beside: context.table) { return table }
         out.error("ERR DB index is out of range")
         return nil
@@ -375,17 +375,17 @@ extension Call {
         var onlyLater = false
         var onlyEarlier = false
         for place in 3..<max(3, words.count) {
-            let option = unsafe words[place]
-            if unsafe option.isOption("nx") {
+            let option = words[place]
+            if option.isOption("nx") {
                 onlyWithout = true
-            } else if unsafe option.isOption("xx") {
+            } else if option.isOption("xx") {
                 onlyWith = true
-            } else if unsafe option.isOption("gt") {
+            } else if option.isOption("gt") {
                 onlyLater = true
-            } else if unsafe option.isOption("lt") {
+            } else if option.isOption("lt") {
                 onlyEarlier = true
             } else {
-                return unsafe out.error("ERR Unsupported option ", word: option)
+                return out.error("ERR Unsupported option ", word: option)
             }
         }
         if onlyWithout, onlyWith || onlyLater || onlyEarlier {
@@ -394,14 +394,14 @@ extension Call {
         if onlyLater, onlyEarlier {
             return out.error("ERR GT and LT options at the same time are not compatible")
         }
-        guard let number = unsafe integer(words[2]) else { return }
+        guard let number = integer(words[2]) else { return }
         guard number <= Int64.max / unitMs, number >= Int64.min / unitMs else {
             return badExpiry()
         }
         let (time, overflows) = (number * unitMs).addingReportingOverflow(
             isRelative ? store.wallMs : 0)
         if overflows { return badExpiry() }
-        let found = unsafe look(words[1])
+        let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.integer(0) }
         let current = record.expiresAt
@@ -411,12 +411,12 @@ extension Call {
         {
             return out.integer(0)
         }
-        if unsafe expire(words[1], at: time) { out.integer(1) }
+        if expire(words[1], at: time) { out.integer(1) }
     }
 
     /// Sets a key's expiry. A time in the past deletes the key. False: the write was refused.
     @discardableResult
-    func expire(_ key: UnsafeRawBufferPointer, at time: Int64) -> Bool {
+    func expire(_ key: RawSpan, at time: Int64) -> Bool {
         let isPast = time <= store.wallMs
         return unsafe write(
             command(isPast ? .delete : .expire, key, expiry: .at(time)),
@@ -424,7 +424,7 @@ extension Call {
     }
 
     func timeLeft(unitMs: Int64, isRelative: Bool) {
-        let found = unsafe look(words[1])
+        let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found else { return out.integer(-2) }
         guard record.expiresAt != 0 else { return out.integer(-1) }
@@ -434,7 +434,7 @@ extension Call {
     }
 
     func persist() {
-        let found = unsafe look(words[1])
+        let found = look(words[1])
         if case .refused = found { return }
         guard case .record(let record) = found, record.expiresAt != 0 else {
             return out.integer(0)
@@ -452,18 +452,17 @@ extension Call {
         guard !walk.last.isEmpty || mayReadTable() else { return true }
         let access = store.reading(context.table, context.asker)
         let primaryGroups = store.primaryRecords(of: context.table)
-        let pattern = unsafe words[1]
+        let pattern = words[1]
         let now = store.wallMs
         // The number of keys is known only at the end, so the head of the array is inserted last.
         if walk.last.isEmpty { walk.replyStart = out.count }
-        let everything = unsafe pattern.count == 1 && pattern[0] == UInt8(ascii: "*")
-        let prefix = unsafe UnsafeRawBufferPointer(
-            rebasing: pattern[..<min(Glob.plainCount(pattern), Key.bytesMax)])
+        let everything = pattern.count == 1 && pattern[0] == UInt8(ascii: "*")
+        let prefix = pattern.extracting(..<min(Glob.plainCount(pattern), Key.bytesMax))
         let isAtEnd = unsafe walk.last.withUnsafeBytes { last in
             var page = unsafe store.keyspace.list(
-                context.table, prefix: prefix, after: last, steps: steps)
+                context.table, prefix: prefix.unsafeBuffer, after: last, steps: steps)
             while let record = store.keyspace.next(&page, at: now) {
-                guard unsafe everything || Glob.matches(pattern, record.key) else { continue }
+                guard unsafe everything || Glob.matches(pattern, record.key.bytes) else { continue }
                 guard access.covers(record), primaryGroups?.has(record) != false else { continue }
                 walk.found += 1
                 unsafe out.bulk(record.key)
@@ -511,26 +510,26 @@ extension Call {
     private static var scanNs: UInt64 { 2_000_000 }
 
     func scan() {
-        guard var cursor = unsafe ScanCursor(words[1]) else {
+        guard var cursor = ScanCursor(words[1]) else {
             return out.error("ERR invalid cursor")
         }
-        var pattern: UnsafeRawBufferPointer? = nil
+        var patternPlace: Int? = nil
         var wanted: Int64 = 10
         var kind: ValueKind? = nil
         var hasUnknownKind = false
         var place = 2
         while place < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             guard place + 1 < words.count else { return out.error(RedisError.syntax) }
-            let value = unsafe words[place + 1]
-            if unsafe option.isOption("count") {
-                guard let number = unsafe integer(value) else { return }
+            let value = words[place + 1]
+            if option.isOption("count") {
+                guard let number = integer(value) else { return }
                 guard number >= 1 else { return out.error(RedisError.syntax) }
                 wanted = number
-            } else if unsafe option.isOption("match") {
-                unsafe pattern = unsafe value
-            } else if unsafe option.isOption("type") {
-                kind = unsafe Self.kind(named: value)
+            } else if option.isOption("match") {
+                patternPlace = place + 1
+            } else if option.isOption("type") {
+                kind = Self.kind(named: value)
                 hasUnknownKind = kind == nil
             } else {
                 return out.error(RedisError.syntax)
@@ -570,7 +569,8 @@ extension Call {
                         return
                     }
                     if hasUnknownKind { return }
-                    if let pattern = unsafe pattern, unsafe !Glob.matches(pattern, record.key) {
+                    if let patternPlace, unsafe !Glob.matches(words[patternPlace], record.key.bytes)
+                    {
                         return
                     }
                     guard access.covers(record) else { return }
@@ -589,7 +589,7 @@ extension Call {
 
     func flush() {
         if words.count > 2 { return out.error(RedisError.syntax) }
-        if words.count == 2, unsafe !words[1].isOption("async"), unsafe !words[1].isOption("sync") {
+        if words.count == 2, !words[1].isOption("async"), !words[1].isOption("sync") {
             return out.error(RedisError.syntax)
         }
         if facts.command == .flushdb {
@@ -634,11 +634,11 @@ public struct ScanCursor: Equatable, Sendable {
 
     public init(shard: Int) { self.shard = shard }
 
-    static func number(_ word: UnsafeRawBufferPointer) -> UInt64? {
+    static func number(_ word: RawSpan) -> UInt64? {
         guard word.count > 0, word.count <= 20 else { return nil }
         var number: UInt64 = 0
         for place in 0..<word.count {
-            let digit = unsafe word[place] &- 0x30
+            let digit = word[place] &- 0x30
             guard digit < 10 else { return nil }
             let (scaled, isOver) = number.multipliedReportingOverflow(by: 10)
             let (sum, isFull) = scaled.addingReportingOverflow(UInt64(digit))
@@ -648,8 +648,8 @@ public struct ScanCursor: Equatable, Sendable {
         return number
     }
 
-    public init?(_ word: UnsafeRawBufferPointer) {
-        guard let number = unsafe Self.number(word) else { return nil }
+    public init?(_ word: RawSpan) {
+        guard let number = Self.number(word) else { return nil }
         shard = Int(number & (1 << Self.shardBits - 1))
         place = (number >> Self.shardBits) << Self.placeShift
     }

@@ -1,25 +1,26 @@
+import Safety
 public import Wire
 
-/// A command that arrives with copies of other shards' records. It points into the message.
+/// The copies of other shards' records that arrive with a command. It points into the message, whose
+/// words are: the command's word count, the command, and pairs of a key and its block.
+///
+/// It is safe because it never reads through its pointers, and hands them out as pointers.
 @safe public struct LentRecords {
-    public let command: RESPWords
-    /// Pairs of a key and its block.
-    private let pairs: RESPWords
-    private var places: [[UInt8]: Int] = [:]
+    private var blocks: [[UInt8]: UnsafeRawBufferPointer] = unsafe [:]
 
-    /// The words are: the command's word count, the command, and then the pairs.
-    public init(_ words: RESPWords) {
-        let count = unsafe Int(RESPNumber.integer(words[1]) ?? 0)
-        command = words.part(3..<(2 + count))
-        pairs = words.dropFirst(1 + count)
-        for place in stride(from: 1, to: pairs.count, by: 2) {
-            unsafe places[Array(pairs[place])] = place + 1
+    public init(_ message: RESPWords) {
+        let first = 2 + Self.command(in: message).count
+        for place in stride(from: first, to: message.count, by: 2) {
+            unsafe blocks[Array(message[place])] = unsafe message[place + 1].unsafeBuffer
         }
     }
 
-    /// The key's `RecordBlock`; empty if the key does not exist. nil: the key was not lent.
-    func block(of key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer? {
-        guard let place = unsafe places[Array(key)] else { return nil }
-        return unsafe pairs[place]
+    @_lifetime(copy message)
+    public static func command(in message: RESPWords) -> RESPWords {
+        let count = Int(RESPNumber.integer(message[1]) ?? 0)
+        return message.part(3..<(2 + count))
     }
+
+    /// The key's `RecordBlock`; empty if the key does not exist. nil: the key was not lent.
+    func block(of key: RawSpan) -> UnsafeRawBufferPointer? { unsafe blocks[Array(key)] }
 }

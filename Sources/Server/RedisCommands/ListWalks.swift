@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -81,7 +82,7 @@ extension Call {
             out.null()
             return true
         }
-        guard let number = unsafe integer(words[2]) else { return true }
+        guard let number = integer(words[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
             out.null()
@@ -119,7 +120,7 @@ extension Call {
             out.error("ERR no such key")
             return true
         }
-        guard let number = unsafe integer(words[2]) else { return true }
+        guard let number = integer(words[2]) else { return true }
         let index = number < 0 ? Int64(list.count) + number : number
         guard index >= 0, index < Int64(list.count) else {
             out.error("ERR index out of range")
@@ -130,13 +131,13 @@ extension Call {
         let next = unsafe list.element(at: place).next
         let change = unsafe ListSplice(
             place: place, removed: next - place, inserted: encoded(words[3]), countChange: 0)
-        if unsafe splice(words[1], change, .lset) { out.ok() }
+        if splice(words[1], change, .lset) { out.ok() }
         return true
     }
 
     func listTrim(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let begin = unsafe integer(words[2]),
-            let end = unsafe integer(words[3]),
+        guard let begin = integer(words[2]),
+            let end = integer(words[3]),
             let list = lookList()
         else { return true }
         let count = Int64(list.count)
@@ -149,7 +150,7 @@ extension Call {
         guard start <= stop, start < count else {
             let change = unsafe ListSplice(
                 place: 0, removed: list.used, inserted: noBytes, countChange: -list.count)
-            if unsafe splice(words[1], change, .ltrim, isLast: true) {
+            if splice(words[1], change, .ltrim, isLast: true) {
                 out.ok()
             }
             return true
@@ -161,7 +162,7 @@ extension Call {
         }
         guard let from = walk.first, reach(Int(stop) + 1, &walk, list, steps) else { return false }
         let kept = from..<walk.cursor.place
-        if unsafe trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
+        if trim(words[1], list, to: kept, elements: Int(start)...Int(stop)) {
             out.ok()
         }
         return true
@@ -169,7 +170,7 @@ extension Call {
 
     /// Removes everything before and after a part of a list.
     private func trim(
-        _ key: UnsafeRawBufferPointer, _ list: ListForm, to kept: Range<Int>,
+        _ key: RawSpan, _ list: ListForm, to kept: Range<Int>,
         elements: ClosedRange<Int>
     ) -> Bool {
         let (headCount, count) = (elements.lowerBound, elements.count)
@@ -184,14 +185,14 @@ extension Call {
             change.countChange = -headCount
             let second = unsafe ListSplice(
                 place: kept.count, removed: list.used - to, inserted: noBytes, countChange: -tail)
-            return unsafe spliceTogether(key, change, second)
+            return spliceTogether(key, change, second)
         } else if to < list.used {
             let room = unsafe scratch.value.take(kept.count)
             unsafe list.copy(kept, to: room)
             change.removed = list.used
             unsafe change.inserted = UnsafeRawBufferPointer(room)
         }
-        return unsafe splice(key, change, .ltrim)
+        return splice(key, change, .ltrim)
     }
 
     /// Whether LTRIM cuts off each end, instead of copying and journaling the elements that stay.
@@ -203,14 +204,14 @@ extension Call {
 
     /// Makes both cuts of LTRIM in one transaction.
     private func spliceTogether(
-        _ key: UnsafeRawBufferPointer, _ first: ListSplice, _ second: ListSplice
+        _ key: RawSpan, _ first: ListSplice, _ second: ListSplice
     ) -> Bool {
         let isAlone = store.journalRange.transaction == 0
         if isAlone { store.beginAtomicWrites() }
         var command = unsafe command(.splice, key)
         command.splice = first
         var isDone = write(command, event: nil)
-        if isDone { isDone = unsafe splice(key, second, .ltrim) }
+        if isDone { isDone = splice(key, second, .ltrim) }
         if isAlone { store.endAtomicWrites() }
         // A write to a strong table is durable only once the end record is synced.
         if isAlone, store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
@@ -220,8 +221,8 @@ extension Call {
     // MARK: By element
 
     func listInsert(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        let isBefore = unsafe words[2].isOption("before")
-        guard unsafe isBefore || words[2].isOption("after") else {
+        let isBefore = words[2].isOption("before")
+        guard isBefore || words[2].isOption("after") else {
             out.error(RedisError.syntax)
             return true
         }
@@ -231,7 +232,9 @@ extension Call {
             return true
         }
         var left = steps
-        guard let pivot = unsafe list.find(words[3], &walk.cursor, isForward: true, steps: &left)
+        guard
+            let pivot = unsafe list.find(
+                words[3].unsafeBuffer, &walk.cursor, isForward: true, steps: &left)
         else {
             guard walk.cursor.place == list.used else { return false }
             out.integer(-1)
@@ -241,12 +244,12 @@ extension Call {
         let change = unsafe ListSplice(
             place: isBefore ? pivot.lowerBound : pivot.upperBound, removed: 0,
             inserted: encoded(words[4]), countChange: 1)
-        if unsafe splice(words[1], change, .linsert) { out.integer(count) }
+        if splice(words[1], change, .linsert) { out.integer(count) }
         return true
     }
 
     func listRemove(_ walk: inout ListWalk, _ steps: Int) -> Bool {
-        guard let wanted = unsafe integer(words[2]),
+        guard let wanted = integer(words[2]),
             let list = lookList()
         else { return true }
         let isForward = wanted >= 0
@@ -259,7 +262,7 @@ extension Call {
             var left = steps
             while walk.removedCount < most,
                 let match = unsafe list.find(
-                    words[3], &walk.cursor, isForward: isForward, steps: &left)
+                    words[3].unsafeBuffer, &walk.cursor, isForward: isForward, steps: &left)
             { walk.take(match) }
             let isAtEnd = walk.cursor.place == (isForward ? list.used : 0)
             guard isAtEnd || walk.removedCount >= most else { return false }
@@ -274,7 +277,7 @@ extension Call {
         let isDone = unsafe walk.kept.withUnsafeBytes { kept in
             let change = unsafe ListSplice(
                 place: place, removed: end - place, inserted: kept, countChange: -walk.removedCount)
-            return unsafe splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
+            return splice(words[1], change, .lrem, isLast: walk.removedCount == list.count)
         }
         if isDone { out.integer(walk.removedCount) }
         return true
@@ -321,7 +324,7 @@ extension Call {
         while !isEnough {
             let before = left
             let match = unsafe list.find(
-                words[2], &walk.cursor, isForward: isForward, steps: &left)
+                words[2].unsafeBuffer, &walk.cursor, isForward: isForward, steps: &left)
             walk.elementsLeft -= before - left
             guard match != nil else { break }
             if walk.toSkip > 0 {
@@ -351,9 +354,9 @@ extension Call {
                 out.error(RedisError.syntax)
                 return nil
             }
-            let value = unsafe words[place + 1]
-            if unsafe words[place].isOption("rank") {
-                guard let number = unsafe integer(value) else { return nil }
+            let value = words[place + 1]
+            if words[place].isOption("rank") {
+                guard let number = integer(value) else { return nil }
                 if number == 0 {
                     out.error(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from the end of the list"
@@ -361,14 +364,14 @@ extension Call {
                     return nil
                 }
                 options.rank = number
-            } else if unsafe words[place].isOption("count") {
-                guard let number = unsafe RESPNumber.integer(value), number >= 0 else {
+            } else if words[place].isOption("count") {
+                guard let number = RESPNumber.integer(value), number >= 0 else {
                     out.error("ERR COUNT can't be negative")
                     return nil
                 }
                 options.count = number
-            } else if unsafe words[place].isOption("maxlen") {
-                guard let number = unsafe RESPNumber.integer(value), number >= 0 else {
+            } else if words[place].isOption("maxlen") {
+                guard let number = RESPNumber.integer(value), number >= 0 else {
                     out.error("ERR MAXLEN can't be negative")
                     return nil
                 }

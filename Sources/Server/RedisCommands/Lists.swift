@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -8,8 +9,8 @@ extension Call {
     // MARK: Finding
 
     /// The key's list, or an empty one if the key does not exist. nil: the error has been written.
-    func lookList(_ key: UnsafeRawBufferPointer) -> ListForm? {
-        switch unsafe look(key) {
+    func lookList(_ key: RawSpan) -> ListForm? {
+        switch look(key) {
         case .refused: return nil
         case .missing: return unsafe ListForm(UnsafeRawBufferPointer(start: nil, count: 0))
         case .record(let record):
@@ -22,7 +23,7 @@ extension Call {
     }
 
     func lookList() -> ListForm? {
-        unsafe lookList(words[1])
+        lookList(words[1])
     }
 
     /// The ends and the timeout of LMOVE, RPOPLPUSH and their blocking forms. nil: the error has been
@@ -32,36 +33,36 @@ extension Call {
         if facts.command == .lmove || facts.command == .blmove {
             guard
                 (3...4).allSatisfy({
-                    unsafe words[$0].isOption("left") || words[$0].isOption("right")
+                    words[$0].isOption("left") || words[$0].isOption("right")
                 })
             else {
                 out.error(RedisError.syntax)
                 return nil
             }
-            (fromFront, toFront) = unsafe (words[3].isOption("left"), words[4].isOption("left"))
+            (fromFront, toFront) = (words[3].isOption("left"), words[4].isOption("left"))
         }
         guard facts.flags.contains(.blocking) else { return (fromFront, toFront, nil) }
-        return unsafe timeoutMs(words[words.count - 1]).map { (fromFront, toFront, $0) }
+        return timeoutMs(words[words.count - 1]).map { (fromFront, toFront, $0) }
     }
 
     // MARK: Changing
 
     @discardableResult
     func splice(
-        _ key: UnsafeRawBufferPointer, _ splice: ListSplice, _ event: KeyEvent, isLast: Bool = false
+        _ key: RawSpan, _ splice: ListSplice, _ event: KeyEvent, isLast: Bool = false
     ) -> Bool {
         var command = unsafe command(.splice, key)
         command.splice = splice
         guard write(command, event: event) else { return false }
-        if isLast { unsafe note(.del, key) }
+        if isLast { note(.del, key) }
         return true
     }
 
     /// Encodes an element in a buffer outside the arena.
-    func encoded(_ element: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
+    func encoded(_ element: RawSpan) -> UnsafeRawBufferPointer {
         let bytes = ListForm.elementBytes(element.count)
         let room = unsafe scratch.value.take(bytes)
-        unsafe ListForm.write(element, to: room, at: 0)
+        unsafe ListForm.write(element.unsafeBuffer, to: room, at: 0)
         return UnsafeRawBufferPointer(room)
     }
 
@@ -70,18 +71,18 @@ extension Call {
         if onlyExisting, list.count == 0 { return out.integer(0) }
         let count = list.count + words.count - 2
         var bytes = 0
-        for place in 2..<words.count { bytes += unsafe ListForm.elementBytes(words[place].count) }
+        for place in 2..<words.count { bytes += ListForm.elementBytes(words[place].count) }
         let room = unsafe scratch.value.take(bytes)
         var at = 0
         for number in 2..<words.count {
             // The element that is pushed to the front last comes first.
             let place = atFront ? words.count + 1 - number : number
-            at += unsafe ListForm.write(words[place], to: room, at: at)
+            at += unsafe ListForm.write(words[place].unsafeBuffer, to: room, at: at)
         }
         let change = unsafe ListSplice(
             place: atFront ? 0 : list.used, removed: 0, inserted: UnsafeRawBufferPointer(room),
             countChange: words.count - 2)
-        if unsafe splice(words[1], change, atFront ? .lpush : .rpush) {
+        if splice(words[1], change, atFront ? .lpush : .rpush) {
             out.integer(count)
         }
     }
@@ -90,7 +91,7 @@ extension Call {
         guard words.count <= 3 else { return out.wrongArity(facts.command) }
         var wanted: Int64? = nil
         if words.count == 3 {
-            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
                 return out.error("ERR value is out of range, must be positive")
             }
             wanted = number
@@ -103,7 +104,7 @@ extension Call {
         if wanted == 0 { return out.array(0) }
         let taken = Int(min(wanted ?? 1, Int64(list.count)))
         if wanted != nil { out.array(taken) }
-        unsafe popIntoReply(taken, from: list, words[1], fromFront: fromFront)
+        popIntoReply(taken, from: list, words[1], fromFront: fromFront)
     }
 
     func moveElement() {
@@ -111,17 +112,17 @@ extension Call {
             return
         }
         guard source.count > 0 else { return waitOrNothing(waitsMs, .list, isArray: false) }
-        let isSame = unsafe words[1].isSame(as: words[2])
-        guard let target = unsafe lookList(words[2]) else { return }
-        guard unsafe isSame || mayOverwrite(words[2]),
-            unsafe mayOverwrite(words[1])
+        let isSame = words[1].equals(words[2])
+        guard let target = lookList(words[2]) else { return }
+        guard isSame || mayOverwrite(words[2]),
+            mayOverwrite(words[1])
         else { return out.error(RedisError.noPermission) }
         let place = fromFront ? 0 : source.place(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
         guard store.hasJournalRoom(changes: 2, valueBytes: bytes.count * 2) else {
             return refuse(.unwritable)
         }
-        let element = unsafe encoded(bytes)
+        let element = unsafe encoded(bytes.bytes)
         unsafe out.bulk(bytes)
         let removal = unsafe ListSplice(
             place: place, removed: next - place, inserted: noBytes, countChange: -1)
@@ -133,17 +134,17 @@ extension Call {
         let addition = unsafe ListSplice(
             place: toFront ? 0 : target.used, removed: 0, inserted: element, countChange: 1)
         let isLast = source.count == 1
-        guard unsafe splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
-        unsafe splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
+        guard splice(words[2], addition, toFront ? .lpush : .rpush) else { return }
+        splice(words[1], removal, fromFront ? .lpop : .rpop, isLast: isLast)
     }
 
     /// Moves an element from one end of its list to the other.
     private func rotate(
-        _ key: UnsafeRawBufferPointer, _ list: ListForm, _ removal: ListSplice,
+        _ key: RawSpan, _ list: ListForm, _ removal: ListSplice,
         _ element: UnsafeRawBufferPointer, _ toFront: Bool
     ) {
         let left = list.used - removal.removed
-        guard unsafe splice(key, removal, toFront ? .rpop : .lpop) else { return }
+        guard splice(key, removal, toFront ? .rpop : .lpop) else { return }
         let addition = unsafe ListSplice(
             place: toFront ? 0 : left, removed: 0, inserted: element, countChange: 1)
         var command = unsafe command(.splice, key)
@@ -176,8 +177,8 @@ extension Call {
     /// The list that LRANGE names, and the indexes of the elements it asks for. nil: the reply has
     /// been written.
     func rangeOfList() -> (list: ListForm, range: Range<Int>)? {
-        guard let first = unsafe integer(words[2]),
-            let last = unsafe integer(words[3]),
+        guard let first = integer(words[2]),
+            let last = integer(words[3]),
             let list = lookList()
         else { return nil }
         let count = Int64(list.count)

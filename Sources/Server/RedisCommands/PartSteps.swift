@@ -9,33 +9,33 @@ extension Call {
     public func runStep() {
         switch context.step {
         case .stamp:
-            guard let stamp = unsafe store.stamp(words[1], context.table, for: context.asker) else {
+            guard let stamp = store.stamp(words[1], context.table, for: context.asker) else {
                 return out.error(RedisError.noPermission)
             }
             out.bulk("\(stamp)")
         case .check where facts.readsStreams: checkStreamRead()
         case .check, .allow:
             for place in stride(from: 1, to: words.count, by: Int(facts.keyStep)) {
-                if facts.command == .msetnx, unsafe isThere(words[place]) {
+                if facts.command == .msetnx, isThere(words[place]) {
                     return out.integer(0)
                 }
                 if let status = refusal(ofReplacing: place) { return refuse(status) }
             }
             if context.step == .allow { return out.ok() }
             var bytes = Store.journalBytes(changes: (words.count - 1) / Int(facts.keyStep))
-            for place in 1..<words.count { bytes += unsafe words[place].count }
+            for place in 1..<words.count { bytes += words[place].count }
             guard store.keepJournalRoom(bytes, for: context.transaction) else {
                 return refuse(.unwritable)
             }
             out.ok()
         case .lend: lend()
         case .dump:
-            let found = unsafe look(words[1])
+            let found = look(words[1])
             if case .refused = found { return }
             guard case .record(let record) = found else { return out.null() }
             guard mayLeaveKey(record) else { return }
             if facts.command != .copy {
-                guard unsafe mayOverwrite(words[1]) else {
+                guard mayOverwrite(words[1]) else {
                     return out.error(RedisError.noPermission)
                 }
                 guard
@@ -46,13 +46,13 @@ extension Call {
             }
             writeBlock(record)
         case .restore:
-            if unsafe words[3][0] == UInt8(ascii: "0"),
-                unsafe isThere(words[1])
+            if words[3][0] == UInt8(ascii: "0"),
+                isThere(words[1])
             {
                 return out.integer(0)
             }
-            let block = unsafe words[2]
-            let (value, expiresAt) = unsafe RecordBlock.read(block)
+            let block = words[2]
+            let (value, expiresAt) = unsafe RecordBlock.read(block.unsafeBuffer)
             let expiry: Expiry = expiresAt == 0 ? .never : .at(expiresAt)
             let event: KeyEvent =
                 switch facts.command {
@@ -60,7 +60,7 @@ extension Call {
                 case .move: .moveTo
                 default: .renameTo
                 }
-            if unsafe writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
+            if writeCopy(value, to: words[1], expiry, event) { out.integer(1) }
         default: invariant(false, "a step that needs the shard was given to a call")
         }
     }
@@ -71,7 +71,7 @@ extension Call {
         out.array(words.count - 1)
         for place in 1..<words.count {
             let before = out.count
-            switch unsafe look(words[place]) {
+            switch look(words[place]) {
             case .refused:
                 // Drop the earlier output, so that the reply is only the error.
                 return out.remove(from: replyStart, to: before)
@@ -97,17 +97,17 @@ extension Store {
     /// the key was created and deleted again. 0: the key does not exist. nil: the client may not
     /// read it.
     public mutating func stamp(
-        _ key: UnsafeRawBufferPointer, _ table: TableNumber, for asker: Asker
+        _ key: RawSpan, _ table: TableNumber, for asker: Asker
     )
         -> UInt64?
     {
         let access = reading(table, asker)
-        guard unsafe access.admits(key) else { return nil }
+        guard unsafe access.admits(key.unsafeBuffer) else { return nil }
         guard
             let trace = unsafe keyspace.trace(
-                of: Key(table, key, keyspace.hashing), at: wallMs)
+                of: Key(table, key.unsafeBuffer, keyspace.hashing), at: wallMs)
         else { return 0 }
-        if unsafe access.covers(key, of: trace.owner) { return trace.number }
+        if unsafe access.covers(key.unsafeBuffer, of: trace.owner) { return trace.number }
         // For a client that could not read a deleted record, the record never existed.
         return trace.isThere ? nil : 0
     }

@@ -1,12 +1,13 @@
 import Journal
 import Keyspace
+import Safety
 import Storage
 import Wire
 
 /// DUMP and RESTORE: a value as bytes that redis-server reads and writes, too.
 extension Call {
     func dump() {
-        switch unsafe look(words[1]) {
+        switch look(words[1]) {
         case .refused: break
         case .missing: out.null()
         case .record(let record):
@@ -14,7 +15,7 @@ extension Call {
                 return out.error(Self.missingPage)
             }
             let payload = RDBPayload.make(value, dialect: store.durability.dumpDialect)
-            unsafe payload.withUnsafeBytes { unsafe out.bulk($0) }
+            out.bulk(payload)
         }
     }
 
@@ -23,17 +24,17 @@ extension Call {
         var isAbsolute = false
         var place = 4
         while place < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             let hasNext = place + 1 < words.count
-            if unsafe option.isOption("replace") {
+            if option.isOption("replace") {
                 replaces = true
-            } else if unsafe option.isOption("absttl") {
+            } else if option.isOption("absttl") {
                 isAbsolute = true
-            } else if hasNext, unsafe option.isOption("idletime") || option.isOption("freq") {
+            } else if hasNext, option.isOption("idletime") || option.isOption("freq") {
                 // IDLETIME and FREQ are validated but ignored.
-                guard let number = unsafe integer(words[place + 1]) else { return }
-                guard number >= 0, unsafe option.isOption("idletime") || number <= 255 else {
-                    return unsafe option.isOption("freq")
+                guard let number = integer(words[place + 1]) else { return }
+                guard number >= 0, option.isOption("idletime") || number <= 255 else {
+                    return option.isOption("freq")
                         ? out.error("ERR Invalid FREQ value, must be >= 0 and <= 255")
                         : out.error("ERR Invalid IDLETIME value, must be >= 0")
                 }
@@ -43,17 +44,16 @@ extension Call {
             }
             place += 1
         }
-        if !replaces, unsafe isThere(words[1]) {
+        if !replaces, isThere(words[1]) {
             return out.error("BUSYKEY Target key name already exists.")
         }
-        guard let ttl = unsafe integer(words[2]) else { return }
+        guard let ttl = integer(words[2]) else { return }
         guard ttl >= 0 else { return out.error("ERR Invalid TTL value, must be >= 0") }
         let (endMs, overflows) = ttl.addingReportingOverflow(isAbsolute ? 0 : store.wallMs)
         if overflows { return badExpiry() }
         // Limit the size of a collection, because its members are sorted in one turn. The payload's
         // first byte is its type; 0 is a string.
-        if context.asker.isOrdinaryUser, unsafe words[3].count > 64 * 1024, unsafe words[3][0] != 0
-        {
+        if context.asker.isOrdinaryUser, words[3].count > 64 * 1024, words[3][0] != 0 {
             return out.error(
                 "ERR only the admin may restore a collection over 64 KiB: AUTH as admin")
         }
@@ -63,7 +63,7 @@ extension Call {
                 ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
-            read = try unsafe RDBPayload.read(words[3], limits)
+            read = try unsafe RDBPayload.read(words[3].unsafeBuffer, limits)
         } catch {
             return error == .footer
                 ? out.error("ERR DUMP payload version or checksum are wrong")
@@ -72,17 +72,14 @@ extension Call {
         let expiry: Expiry = ttl == 0 ? .never : .at(endMs)
         if case .stream(let stream) = read { return restore(stream, expiry) }
         guard let (kind, bytes) = DumpImport.value(of: read) else { return }
-        unsafe bytes.withUnsafeBytes { bytes in
-            let command = unsafe command(.put, words[1], value: Value(kind, bytes), expiry: expiry)
-            if write(command, event: .restore) { out.ok() }
-        }
+        if put(words[1], kind, bytes.bytes, expiry: expiry, event: .restore) { out.ok() }
     }
 
     /// A stream takes several writes, and nothing brings back the value that it replaces.
     private func restore(_ stream: RDBStream, _ expiry: Expiry) {
         var creation = logWrite(at: 1, creates: true)
         creation.expiry = expiry
-        if unsafe isThere(words[1]),
+        if isThere(words[1]),
             let status = store.refusal(ofRestoring: stream, creation, by: context.asker)
         {
             return refuse(status)
@@ -94,7 +91,7 @@ extension Call {
         if case .at(let endMs) = expiry, endMs <= store.wallMs { return out.ok() }
         let status = store.restore(stream, creation)
         if status == .done {
-            unsafe note(.restore, words[1])
+            note(.restore, words[1])
             out.ok()
         } else {
             write(deletion, event: nil)

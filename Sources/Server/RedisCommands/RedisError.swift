@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// The errors that several commands reply with.
@@ -50,8 +51,8 @@ public enum RedisError {
 extension RESPWriter {
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
-    public mutating func requireInteger(_ word: UnsafeRawBufferPointer) -> Int64? {
-        if let number = unsafe RESPNumber.integer(word) { return number }
+    public mutating func requireInteger(_ word: RawSpan) -> Int64? {
+        if let number = RESPNumber.integer(word) { return number }
         error(RedisError.notInteger)
         return nil
     }
@@ -66,10 +67,10 @@ extension RESPWriter {
 
     /// An error with a client's word in it, which must not end the line.
     public mutating func error(
-        _ head: StaticString, word: UnsafeRawBufferPointer, _ tail: StaticString = ""
+        _ head: StaticString, word: RawSpan, _ tail: StaticString = ""
     ) {
         begin(error: head)
-        unsafe addPrintable(word)
+        addPrintable(word)
         add(tail)
         endLine()
     }
@@ -80,13 +81,13 @@ extension RESPWriter {
 
     public mutating func unknownCommand(_ words: RESPWords) {
         begin(error: "ERR unknown command '")
-        unsafe addPrintable(prefix(words[0], 128))
+        addPrintable(prefix(words[0], 128))
         add("', with args beginning with: ")
         var count = 0
         for place in 1..<max(1, words.count) where count < 128 {
             add("'")
-            let word = unsafe prefix(words[place], 128 - count)
-            unsafe addPrintable(word)
+            let word = prefix(words[place], 128 - count)
+            addPrintable(word)
             add("' ")
             count += word.count + 3
         }
@@ -96,21 +97,21 @@ extension RESPWriter {
     /// The row of the subcommand that `words` name. If there is none, or it takes another number of
     /// words, this writes the error and returns nil.
     public mutating func subcommand(of command: RESPCommand, _ words: RESPWords) -> CommandRow? {
-        guard let row = unsafe command.subcommand(words[1]) else {
-            unsafe unknownSubcommand(command, words[1])
+        guard let row = command.subcommand(words[1]) else {
+            unknownSubcommand(command, words[1])
             return nil
         }
         if row.takes(words.count) { return row }
-        unsafe wrongSubcommandArity(command, words[1])
+        wrongSubcommandArity(command, words[1])
         return nil
     }
 
     public mutating func unknownSubcommand(
-        _ command: RESPCommand, _ name: UnsafeRawBufferPointer
+        _ command: RESPCommand, _ name: RawSpan
     ) {
         begin(error: "ERR unknown subcommand '")
-        unsafe addPrintable(
-            UnsafeRawBufferPointer(rebasing: name[..<min(name.count, 128)]))
+        addPrintable(
+            name.extracting(..<min(name.count, 128)))
         add("'. Try ")
         add(command.rawValue.uppercased())
         add(" HELP.")
@@ -118,19 +119,20 @@ extension RESPWriter {
     }
 
     public mutating func wrongSubcommandArity(
-        _ command: RESPCommand, _ name: UnsafeRawBufferPointer
+        _ command: RESPCommand, _ name: RawSpan
     ) {
         begin(error: "ERR wrong number of arguments for '")
         add(command.rawValue)
         add("|")
-        add(unsafe String(decoding: name, as: UTF8.self).lowercased())
+        add(String(decoding: name).lowercased())
         add("' command")
         endLine()
     }
 
-    private func prefix(_ word: UnsafeRawBufferPointer, _ count: Int) -> UnsafeRawBufferPointer {
+    @_lifetime(copy word)
+    private func prefix(_ word: RawSpan, _ count: Int) -> RawSpan {
         // Redis prints the word as a C string, which ends at the first zero byte.
-        let end = unsafe word.firstIndex(of: 0) ?? word.count
-        return unsafe UnsafeRawBufferPointer(rebasing: word[..<min(end, count)])
+        let end = word.firstIndex(of: 0) ?? word.count
+        return word.extracting(..<min(end, count))
     }
 }

@@ -11,8 +11,8 @@ public struct SpreadCursor: Equatable, Sendable {
 
     /// `primaries` has the node that answers for each group. If the cursor was made with others, the
     /// scan starts again: SCAN may repeat keys, but must not miss one.
-    public init?(_ word: UnsafeRawBufferPointer, primaries: [UInt8]) {
-        guard let number = unsafe ScanCursor.number(word) else { return nil }
+    public init?(_ word: RawSpan, primaries: [UInt8]) {
+        guard let number = ScanCursor.number(word) else { return nil }
         let hash = primaries.reduce(UInt32(0x811C_9DC5)) { ($0 ^ UInt32($1)) &* 0x100_0193 }
         seal = UInt16(truncatingIfNeeded: hash ^ hash >> 16)
         node = UInt8(truncatingIfNeeded: number >> Self.innerBits)

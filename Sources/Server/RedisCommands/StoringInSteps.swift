@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Machine
+import Safety
 import Storage
 
 /// Large values that a command writes under another key: copies, and stored unions. A part is
@@ -46,9 +47,9 @@ extension Call {
 
     /// Whether memory has room for a value that replaces another. The first part destroys the old
     /// value, so a refusal must come before it. A growing value takes up to twice its size.
-    private func canReplace(_ key: UnsafeRawBufferPointer, bytes: Int) -> Bool {
-        guard !store.limits.evicts, unsafe isThere(key) else { return true }
-        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+    private func canReplace(_ key: RawSpan, bytes: Int) -> Bool {
+        guard !store.limits.evicts, isThere(key) else { return true }
+        let target = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
         let freed = store.keyspace.get(target, at: store.wallMs)?.valueCount ?? 0
         let kept = store.keyspace.bytesKept(from: context.asker)
         if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
@@ -58,8 +59,8 @@ extension Call {
 
     /// Whether the parts written so far are still there. A lock does not keep a record from being
     /// evicted.
-    private func canContinue(_ key: UnsafeRawBufferPointer) -> Bool {
-        let target = unsafe Key(context.table, key, store.keyspace.hashing)
+    private func canContinue(_ key: RawSpan) -> Bool {
+        let target = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
         if store.keyspace.get(target, at: store.wallMs) != nil { return true }
         refuse(.outOfMemory)
         return false
@@ -68,7 +69,7 @@ extension Call {
     /// Deletes the parts of a failed command, or the source of a finished RENAME. Nothing can
     /// refuse this: `canBegin` has reserved its room in the journal, and the client had the
     /// permission when the command began.
-    func deleteAfterParts(_ key: UnsafeRawBufferPointer) {
+    func deleteAfterParts(_ key: RawSpan) {
         var deletion = unsafe command(.delete, key)
         deletion.reach = .all
         let reply = store.changeInReservedRoom(deletion)
@@ -80,12 +81,12 @@ extension Call {
     /// Writes the next members of a collection under a key. `members` must not point into that
     /// key's record in the arena.
     func storeNext(
-        _ walk: inout MembersWalk, _ members: Members, as key: UnsafeRawBufferPointer,
+        _ walk: inout MembersWalk, _ members: Members, as key: RawSpan,
         _ expiry: Expiry, _ event: KeyEvent
     ) -> Storing {
         let all = 0..<members.count
         guard walk.isChanging else {
-            guard unsafe canReplace(key, bytes: members.bytes),
+            guard canReplace(key, bytes: members.bytes),
                 canBegin(members.bytes, context.asker)
             else { return .refused }
             walk.isChanging = true
@@ -104,7 +105,7 @@ extension Call {
             guard write(command, event: isLast ? event : nil) else { return .refused }
             return isLast ? .done : .more
         }
-        guard unsafe canContinue(key) else { return .refused }
+        guard canContinue(key) else { return .refused }
         walk.limitSteps(all, of: members, toBytes: Self.partBytes)
         let (part, isLast) = walk.next(all)
         var bytes = 0
@@ -120,8 +121,8 @@ extension Call {
             default: unsafe edits.put(member.name)
             }
         }
-        let count = unsafe edit(key, members.kind, edits, isLast ? event : nil, isSequel: true)
-        if count == nil { unsafe deleteAfterParts(key) }
+        let count = edit(key, members.kind, edits, isLast ? event : nil, isSequel: true)
+        if count == nil { deleteAfterParts(key) }
         return count == nil ? .refused : isLast ? .done : .more
     }
 
@@ -129,11 +130,11 @@ extension Call {
 
     /// Writes the next elements of a list under another key.
     func storeNext(
-        _ walk: inout MembersWalk, _ list: ListForm, as key: UnsafeRawBufferPointer,
+        _ walk: inout MembersWalk, _ list: ListForm, as key: RawSpan,
         _ expiry: Expiry, _ event: KeyEvent
     ) -> Storing {
         if !walk.isChanging {
-            guard unsafe canReplace(key, bytes: list.used),
+            guard canReplace(key, bytes: list.used),
                 canBegin(list.used, context.asker)
             else { return .refused }
         }
@@ -150,21 +151,21 @@ extension Call {
         let bytes = UnsafeRawBufferPointer(room)
         let isWritten: Bool
         if walk.isChanging {
-            guard unsafe canContinue(key) else { return .refused }
+            guard canContinue(key) else { return .refused }
             let change = unsafe ListSplice(
                 place: places.lowerBound, removed: 0, inserted: bytes, countChange: count)
             var command = unsafe command(.splice, key)
             command.splice = change
             command.isSequel = true
             isWritten = write(command, event: isLast ? event : nil)
-            if !isWritten { unsafe deleteAfterParts(key) }
+            if !isWritten { deleteAfterParts(key) }
         } else {
             walk.isChanging = true
             unsafe ListForm.writeHead(
                 count: count, front: headBytes, used: places.count,
                 to: room.baseAddress.unsafelyUnwrapped)
-            let command = unsafe command(.put, key, value: Value(.list, bytes), expiry: expiry)
-            isWritten = write(command, event: isLast ? event : nil)
+            isWritten = unsafe put(
+                key, .list, bytes.bytes, expiry: expiry, event: isLast ? event : nil)
         }
         return !isWritten ? .refused : isLast ? .done : .more
     }

@@ -1,5 +1,6 @@
 public import Buffers
 public import Keyspace
+import Safety
 public import Storage
 public import Wire
 
@@ -8,12 +9,12 @@ extension Call {
     // MARK: Reading
 
     @inlinable @inline(__always)
-    public func get() { _ = unsafe answerValue(words[1]) }
+    public func get() { _ = answerValue(words[1]) }
 
     /// Writes the value as the reply. False: the reply is an error.
     @inlinable @inline(__always)
-    func answerValue(_ key: UnsafeRawBufferPointer) -> Bool {
-        switch unsafe look(key) {
+    func answerValue(_ key: RawSpan) -> Bool {
+        switch look(key) {
         case .refused: return false
         case .missing: out.null()
         case .record(let record):
@@ -31,8 +32,8 @@ extension Call {
 
     /// The key's record, which must be a string; nil if the key does not exist. If `isRefused` is
     /// set, the error has been written.
-    func string(_ key: UnsafeRawBufferPointer, isRefused: inout Bool) -> Record? {
-        switch unsafe look(key) {
+    func string(_ key: RawSpan, isRefused: inout Bool) -> Record? {
+        switch look(key) {
         case .refused:
             isRefused = true
             return nil
@@ -51,7 +52,7 @@ extension Call {
         out.array(words.count - 1)
         for place in 1..<words.count {
             let before = out.count
-            switch unsafe look(words[place]) {
+            switch look(words[place]) {
             case .refused:
                 out.rewind(to: before)
                 out.null()
@@ -70,18 +71,18 @@ extension Call {
 
     func stringLength() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record else { return out.integer(0) }
         unsafe out.integer(text(record).count)
     }
 
     func getRange() {
-        guard var start = unsafe integer(words[2]),
-            var end = unsafe integer(words[3])
+        guard var start = integer(words[2]),
+            var end = integer(words[3])
         else { return }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record else { return out.bulk("") }
         let text = unsafe text(record)
@@ -91,7 +92,7 @@ extension Call {
         if end < 0 { end = max(0, count + end) }
         if end >= count { end = count - 1 }
         guard start <= end, count > 0 else { return out.bulk("") }
-        unsafe out.bulk(UnsafeRawBufferPointer(rebasing: text[Int(start)...Int(end)]))
+        out.bulk(text.extracting(Int(start)...Int(end)))
     }
 
     // MARK: Setting
@@ -106,29 +107,29 @@ extension Call {
     /// SET without options.
     @inlinable @inline(always)
     public func setPlain() {
-        if unsafe write(command(.put, words[1], value: Value(.bytes, words[2])), event: .set) {
+        if put(words[1], .bytes, words[2], event: .set) {
             out.ok()
         }
     }
 
     func set() {
-        var command = unsafe command(.put, words[1], value: Value(.bytes, words[2]))
+        var command = unsafe command(.put, words[1], value: Value(.bytes, words[2].unsafeBuffer))
         var lifetime: Lifetime? = nil
         var keeps = false
         var answersOld = false
         var place = 3
         while place < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isOption("nx"), command.condition != .present {
+            let option = words[place]
+            if option.isOption("nx"), command.condition != .present {
                 command.condition = .absent
-            } else if unsafe option.isOption("xx"), command.condition != .absent {
+            } else if option.isOption("xx"), command.condition != .absent {
                 command.condition = .present
-            } else if unsafe option.isOption("get") {
+            } else if option.isOption("get") {
                 answersOld = true
-            } else if unsafe option.isOption("keepttl"), lifetime == nil {
+            } else if option.isOption("keepttl"), lifetime == nil {
                 keeps = true
             } else if !keeps, place + 1 < words.count,
-                let next = unsafe Self.lifetime(option, at: place + 1, lifetime)
+                let next = Self.lifetime(option, at: place + 1, lifetime)
             {
                 lifetime = next
                 place += 1
@@ -139,29 +140,29 @@ extension Call {
         }
         if keeps { command.expiry = .keep }
         if let lifetime {
-            guard let time = unsafe time(lifetime, words[lifetime.word]) else { return }
+            guard let time = time(lifetime, words[lifetime.word]) else { return }
             command.expiry = .at(time)
         }
-        if answersOld, unsafe !answerValue(words[1]) { return }
+        if answersOld, !answerValue(words[1]) { return }
         guard let reply = outcome(ofWriting: command, event: .set) else { return }
         let isSet = reply.status != .conditionFailed
-        if isSet, lifetime != nil { unsafe note(.expire, words[1]) }
+        if isSet, lifetime != nil { note(.expire, words[1]) }
         if answersOld { return }
         if isSet { out.ok() } else { out.null() }
     }
 
     /// Reads EX, PX, EXAT or PXAT. nil: it is none of these, or it conflicts with an earlier one.
     private static func lifetime(
-        _ option: UnsafeRawBufferPointer, at word: Int, _ former: Lifetime?
+        _ option: RawSpan, at word: Int, _ former: Lifetime?
     ) -> Lifetime? {
         var made: Lifetime
-        if unsafe option.isOption("ex") {
+        if option.isOption("ex") {
             made = Lifetime(word: word, unitMs: 1000, isRelative: true)
-        } else if unsafe option.isOption("px") {
+        } else if option.isOption("px") {
             made = Lifetime(word: word, unitMs: 1, isRelative: true)
-        } else if unsafe option.isOption("exat") {
+        } else if option.isOption("exat") {
             made = Lifetime(word: word, unitMs: 1000, isRelative: false)
-        } else if unsafe option.isOption("pxat") {
+        } else if option.isOption("pxat") {
             made = Lifetime(word: word, unitMs: 1, isRelative: false)
         } else {
             return nil
@@ -175,8 +176,8 @@ extension Call {
 
     /// When a time to live ends, in milliseconds since 1970. nil: the time is invalid, and the
     /// error has been written.
-    private func time(_ lifetime: Lifetime, _ word: UnsafeRawBufferPointer) -> Int64? {
-        guard let number = unsafe integer(word) else { return nil }
+    private func time(_ lifetime: Lifetime, _ word: RawSpan) -> Int64? {
+        guard let number = integer(word) else { return nil }
         guard number > 0, number <= Int64.max / lifetime.unitMs else {
             badExpiry()
             return nil
@@ -197,29 +198,27 @@ extension Call {
 
     func setIfAbsent() {
         let command = unsafe command(
-            .put, words[1], value: Value(.bytes, words[2]), condition: .absent)
+            .put, words[1], value: Value(.bytes, words[2].unsafeBuffer), condition: .absent)
         guard let reply = outcome(ofWriting: command, event: .set) else { return }
         out.boolean(reply.status != .conditionFailed)
     }
 
     func setExpiring(unitMs: Int64) {
         let lifetime = Lifetime(word: 2, unitMs: unitMs, isRelative: true)
-        guard let time = unsafe time(lifetime, words[2]) else { return }
-        let command = unsafe command(
-            .put, words[1], value: Value(.bytes, words[3]), expiry: .at(time))
-        guard write(command, event: .set) else { return }
-        unsafe note(.expire, words[1])
+        guard let time = time(lifetime, words[2]) else { return }
+        guard put(words[1], .bytes, words[3], expiry: .at(time), event: .set) else { return }
+        note(.expire, words[1])
         out.ok()
     }
 
     func getSet() {
-        guard unsafe answerValue(words[1]) else { return }
-        unsafe write(command(.put, words[1], value: Value(.bytes, words[2])), event: .set)
+        guard answerValue(words[1]) else { return }
+        put(words[1], .bytes, words[2], event: .set)
     }
 
     func getDelete() {
-        guard unsafe answerValue(words[1]) else { return }
-        unsafe write(command(.delete, words[1]), event: .del)
+        guard answerValue(words[1]) else { return }
+        delete(words[1], event: .del)
     }
 
     func getExpiring() {
@@ -227,11 +226,11 @@ extension Call {
         var persists = false
         var place = 2
         while place < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isOption("persist"), lifetime == nil {
+            let option = words[place]
+            if option.isOption("persist"), lifetime == nil {
                 persists = true
             } else if !persists, place + 1 < words.count,
-                let next = unsafe Self.lifetime(option, at: place + 1, lifetime)
+                let next = Self.lifetime(option, at: place + 1, lifetime)
             {
                 lifetime = next
                 place += 1
@@ -241,17 +240,17 @@ extension Call {
             place += 1
         }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         guard let record else { return out.null() }
         var expiry = Expiry.keep
         if let lifetime {
-            guard let time = unsafe time(lifetime, words[lifetime.word]) else { return }
+            guard let time = time(lifetime, words[lifetime.word]) else { return }
             expiry = .at(time)
         }
         unsafe out.bulk(text(record))
         if case .at(let time) = expiry {
-            unsafe expire(words[1], at: time)
+            expire(words[1], at: time)
         } else if persists, record.expiresAt != 0 {
             unsafe write(command(.expire, words[1], expiry: .never), event: .persist)
         }
@@ -263,15 +262,14 @@ extension Call {
             return out.wrongArity(onlyNew ? .msetnx : .mset)
         }
         for place in stride(from: 1, to: words.count, by: 2) {
-            if onlyNew, unsafe isThere(words[place]) {
+            if onlyNew, isThere(words[place]) {
                 out.integer(0)
                 return
             }
             if let status = refusal(ofReplacing: place) { return refuse(status) }
         }
         for place in stride(from: 1, to: words.count, by: 2) {
-            let command = unsafe command(.put, words[place], value: Value(.bytes, words[place + 1]))
-            guard write(command, event: .set) else { return }
+            guard put(words[place], .bytes, words[place + 1], event: .set) else { return }
         }
         if onlyNew { out.integer(1) } else { out.ok() }
     }
@@ -284,7 +282,7 @@ extension Call {
 
     /// Builds a value of `count` bytes with `fill` and stores it. The key keeps its expiry.
     private func store(
-        _ key: UnsafeRawBufferPointer, _ count: Int, _ event: KeyEvent,
+        _ key: RawSpan, _ count: Int, _ event: KeyEvent,
         _ fill: (UnsafeMutableRawBufferPointer) -> Void
     ) -> Bool {
         guard count <= store.limits.valueBytesMax else {
@@ -302,18 +300,20 @@ extension Call {
     /// written. If the value is stored as bytes, only the part is written, to memory and to the
     /// journal. Any other value is stored anew, as bytes.
     func replace(
-        _ removed: Range<Int>, of record: Record?, with added: UnsafeRawBufferPointer,
-        _ key: UnsafeRawBufferPointer, _ event: KeyEvent
+        _ removed: Range<Int>, of record: Record?, with added: RawSpan,
+        _ key: RawSpan, _ event: KeyEvent
     ) -> Int? {
         let old =
-            unsafe record.map { unsafe text($0) } ?? UnsafeRawBufferPointer(start: nil, count: 0)
+            unsafe record.map { unsafe scratch.text($0) }
+            ?? UnsafeRawBufferPointer(start: nil, count: 0)
         let count = old.count - removed.count + added.count
         let isStored: Bool
         if let record, record.kind == .bytes, count <= store.limits.valueBytesMax {
             var command = unsafe command(.splice, key)
             command.value.kind = .bytes
             command.splice = unsafe ListSplice(
-                place: removed.lowerBound, removed: removed.count, inserted: added, countChange: 0)
+                place: removed.lowerBound, removed: removed.count, inserted: added.unsafeBuffer,
+                countChange: 0)
             isStored = write(command, event: event)
         } else {
             isStored = unsafe store(key, count, event) { room in
@@ -321,7 +321,7 @@ extension Call {
                     from: UnsafeRawBufferPointer(rebasing: old[..<removed.lowerBound]))
                 let rest = unsafe UnsafeMutableRawBufferPointer(
                     rebasing: room[removed.lowerBound...])
-                unsafe rest.copyMemory(from: added)
+                unsafe rest.copyMemory(from: added.unsafeBuffer)
                 unsafe UnsafeMutableRawBufferPointer(rebasing: rest[added.count...])
                     .copyMemory(from: UnsafeRawBufferPointer(rebasing: old[removed.upperBound...]))
             }
@@ -331,56 +331,54 @@ extension Call {
 
     func append() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let end = record.map { unsafe text($0).count } ?? 0
-        let count = unsafe replace(end..<end, of: record, with: words[2], words[1], .append)
+        let count = replace(end..<end, of: record, with: words[2], words[1], .append)
         if let count { out.integer(count) }
     }
 
     func setRange() {
-        guard let offset = unsafe integer(words[2]) else { return }
+        guard let offset = integer(words[2]) else { return }
         guard offset >= 0 else { return out.error("ERR offset is out of range") }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let end = record.map { unsafe text($0).count } ?? 0
-        let added = unsafe words[3]
+        let added = words[3]
         if added.count == 0 { return out.integer(end) }
         guard offset <= Int64(store.limits.valueBytesMax - added.count) else {
             return out.error(Self.tooLong)
         }
-        let count = unsafe write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
+        let count = write(added, at: Int(offset), of: record, end: end, words[1], .setrange)
         if let count { out.integer(count) }
     }
 
     /// Overwrites a part of a key's text, which ends at `end`. A gap after the old end is filled
     /// with zeros. Returns the new length; nil when the error has been written.
     func write(
-        _ added: UnsafeRawBufferPointer, at start: Int, of record: Record?, end: Int,
-        _ key: UnsafeRawBufferPointer, _ event: KeyEvent
+        _ added: RawSpan, at start: Int, of record: Record?, end: Int,
+        _ key: RawSpan, _ event: KeyEvent
     ) -> Int? {
         if start <= end {
-            return unsafe replace(
+            return replace(
                 start..<max(start, min(end, start + added.count)), of: record, with: added, key,
                 event)
         }
         let zeros = [UInt8](repeating: 0, count: start - end)
-        let padded = unsafe zeros + Array(added)
-        return unsafe padded.withUnsafeBytes {
-            unsafe replace(end..<end, of: record, with: $0, key, event)
-        }
+        let padded = zeros + Array(added)
+        return replace(end..<end, of: record, with: padded.bytes, key, event)
     }
 
     func incrementBy(isNegative: Bool) {
-        guard let step = unsafe integer(words[2]) else { return }
+        guard let step = integer(words[2]) else { return }
         if isNegative, step == Int64.min { return out.error("ERR decrement would overflow") }
         increment(by: isNegative ? -step : step)
     }
 
     func increment(by step: Int64) {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         var value: Int64 = 0
         if let record {
@@ -389,34 +387,25 @@ extension Call {
         }
         let (sum, overflows) = value.addingReportingOverflow(step)
         if overflows { return out.error("ERR increment or decrement would overflow") }
-        var digits = InlineArray<24, UInt8>(repeating: 0)
-        var span = digits.mutableSpan
-        let isStored = unsafe span.withUnsafeMutableBufferPointer { place in
-            var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            writer.write(decimal: Int(sum))
-            return unsafe storeNumber(
-                UnsafeRawBufferPointer(writer.written), record, words[1], .incrby)
-        }
+        let isStored = RESPNumber.text(decimal: sum) { storeNumber($0, record, words[1], .incrby) }
         if isStored { out.integer(sum) }
     }
 
     /// Stores a number. A JSON number stays JSON, any other value becomes bytes.
     private func storeNumber(
-        _ digits: UnsafeRawBufferPointer, _ record: Record?, _ key: UnsafeRawBufferPointer,
+        _ digits: RawSpan, _ record: Record?, _ key: RawSpan,
         _ event: KeyEvent
     ) -> Bool {
         var kind = ValueKind.bytes
         if let record, record.kind == .json, unsafe record.value[0] != UInt8(ascii: "\"") {
             kind = .json
         }
-        let command = unsafe command(.put, key, value: Value(kind, digits), expiry: .keep)
-        return write(command, event: event)
+        return put(key, kind, digits, expiry: .keep, event: event)
     }
 
     func incrementByFloat() {
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         var value: RESPNumber.Long = 0
         if let record {
@@ -425,16 +414,16 @@ extension Call {
             }
             value = number
         }
-        guard let step = unsafe RESPNumber.long(words[2]) else {
+        guard let step = RESPNumber.long(words[2]) else {
             return out.error("ERR value is not a valid float")
         }
         value += step
         guard value.isFinite else {
             return out.error("ERR increment would produce NaN or Infinity")
         }
-        unsafe RESPNumber.text(value) { digits in
-            if unsafe storeNumber(digits, record, words[1], .incrbyfloat) {
-                unsafe out.bulk(digits)
+        RESPNumber.text(value) { digits in
+            if storeNumber(digits, record, words[1], .incrbyfloat) {
+                out.bulk(digits)
             }
         }
     }

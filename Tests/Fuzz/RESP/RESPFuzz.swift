@@ -34,7 +34,7 @@ private func read(_ pieces: [[UInt8]], inline: Bool, gathering: Bool) -> [[UInt8
             // A copy of exactly its size, so that the address sanitizer sees one byte too far.
             let bytes = Array(unread)
             let step = unsafe bytes.withUnsafeBytes {
-                unsafe parser.parse($0, limits, into: &arguments)
+                unsafe parser.parse($0.bytes, limits, into: &arguments)
             }
             switch step {
             case .needMore(let missing):
@@ -92,8 +92,8 @@ private func globs(_ input: [UInt8], _ split: Int) {
     let text = Array(input[split...])
     unsafe pattern.withUnsafeBytes { pattern in
         unsafe text.withUnsafeBytes { text in
-            _ = unsafe Glob.matches(pattern, text)
-            _ = unsafe Glob.matches(pattern, text, ignoringCase: true)
+            _ = unsafe Glob.matches(pattern.bytes, text.bytes)
+            _ = unsafe Glob.matches(pattern.bytes, text.bytes, ignoringCase: true)
         }
     }
 }

@@ -1,3 +1,5 @@
+import Safety
+
 /// The protocol of a connection on the main port, detected from its first bytes.
 ///
 /// Standard RESP begins with `*`. People, load balancers and `redis-benchmark` also send inline
@@ -20,23 +22,23 @@ public enum FirstLine: Equatable, Sendable {
     /// No command has a longer name.
     private static let wordBytesMax = 15
 
-    public init(_ bytes: UnsafeRawBufferPointer, _ commands: CommandLookup) {
+    public init(_ bytes: RawSpan, _ commands: CommandLookup) {
         var start = 0
-        while start < min(bytes.count, Self.blankBytesMax), unsafe Self.endsLine(bytes[start]) {
+        while start < min(bytes.count, Self.blankBytesMax), Self.endsLine(bytes[start]) {
             start += 1
         }
         guard start < bytes.count else {
             self = .undecided
             return
         }
-        let first = unsafe bytes[start]
+        let first = bytes[start]
         if first == UInt8(ascii: "*") || first == UInt8(ascii: "$") {
             self = .resp
             return
         }
         var end = start
         while end < bytes.count, end - start <= Self.wordBytesMax,
-            case let byte = unsafe bytes[end] | 0x20, byte &- UInt8(ascii: "a") < 26
+            case let byte = bytes[end] | 0x20, byte &- UInt8(ascii: "a") < 26
         {
             end += 1
         }
@@ -44,37 +46,30 @@ public enum FirstLine: Equatable, Sendable {
             self = .undecided
             return
         }
-        let word = unsafe UnsafeRawBufferPointer(rebasing: bytes[start..<end])
-        let delimiter = unsafe bytes[end]
-        if delimiter == UInt8(ascii: " "), unsafe word.elementsEqual("PRI".utf8) {
+        let word = bytes.extracting(start..<end)
+        let delimiter = bytes[end]
+        if delimiter == UInt8(ascii: " "), word.equals("PRI") {
             self = .http2
             return
         }
         guard delimiter == UInt8(ascii: " ") || Self.endsLine(delimiter),
-            unsafe commands.find(word) != nil
+            commands.find(word) != nil
         else {
             self = .http
             return
         }
-        self = unsafe Self.line(
-            UnsafeRawBufferPointer(rebasing: bytes[end...]), isGet: Self.isGet(word))
+        self = Self.line(
+            bytes.extracting(end...), isGet: Self.isGet(word))
     }
 
     /// Decides by the text after the command name. GET is also an HTTP method, but in HTTP a path
     /// follows it. Every HTTP request line also names a version.
-    private static func line(_ rest: UnsafeRawBufferPointer, isGet: Bool) -> FirstLine {
-        if isGet, unsafe endsLine(rest[0]) { return .http }
-        if isGet, rest.count > 1, unsafe rest[1] == UInt8(ascii: "/") { return .http }
-        let version: StaticString = "HTTP/"
+    private static func line(_ rest: RawSpan, isGet: Bool) -> FirstLine {
+        if isGet, endsLine(rest[0]) { return .http }
+        if isGet, rest.count > 1, rest[1] == UInt8(ascii: "/") { return .http }
         for place in 0..<min(rest.count, RESPLimits.lineBytesMax) {
-            if unsafe rest[place] == 0x0A { return .inlineRESP }
-            guard unsafe rest[place] == version.utf8Start[0] else { continue }
-            let end = min(rest.count, place + version.utf8CodeUnitCount)
-            var isSame = true
-            for at in place..<end where unsafe rest[at] != version.utf8Start[at - place] {
-                isSame = false
-            }
-            if isSame, end - place == version.utf8CodeUnitCount { return .http }
+            if rest[place] == 0x0A { return .inlineRESP }
+            if rest.extracting(place...).begins(with: "HTTP/") { return .http }
         }
         return rest.count < RESPLimits.lineBytesMax ? .undecided : .inlineRESP
     }
@@ -82,8 +77,5 @@ public enum FirstLine: Equatable, Sendable {
     private static func endsLine(_ byte: UInt8) -> Bool { byte == 0x0D || byte == 0x0A }
 
     /// Methods of HTTP are in capitals.
-    private static func isGet(_ word: UnsafeRawBufferPointer) -> Bool {
-        unsafe word.count == 3 && word[0] == UInt8(ascii: "G") && word[1] == UInt8(ascii: "E")
-            && word[2] == UInt8(ascii: "T")
-    }
+    private static func isGet(_ word: RawSpan) -> Bool { word.equals("GET") }
 }

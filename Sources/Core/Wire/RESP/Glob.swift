@@ -1,3 +1,5 @@
+import Safety
+
 /// Redis' patterns: `*`, `?`, `[a-c]`, `[^x]`, and a backslash to escape a character.
 ///
 /// A pattern is a row of stars and elements. An element matches exactly one byte.
@@ -8,21 +10,21 @@ public enum Glob {
 
     /// Whether all of `text` matches. `ignoringCase` is for short names: it always slides.
     public static func matches(
-        _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer,
+        _ pattern: RawSpan, _ text: RawSpan,
         ignoringCase: Bool = false
     ) -> Bool {
         // Clients of Redis see the same: not even a star matches the empty name.
         if text.count == 0 { return pattern.count == 0 }
         if !ignoringCase, pattern.count * text.count > slidingWorkMax {
-            return unsafe matchesAtOnce(pattern, text)
+            return matchesAtOnce(pattern, text)
         }
-        return unsafe matchesBySliding(pattern, text, ignoringCase)
+        return matchesBySliding(pattern, text, ignoringCase)
     }
 
     /// The length of the pattern's literal prefix. Every match begins with that prefix.
-    public static func plainCount(_ pattern: UnsafeRawBufferPointer) -> Int {
+    public static func plainCount(_ pattern: RawSpan) -> Int {
         for place in 0..<pattern.count {
-            switch unsafe pattern[place] {
+            switch pattern[place] {
             case UInt8(ascii: "*"), UInt8(ascii: "?"), UInt8(ascii: "["), UInt8(ascii: "\\"):
                 return place
             default: break
@@ -35,33 +37,33 @@ public enum Glob {
     /// bytes that it names. Returns whether the element matches all other bytes instead.
     @inline(__always)
     private static func readElement(
-        _ pattern: UnsafeRawBufferPointer, _ place: inout Int, range: (UInt8, UInt8) -> Void
+        _ pattern: RawSpan, _ place: inout Int, range: (UInt8, UInt8) -> Void
     ) -> Bool {
-        var first = unsafe pattern[place]
+        var first = pattern[place]
         place += 1
         if first == UInt8(ascii: "?") { return true }
         if first != UInt8(ascii: "[") {
             if first == UInt8(ascii: "\\"), place < pattern.count {
-                first = unsafe pattern[place]
+                first = pattern[place]
                 place += 1
             }
             range(first, first)
             return false
         }
-        let isNegated = unsafe place < pattern.count && pattern[place] == UInt8(ascii: "^")
+        let isNegated = place < pattern.count && pattern[place] == UInt8(ascii: "^")
         if isNegated { place += 1 }
         // The end of the pattern closes a bracket too.
         while place < pattern.count {
-            var one = unsafe pattern[place]
+            var one = pattern[place]
             var other = one
             place += 1
             if one == UInt8(ascii: "]") { break }
             if one == UInt8(ascii: "\\"), place < pattern.count {
-                one = unsafe pattern[place]
+                one = pattern[place]
                 other = one
                 place += 1
-            } else if place + 1 < pattern.count, unsafe pattern[place] == UInt8(ascii: "-") {
-                other = unsafe pattern[place + 1]
+            } else if place + 1 < pattern.count, pattern[place] == UInt8(ascii: "-") {
+                other = pattern[place + 1]
                 place += 2
             }
             range(min(one, other), max(one, other))
@@ -74,19 +76,19 @@ public enum Glob {
     /// Stars cut a pattern into runs of elements. A run after a star slides along the text until it
     /// fits. The earliest fit leaves the most text for later runs, so no run is ever tried again.
     private static func matchesBySliding(
-        _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer, _ ignoringCase: Bool
+        _ pattern: RawSpan, _ text: RawSpan, _ ignoringCase: Bool
     ) -> Bool {
         var run = 0
         var start = 0
         while true {
             var (place, at, fits) = (run, start, true)
-            while fits, place < pattern.count, unsafe pattern[place] != star {
+            while fits, place < pattern.count, pattern[place] != star {
                 // Further to the right, the run would have even less text.
                 if at == text.count { return false }
-                let byte = unsafe text[at]
+                let byte = text[at]
                 let twin = ignoringCase && (byte | 0x20) &- 0x61 < 26 ? byte ^ 0x20 : byte
                 var isNamed = false
-                let isNegated = unsafe readElement(pattern, &place) { low, high in
+                let isNegated = readElement(pattern, &place) { low, high in
                     if low <= byte && byte <= high || low <= twin && twin <= high { isNamed = true }
                 }
                 fits = isNamed != isNegated
@@ -109,13 +111,13 @@ public enum Glob {
     /// The matcher for long patterns and texts. It reads the pattern once and keeps a bit for each
     /// text position that may come next.
     private static func matchesAtOnce(
-        _ pattern: UnsafeRawBufferPointer, _ text: UnsafeRawBufferPointer
+        _ pattern: RawSpan, _ text: RawSpan
     ) -> Bool {
         let width = text.count / 64 + 1
         // For each value from 0 to 256, a bit set of the positions that hold a smaller byte.
         var smaller = [UInt64](repeating: 0, count: 257 * width)
         for place in 0..<text.count {
-            unsafe smaller[(Int(text[place]) + 1) * width + place / 64] |= 1 << UInt64(place % 64)
+            smaller[(Int(text[place]) + 1) * width + place / 64] |= 1 << UInt64(place % 64)
         }
         for at in width..<smaller.count { smaller[at] |= smaller[at - width] }
         var next = [UInt64](repeating: 0, count: width)
@@ -124,7 +126,7 @@ public enum Glob {
         let end = pattern.count
         var p = 0
         while p < end {
-            if unsafe pattern[p] == star {
+            if pattern[p] == star {
                 guard let first = next.firstIndex(where: { $0 != 0 }) else { return false }
                 next[first] = 0 &- (next[first] & (0 &- next[first]))
                 for at in first + 1..<max(first + 1, width) { next[at] = .max }
@@ -132,7 +134,7 @@ public enum Glob {
                 continue
             }
             for at in 0..<width { fitting[at] = 0 }
-            let isNegated = unsafe readElement(pattern, &p) { low, high in
+            let isNegated = readElement(pattern, &p) { low, high in
                 let (from, to) = (Int(low) * width, (Int(high) + 1) * width)
                 for at in 0..<width { fitting[at] |= smaller[to + at] & ~smaller[from + at] }
             }

@@ -1,21 +1,23 @@
+public import Safety
+
 /// Fast path for lengths of one to three digits, which nearly all commands have.
 @usableFromInline enum RESPLength {
     /// Returns the number at `start` and the offset after its line. Returns nil if the number is
     /// too long, invalid or incomplete; the general parser then handles it.
     @inlinable @inline(always)
     static func short(
-        _ bytes: UnsafeRawBufferPointer, at start: Int
+        _ bytes: RawSpan, at start: Int
     ) -> (value: Int, next: Int)? {
         guard start &+ 4 < bytes.count else { return nil }
-        let first = unsafe bytes[start] &- 0x30
+        let first = bytes[start] &- 0x30
         guard first < 10 else { return nil }
-        if unsafe bytes[start &+ 1] == 0x0D { return (Int(first), start &+ 3) }
-        let second = unsafe bytes[start &+ 1] &- 0x30
+        if bytes[start &+ 1] == 0x0D { return (Int(first), start &+ 3) }
+        let second = bytes[start &+ 1] &- 0x30
         guard first > 0, second < 10 else { return nil }
         let two = Int(first) &* 10 &+ Int(second)
-        if unsafe bytes[start &+ 2] == 0x0D { return (two, start &+ 4) }
-        let third = unsafe bytes[start &+ 2] &- 0x30
-        guard third < 10, unsafe bytes[start &+ 3] == 0x0D else { return nil }
+        if bytes[start &+ 2] == 0x0D { return (two, start &+ 4) }
+        let third = bytes[start &+ 2] &- 0x30
+        guard third < 10, bytes[start &+ 3] == 0x0D else { return nil }
         return (two &* 10 &+ Int(third), start &+ 5)
     }
 }
@@ -26,12 +28,12 @@ public enum RESPLookahead {
     /// Returns nil if the command has no argument, is incomplete or has an unusual form.
     @inlinable @inline(always)
     public static func key(
-        _ bytes: UnsafeRawBufferPointer, at start: Int
+        _ bytes: RawSpan, at start: Int
     ) -> (key: Range<Int>, next: Int)? {
-        guard let (key, following) = unsafe firstArgument(bytes, at: start) else { return nil }
+        guard let (key, following) = firstArgument(bytes, at: start) else { return nil }
         var (at, left) = (key.upperBound &+ 2, following)
         while left > 0 {
-            guard let word = unsafe word(bytes, at: at) else { return nil }
+            guard let word = word(bytes, at: at) else { return nil }
             (at, left) = (word.upperBound &+ 2, left &- 1)
         }
         return (key, at)
@@ -40,20 +42,20 @@ public enum RESPLookahead {
     /// Returns the first argument, and how many follow it. Those need not have arrived.
     @inlinable @inline(always)
     public static func firstArgument(
-        _ bytes: UnsafeRawBufferPointer, at start: Int
+        _ bytes: RawSpan, at start: Int
     ) -> (key: Range<Int>, following: Int)? {
-        guard start < bytes.count, unsafe bytes[start] == UInt8(ascii: "*"),
-            let (count, first) = unsafe RESPLength.short(bytes, at: start &+ 1), count > 1,
-            let name = unsafe word(bytes, at: first),
-            let key = unsafe word(bytes, at: name.upperBound &+ 2)
+        guard start < bytes.count, bytes[start] == UInt8(ascii: "*"),
+            let (count, first) = RESPLength.short(bytes, at: start &+ 1), count > 1,
+            let name = word(bytes, at: first),
+            let key = word(bytes, at: name.upperBound &+ 2)
         else { return nil }
         return (key, count &- 2)
     }
 
     @inlinable @inline(always)
-    static func word(_ bytes: UnsafeRawBufferPointer, at: Int) -> Range<Int>? {
-        guard at < bytes.count, unsafe bytes[at] == UInt8(ascii: "$"),
-            let (length, next) = unsafe RESPLength.short(bytes, at: at &+ 1),
+    static func word(_ bytes: RawSpan, at: Int) -> Range<Int>? {
+        guard at < bytes.count, bytes[at] == UInt8(ascii: "$"),
+            let (length, next) = RESPLength.short(bytes, at: at &+ 1),
             next &+ length &+ 2 <= bytes.count
         else { return nil }
         return unsafe Range(uncheckedBounds: (next, next &+ length))

@@ -1,3 +1,5 @@
+import Safety
+
 /// A line of words with Redis' quoting, as people type it: `SET "a key" 'it\'s'`.
 ///
 /// In double quotes, `\n \r \t \b \a \xHH` mean the same as in C, and a backslash makes any other
@@ -6,30 +8,30 @@
 public enum RESPLine {
     /// Splits a line into words, copied into `arguments`. Returns false for an unclosed quote.
     public static func split(
-        _ line: UnsafeRawBufferPointer, into arguments: inout RESPArguments
+        _ line: RawSpan, into arguments: inout RESPArguments
     ) -> Bool {
         arguments.removeAll()
-        let room = unsafe arguments.beginWords(line.count)
+        arguments.beginWords(line.count)
         var written = 0
         var at = 0
         while true {
-            while at < line.count, isSpace(unsafe line[at]) { at += 1 }
-            guard at < line.count, unsafe line[at] != 0 else { return true }
+            while at < line.count, isSpace(line[at]) { at += 1 }
+            guard at < line.count, line[at] != 0 else { return true }
             let start = written
             var isOpen = true
             while isOpen, at < line.count {
-                let byte = unsafe line[at]
+                let byte = line[at]
                 switch byte {
                 case UInt8(ascii: "\""), UInt8(ascii: "'"):
                     guard
-                        let end = unsafe quoted(line, from: at + 1, by: byte, into: room, &written)
+                        let end = quoted(line, from: at + 1, by: byte, into: &arguments, &written)
                     else { return false }
                     at = end
                     isOpen = false
-                    if at < line.count, !isSpace(unsafe line[at]) { return false }
+                    if at < line.count, !isSpace(line[at]) { return false }
                 case 0x20, 0x0A, 0x0D, 0x09, 0x00: isOpen = false
                 default:
-                    unsafe room.storeBytes(of: byte, toByteOffset: written, as: UInt8.self)
+                    arguments.setWordByte(byte, at: written)
                     written += 1
                     at += 1
                 }
@@ -40,16 +42,16 @@ public enum RESPLine {
 
     /// Reads a quoted word and returns the offset after the closing quote.
     private static func quoted(
-        _ line: UnsafeRawBufferPointer, from start: Int, by quote: UInt8,
-        into room: UnsafeMutableRawPointer, _ written: inout Int
+        _ line: RawSpan, from start: Int, by quote: UInt8,
+        into arguments: inout RESPArguments, _ written: inout Int
     ) -> Int? {
         var at = start
         func put(_ byte: UInt8) {
-            unsafe room.storeBytes(of: byte, toByteOffset: written, as: UInt8.self)
+            arguments.setWordByte(byte, at: written)
             written += 1
         }
         while at < line.count {
-            let byte = unsafe line[at]
+            let byte = line[at]
             if byte == 0 { return nil }
             if byte == quote { return at + 1 }
             guard byte == UInt8(ascii: "\\"), at + 1 < line.count else {
@@ -57,7 +59,7 @@ public enum RESPLine {
                 at += 1
                 continue
             }
-            let next = unsafe line[at + 1]
+            let next = line[at + 1]
             if quote == UInt8(ascii: "'") {
                 if next == quote {
                     put(quote)
@@ -69,8 +71,8 @@ public enum RESPLine {
                 continue
             }
             if next == UInt8(ascii: "x"), at + 3 < line.count,
-                case let high = unsafe ByteScan.hexValue(line[at + 2]), high < 16,
-                case let low = unsafe ByteScan.hexValue(line[at + 3]), low < 16
+                case let high = ByteScan.hexValue(line[at + 2]), high < 16,
+                case let low = ByteScan.hexValue(line[at + 3]), low < 16
             {
                 put(high << 4 | low)
                 at += 4

@@ -29,37 +29,37 @@ public struct RESPRequestParser: BitwiseCopyable {
     /// Continues to parse the command at the start of `bytes`. The list is emptied when a command
     /// begins and complete when it ends.
     public mutating func parse(
-        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
         if left < 0 {
             arguments.removeAll()
-            guard unsafe bytes.first == UInt8(ascii: "*"),
-                let (count, next) = unsafe RESPLength.short(bytes, at: 1), count > 0,
+            guard bytes.first == UInt8(ascii: "*"),
+                let (count, next) = RESPLength.short(bytes, at: 1), count > 0,
                 count <= limits.argumentsMax
-            else { return unsafe beginUnusual(bytes, limits, into: &arguments) }
+            else { return beginUnusual(bytes, limits, into: &arguments) }
             (at, left) = (next, count)
-            unsafe readShortArguments(bytes, limits, into: &arguments)
+            readShortArguments(bytes, limits, into: &arguments)
             if left == 0 { return .command(bytes: at) }
         }
-        return unsafe readArguments(bytes, limits, into: &arguments)
+        return readArguments(bytes, limits, into: &arguments)
     }
 
     /// Begins a command that does not start with the header of a short array.
     @inline(never)
     private mutating func beginUnusual(
-        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
         guard bytes.count > 0 else { return .needMore(bytes: 1) }
-        if unsafe bytes[0] != UInt8(ascii: "*") {
-            return unsafe line(bytes, limits, into: &arguments)
+        if bytes[0] != UInt8(ascii: "*") {
+            return line(bytes, limits, into: &arguments)
         }
-        switch unsafe RESPRequestParser.lineEnd(bytes, from: 1) {
+        switch RESPRequestParser.lineEnd(bytes, from: 1) {
         case .missing(let isTooLong):
             return isTooLong ? .violation(.longArrayLine) : .needMore(bytes: 1)
         case .at(let end):
             guard
-                let count = unsafe RESPNumber.integer(
-                    UnsafeRawBufferPointer(rebasing: bytes[1..<end])),
+                let count = RESPNumber.integer(
+                    bytes.extracting(1..<end)),
                 count <= 1024 * 1024
             else { return .violation(.arrayLength) }
             if count > limits.argumentsMax {
@@ -68,18 +68,18 @@ public struct RESPRequestParser: BitwiseCopyable {
             at = end + 2
             guard count > 0 else { return .command(bytes: at) }
             left = Int(count)
-            return unsafe readArguments(bytes, limits, into: &arguments)
+            return readArguments(bytes, limits, into: &arguments)
         }
     }
 
     /// Reads arguments as long as they are short, complete and within the limits.
     @inline(always)
     private mutating func readShortArguments(
-        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) {
         var (at, left) = (at, left)
-        while left > 0, at < bytes.count, unsafe bytes[at] == UInt8(ascii: "$"),
-            let (length, next) = unsafe RESPLength.short(bytes, at: at &+ 1),
+        while left > 0, at < bytes.count, bytes[at] == UInt8(ascii: "$"),
+            let (length, next) = RESPLength.short(bytes, at: at &+ 1),
             length <= limits.bulkBytesMax, next &+ length <= limits.requestBytesMax,
             next &+ length &+ 2 <= bytes.count
         {
@@ -92,22 +92,22 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     @inline(never)
     private mutating func readArguments(
-        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
         while left > 0 {
             if bulk < 0 {
-                unsafe readShortArguments(bytes, limits, into: &arguments)
+                readShortArguments(bytes, limits, into: &arguments)
                 if left == 0 { break }
                 guard at < bytes.count else { return .needMore(bytes: 1) }
-                let first = unsafe bytes[at]
+                let first = bytes[at]
                 guard first == UInt8(ascii: "$") else { return .violation(.notABulk(first)) }
-                switch unsafe RESPRequestParser.lineEnd(bytes, from: at + 1) {
+                switch RESPRequestParser.lineEnd(bytes, from: at + 1) {
                 case .missing(let isTooLong):
                     return isTooLong ? .violation(.longBulkLine) : .needMore(bytes: 1)
                 case .at(let end):
                     guard
-                        let length = unsafe RESPNumber.integer(
-                            UnsafeRawBufferPointer(rebasing: bytes[at + 1..<end])),
+                        let length = RESPNumber.integer(
+                            bytes.extracting(at + 1..<end)),
                         length >= 0, length <= 512 << 20
                     else { return .violation(.bulkLength) }
                     if length > limits.bulkBytesMax || Int(length) + end > limits.requestBytesMax {
@@ -137,38 +137,38 @@ public struct RESPRequestParser: BitwiseCopyable {
 
     /// Finds the end of a length line: a carriage return with at least one byte after it.
     @inline(__always)
-    private static func lineEnd(_ bytes: UnsafeRawBufferPointer, from start: Int) -> LineEnd {
+    private static func lineEnd(_ bytes: RawSpan, from start: Int) -> LineEnd {
         var end = start
         // A length has few digits, so only invalid input reaches the bound.
         let bound = min(bytes.count, start + RESPLimits.lineBytesMax)
-        while end < bound, unsafe bytes[end] != 0x0D { end += 1 }
+        while end < bound, bytes[end] != 0x0D { end += 1 }
         if end + 1 < bytes.count, end < bound { return .at(end) }
         return .missing(isTooLong: bytes.count - start >= RESPLimits.lineBytesMax)
     }
 
     /// Parses an inline command. An empty line between commands is skipped on every port.
     private mutating func line(
-        _ bytes: UnsafeRawBufferPointer, _ limits: RESPLimits, into arguments: inout RESPArguments
+        _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) -> Step {
         var end = 0
         let bound = min(bytes.count, RESPLimits.lineBytesMax + 1)
-        while end < bound, unsafe bytes[end] != 0x0A { end += 1 }
-        let isBlank = unsafe bytes[0] == 0x0A || bytes[0] == 0x0D
+        while end < bound, bytes[end] != 0x0A { end += 1 }
+        let isBlank = bytes[0] == 0x0A || bytes[0] == 0x0D
         guard limits.allowsInline || isBlank else {
-            return .violation(.notAnArray(unsafe bytes[0]))
+            return .violation(.notAnArray(bytes[0]))
         }
         guard end < bound else {
             return end > RESPLimits.lineBytesMax
                 ? .violation(.longLine) : .needMore(bytes: 1)
         }
-        var text = unsafe UnsafeRawBufferPointer(rebasing: bytes[..<end])
-        if end > 0, unsafe bytes[end - 1] == 0x0D {
-            unsafe text = UnsafeRawBufferPointer(rebasing: bytes[..<(end - 1)])
+        var text = bytes.extracting(..<end)
+        if end > 0, bytes[end - 1] == 0x0D {
+            text = bytes.extracting(..<(end - 1))
         }
         guard text.count == 0 || limits.allowsInline else {
-            return .violation(.notAnArray(unsafe bytes[0]))
+            return .violation(.notAnArray(bytes[0]))
         }
-        guard unsafe RESPLine.split(text, into: &arguments) else {
+        guard RESPLine.split(text, into: &arguments) else {
             return .violation(.unbalancedQuotes)
         }
         return .command(bytes: end + 1)
@@ -213,6 +213,8 @@ public enum RESPViolation: Equatable, Sendable {
 /// unquoted are stored in the list's own buffer instead.
 ///
 /// The list is reused for every command, so it does not allocate in steady state.
+///
+/// It is safe because it owns its memory, and checks each index.
 @safe
 public struct RESPArguments: ~Copyable {
     private var ranges: UnsafeMutablePointer<ByteRange>
@@ -254,14 +256,14 @@ public struct RESPArguments: ~Copyable {
     }
 
     /// All arguments, when the command's first byte is at `base`. Valid until the list changes.
-    @inline(__always)
+    @inline(__always) @_lifetime(immortal)
     public func words(of base: UnsafeRawPointer) -> RESPWords {
         unsafe RESPWords(ranges, wordsBase ?? base, count: count)
     }
 
     @usableFromInline
     func range(_ number: Int) -> ByteRange {
-        invariant(number < count, "an argument that was not sent")
+        checkIndex(number, count: count)
         return unsafe ranges[number]
     }
 
@@ -272,15 +274,18 @@ public struct RESPArguments: ~Copyable {
     }
 
     /// Reserves room for the words of a line, plus one byte so that the buffer is never empty.
-    @unsafe
-    mutating func beginWords(_ bytes: Int) -> UnsafeMutableRawPointer {
+    mutating func beginWords(_ bytes: Int) {
         if bytes + 1 > wordsCapacity {
             unsafe words?.deallocate()
             wordsCapacity = max(bytes + 1, 256)
             unsafe words = .allocate(byteCount: wordsCapacity, alignment: 8)
         }
         wordsCount = bytes + 1
-        return unsafe words.unsafelyUnwrapped
+    }
+
+    mutating func setWordByte(_ byte: UInt8, at place: Int) {
+        checkIndex(place, count: wordsCount)
+        unsafe words!.storeBytes(of: byte, toByteOffset: place, as: UInt8.self)
     }
 
     @inline(never)

@@ -8,6 +8,8 @@ import Safety
 ///
 /// The writer counts the memory of long output itself, so no command has to. If it is refused
 /// memory, it is *full*: it ignores all writes until `dropReply`.
+///
+/// It is safe because it owns its buffer, reserves room before each write, and checks each offset.
 @safe
 public struct RESPWriter: ~Copyable {
     /// 2 or 3: what the client asked for with HELLO.
@@ -45,6 +47,7 @@ public struct RESPWriter: ~Copyable {
     }
 
     public init(capacity: Int = 16 * 1024, budget: Budget? = nil) {
+        invariant(capacity >= 0, "a writer has a negative capacity")
         self.capacity = min(capacity, Self.keptBytesMax)
         limit = self.capacity
         self.budget = budget
@@ -76,7 +79,7 @@ public struct RESPWriter: ~Copyable {
     /// Forgets everything after the first `count` bytes.
     @inline(__always)
     public mutating func rewind(to count: Int) {
-        invariant(count <= self.count, "a writer rewound forwards")
+        invariant(count >= 0 && count <= self.count, "a writer rewound forwards")
         self.count = count
         if !isPlain { forgetInsertsAndError(after: count) }
         if capacity > Self.keptBytesMax, count < capacity / 4 { shrink() }
@@ -135,7 +138,7 @@ public struct RESPWriter: ~Copyable {
 
     /// Removes a range of bytes that were already written.
     public mutating func remove(from start: Int, to end: Int) {
-        invariant(start <= end && end <= count, "a writer has not so many bytes")
+        invariant(0 <= start && start <= end && end <= count, "a writer has not so many bytes")
         unsafe memmove(base + start, base + end, count - end)
         count -= end - start
         guard !inserts.isEmpty else { return }
@@ -176,9 +179,9 @@ public struct RESPWriter: ~Copyable {
 
     /// Adds a complete reply, which may be an error.
     @inline(__always)
-    public mutating func add(reply: UnsafeRawBufferPointer) {
-        if unsafe reply.first == UInt8(ascii: "-") { noteError() }
-        unsafe add(reply)
+    public mutating func add(reply: RawSpan) {
+        if reply.first == UInt8(ascii: "-") { noteError() }
+        add(reply)
     }
 
     /// Adds a complete error, with its `-` and the end of its line.
@@ -199,14 +202,23 @@ public struct RESPWriter: ~Copyable {
         unsafe memcpy(room, text.utf8Start, size)
     }
 
-    public mutating func add(_ bytes: UnsafeRawBufferPointer) {
-        guard let start = bytes.baseAddress, let room = unsafe reserve(bytes.count) else { return }
+    public mutating func add(_ bytes: RawSpan) {
+        guard let start = unsafe bytes.unsafeBuffer.baseAddress,
+            let room = unsafe reserve(bytes.count)
+        else { return }
         unsafe memcpy(room, start, bytes.count)
     }
 
     public mutating func add(_ text: String) {
-        var text = text
-        text.withUTF8 { utf8 in unsafe add(UnsafeRawBufferPointer(utf8)) }
+        text.withBytes { add($0) }
+    }
+
+    public mutating func add(_ bytes: [UInt8]) { add(bytes.bytes) }
+
+    /// For stored bytes, which no span lends.
+    @inline(__always)
+    public mutating func add(_ stored: UnsafeRawBufferPointer) {
+        unsafe add(stored.bytes)
     }
 
     public mutating func add(byte: UInt8) {
@@ -218,8 +230,8 @@ public struct RESPWriter: ~Copyable {
         add(byte: byte == 0x0D || byte == 0x0A || byte == 0 ? 0x20 : byte)
     }
 
-    public mutating func addPrintable(_ bytes: UnsafeRawBufferPointer) {
-        for place in 0..<bytes.count { addPrintable(unsafe bytes[place]) }
+    public mutating func addPrintable(_ bytes: RawSpan) {
+        for place in 0..<bytes.count { addPrintable(bytes[place]) }
     }
 
     public mutating func add(decimal number: Int64) {
@@ -249,25 +261,32 @@ public struct RESPWriter: ~Copyable {
 
     /// `$length`, the bytes.
     @inline(__always)
-    public mutating func bulk(_ bytes: UnsafeRawBufferPointer) {
+    public mutating func bulk(_ bytes: RawSpan) {
         let size = bytes.count
         let before = count
         guard let place = unsafe reserve(size + 2 + Self.headBytesMax) else { return }
         let head = unsafe Self.writeHead(UInt8(ascii: "$"), UInt64(size), to: place)
         let room = unsafe place + head
-        if let start = bytes.baseAddress { unsafe memcpy(room, start, size) }
+        if let start = unsafe bytes.unsafeBuffer.baseAddress { unsafe memcpy(room, start, size) }
         unsafe room[size] = 0x0D
         unsafe room[size + 1] = 0x0A
         count = before + head + size + 2
     }
 
     public mutating func bulk(_ text: StaticString) {
-        unsafe bulk(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+        bulk(text.bytes)
     }
 
     public mutating func bulk(_ text: String) {
-        var text = text
-        text.withUTF8 { utf8 in unsafe bulk(UnsafeRawBufferPointer(utf8)) }
+        text.withBytes { bulk($0) }
+    }
+
+    public mutating func bulk(_ bytes: [UInt8]) { bulk(bytes.bytes) }
+
+    /// For stored bytes, which no span lends.
+    @inline(__always)
+    public mutating func bulk(_ stored: UnsafeRawBufferPointer) {
+        unsafe bulk(stored.bytes)
     }
 
     /// A whole number as a string.
@@ -311,13 +330,13 @@ public struct RESPWriter: ~Copyable {
 
     public mutating func double(_ value: Double) {
         let version = version
-        unsafe RESPNumber.text(value) { text in
+        RESPNumber.text(value) { text in
             if version == 3 {
                 add(byte: UInt8(ascii: ","))
-                unsafe add(text)
+                add(text)
                 endLine()
             } else {
-                unsafe bulk(text)
+                bulk(text)
             }
         }
     }
@@ -372,6 +391,7 @@ public struct RESPWriter: ~Copyable {
     public mutating func moveTail(from before: Int, to start: Int) {
         let size = count - before
         guard before > start, size <= 128 else { return }
+        invariant(start >= 0 && size >= 0, "a writer has not so many bytes")
         for place in inserts.indices where inserts[place].at > start { inserts[place].at += size }
         unsafe withUnsafeTemporaryAllocation(byteCount: 128, alignment: 1) { kept in
             unsafe memcpy(kept.baseAddress.unsafelyUnwrapped, base + before, size)

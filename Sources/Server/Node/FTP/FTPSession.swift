@@ -105,7 +105,7 @@ final class FTPListingRun {
     private func matches(_ name: [UInt8]) -> Bool {
         guard let pattern else { return true }
         return unsafe pattern.withUnsafeBytes { pattern in
-            unsafe name.withUnsafeBytes { unsafe Glob.matches(pattern, $0) }
+            unsafe name.withUnsafeBytes { unsafe Glob.matches(pattern.bytes, $0.bytes) }
         }
     }
 }

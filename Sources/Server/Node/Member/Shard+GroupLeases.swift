@@ -2,6 +2,7 @@ import Cluster
 import Keyspace
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -118,7 +119,7 @@ extension Shard {
         guard store.isSpread(table) else { return NeededLeases() }
         var groups: GroupSet = []
         for place in facts.keys(words) {
-            groups.insert(group: unsafe store.group(of: words[place], in: table))
+            groups.insert(group: unsafe store.group(of: words[place].unsafeBuffer, in: table))
         }
         return NeededLeases(groups: groups, needsCommon: groups.isEmpty)
     }

@@ -76,9 +76,11 @@ import Wire
 
     deinit { unsafe memory.deallocate() }
 
-    var words: RESPWords {
-        if let lent { return lent.command }
-        return unsafe RESPWords(packed: memory)
+    @unsafe var words: RESPWords {
+        @_lifetime(immortal) get {
+            let message = unsafe RESPWords(packed: memory)
+            return lent == nil ? message : LentRecords.command(in: message)
+        }
     }
 
     /// The command's writes need a transaction of their own, and it has not begun.
@@ -273,7 +275,7 @@ extension Shard {
 
     /// Does what must come before a step. False: the step has to wait for a later turn.
     private mutating func prepareStep(_ long: LongCommand) -> Bool {
-        let (head, words) = (long.head, long.words)
+        let (head, words) = unsafe (long.head, long.words)
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
         if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
@@ -306,7 +308,7 @@ extension Shard {
     private mutating func runStep(_ long: LongCommand) -> (
         isDone: Bool, isCounted: Bool
     ) {
-        let (head, words) = (long.head, long.words)
+        let (head, words) = unsafe (long.head, long.words)
         var isDone: Bool
         var isCounted = false
         switch long.work {
@@ -357,10 +359,11 @@ extension Shard {
     /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: LongCommand) -> Bool {
         if long.seen == lastChanges(long) { return false }
-        let (head, words) = (long.head, long.words)
+        let (head, words) = unsafe (long.head, long.words)
         var hashes = Set<UInt64>()
         long.presentKeys = head.facts.keys(words).filter { place in
-            let key = unsafe Key(head.context.table, words[place], store.keyspace.hashing)
+            let key = unsafe Key(
+                head.context.table, words[place].unsafeBuffer, store.keyspace.hashing)
             return store.keyspace.trace(of: key, at: turn.wallMs)?.isThere == true
                 && hashes.insert(key.hash).inserted
         }
@@ -370,10 +373,10 @@ extension Shard {
     }
 
     private mutating func lastChanges(_ long: LongCommand) -> UInt64 {
-        let (table, words) = (long.head.context.table, long.words)
+        let (table, words) = unsafe (long.head.context.table, long.words)
         var changes: UInt64 = 1
         for place in long.presentKeys {
-            let key = unsafe Key(table, words[place], store.keyspace.hashing)
+            let key = unsafe Key(table, words[place].unsafeBuffer, store.keyspace.hashing)
             let number = store.keyspace.trace(of: key, at: turn.wallMs)?.number ?? 0
             changes = changes &* 0x9E37_79B9_7F4A_7C15 &+ number
         }

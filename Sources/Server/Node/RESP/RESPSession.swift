@@ -134,7 +134,9 @@ struct RESPSession: ~Copyable {
     deinit { unsafe free(bytes) }
 
     /// The command's words, once it is complete.
-    var words: RESPWords { unsafe arguments.words(of: bytes) }
+    @unsafe var words: RESPWords {
+        @_lifetime(immortal) get { unsafe arguments.words(of: bytes) }
+    }
 
     func grow(to capacity: Int) {
         unsafe bytes = Self.resized(bytes, to: capacity)
@@ -231,7 +233,7 @@ struct RESPSession: ~Copyable {
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
-        bytes += command.words.packedBytes
+        unsafe bytes += command.words.packedBytes
         if facts.flags.contains(.costly) { isCostly = true }
         if facts.command.runsScript { runsScripts = true }
         entries.append(Entry(facts: facts, context: context, place: .adopted(index: adopted.count)))
@@ -250,7 +252,7 @@ struct RESPSession: ~Copyable {
         switch entries[number].place {
         case .adopted(let index):
             let command = adopted[index]
-            return withExtendedLifetime(command) { body(command.words) }
+            return withExtendedLifetime(command) { unsafe body(command.words) }
         case .packed(let index, let offset):
             let block = index < fullBlocks.count ? fullBlocks[index] : words
             return unsafe block.withUnsafeBytes { room in

@@ -92,6 +92,6 @@ import Wire
     }
 
     func facts(of command: RESPCommand) -> CommandFacts? {
-        command.rawValue.withBytes { unsafe lookup.find($0.unsafeBuffer) }
+        command.rawValue.withBytes { lookup.find($0) }
     }
 }

@@ -26,8 +26,8 @@ extension Shard {
         switch facts.command {
         case .set:
             return (3..<words.count).contains {
-                let word = unsafe words[$0]
-                return unsafe word.isOption("nx") || word.isOption("xx") || word.isOption("get")
+                let word = words[$0]
+                return word.isOption("nx") || word.isOption("xx") || word.isOption("get")
                     || word.isOption("keepttl")
             }
         // PFCOUNT stores the count in the value.
@@ -152,8 +152,8 @@ extension Shard {
         _ words: RESPWords
     ) -> HookVerdict {
         // The command itself reports bad arguments.
-        guard let count = unsafe RESPNumber.integer(words[1]),
-            let timeoutMs = unsafe RESPNumber.integer(words[2]), timeoutMs >= 0,
+        guard let count = RESPNumber.integer(words[1]),
+            let timeoutMs = RESPNumber.integer(words[2]), timeoutMs >= 0,
             !resp.mutes, !resp.mustSend
         else { return .proceed }
         flushReplies(line)

@@ -34,8 +34,8 @@ extension Shard {
             line.flags.insert(.closeAfterReply)
             return true
         }
-        guard let facts = unsafe resp.lookup.find(words[0]) else {
-            if unsafe words[0].isOption("post") || words[0].isOption("host:") {
+        guard let facts = resp.lookup.find(words[0]) else {
+            if words[0].isOption("post") || words[0].isOption("host:") {
                 // Browsers let a web page send a form to this port, with Redis commands in the
                 // body. Close the connection before the body is parsed.
                 line.flags.insert(.closeAfterReply)
@@ -127,9 +127,9 @@ extension Shard {
         _ words: RESPWords
     ) -> Bool {
         if facts.hasOneKey {
-            let key = unsafe words[Int(facts.firstKey)]
+            let key = words[Int(facts.firstKey)]
             let context = sessions[session].context
-            let target = unsafe store.shard(of: key, in: context.table)
+            let target = unsafe store.shard(of: key.unsafeBuffer, in: context.table)
             if target == number, !hasLocks, !isLong(facts, words, context) {
                 let state = respState
                 resp.out.version = context.version
@@ -213,10 +213,10 @@ extension Shard {
         case .mset, .msetnx:
             guard store.limits.quota != nil else { return nil }
             // The keys may be on other shards, so each counts as new.
-            let bytes = (1..<words.count).reduce(0) { unsafe $0 + words[$1].count }
+            let bytes = (1..<words.count).reduce(0) { $0 + words[$1].count }
             return store.fitsQuota(keys: words.count / 2, bytes: bytes, context.asker)
                 ? nil : RedisError.overQuota
-        case .publish where unsafe words[1].bytes.equals(Self.topologyChannel):
+        case .publish where words[1].equals(Self.topologyChannel):
             // Clients trust this channel: they send their passwords to the members that its
             // messages name.
             return "NOPERM only the node publishes on this channel"
@@ -224,7 +224,7 @@ extension Shard {
             guard store.tables[context.table].space != .shared else { return nil }
             return "NOPERM API keys cannot use channels, which all users share: use /v1/subscribe"
         case .client
-        where unsafe words.count > 2 && words[1].isOption("tracking") && words[2].isOption("on"):
+        where words.count > 2 && words[1].isOption("tracking") && words[2].isOption("on"):
             guard store.tables[context.table].space != .shared else { return nil }
             return "ERR client tracking is not available with an API key: use /v1/subscribe"
         default: return nil
@@ -262,7 +262,7 @@ extension Shard {
         // Deleting a key that cannot exist is not an error.
         if facts.command == .del || facts.command == .unlink { return true }
         for place in facts.keys(words) {
-            let count = unsafe words[place].count
+            let count = words[place].count
             if count == 0 || count > Key.bytesMax { return false }
         }
         return true
@@ -285,7 +285,7 @@ extension Shard {
                 resp.out.error("ERR a blocking command takes at most 1024 keys")
                 return false
             }
-            if unsafe mayLock(words[place], context.table, context.asker) { continue }
+            if unsafe mayLock(words[place].unsafeBuffer, context.table, context.asker) { continue }
             resp.out.error(RedisError.noPermission)
             return false
         }
@@ -301,13 +301,13 @@ extension Shard {
         case .subscribe, .psubscribe, .ssubscribe, .keys, .scan: first = 1
         case .publish, .spublish: (first, last) = (1, 1)
         case .pubsub: first = 2
-        case .config where unsafe words[1].isOption("get"): first = 2
-        case .client where unsafe words[1].isOption("tracking"): first = 2
-        case .command where unsafe words.count > 1 && words[1].isOption("list"): first = 2
+        case .config where words[1].isOption("get"): first = 2
+        case .client where words[1].isOption("tracking"): first = 2
+        case .command where words.count > 1 && words[1].isOption("list"): first = 2
         default: return true
         }
         guard first <= last else { return true }
-        return (first...last).allSatisfy { unsafe words[$0].count <= Key.bytesMax }
+        return (first...last).allSatisfy { words[$0].count <= Key.bytesMax }
     }
 
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
@@ -399,7 +399,8 @@ extension Shard {
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             resp.out.error(Self.busyScript)
         case .publish
-        where unsafe !sessions[session].context.hasWaited && Self.isTopicChannel(words[1]):
+        where unsafe !sessions[session].context.hasWaited
+            && Self.isTopicChannel(words[1].unsafeBuffer):
             return publishInTurn(line, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.
@@ -447,15 +448,15 @@ extension Shard {
         switch facts.command {
         case .randomkey: return .many
         case .debug:
-            if unsafe words[1].isOption("digest") || words[1].isOption("populate") { return .many }
+            if words[1].isOption("digest") || words[1].isOption("populate") { return .many }
             guard words.count > 2,
-                unsafe words[1].isOption("object") || words[1].isOption("digest-value")
+                words[1].isOption("object") || words[1].isOption("digest-value")
             else { return .here }
-            let target = unsafe store.shard(of: words[2], in: context.table)
+            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
             return target == number ? .here : .shard(target)
         case .memory:
-            guard words.count > 2, unsafe words[1].isOption("usage") else { return .here }
-            let target = unsafe store.shard(of: words[2], in: context.table)
+            guard words.count > 2, words[1].isOption("usage") else { return .here }
+            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
             return target == number ? .here : .shard(target)
         case .function where changesLibraries(words):
             let target = librariesShard()
@@ -464,7 +465,7 @@ extension Shard {
         case .info: return RedisInfo.asksForDatabases(words) ? .many : .here
         case .scan:
             guard words.count > 1 else { return .here }
-            let cursor = unsafe ScanCursor(words[1])
+            let cursor = ScanCursor(words[1])
             // Each shard gets a copy, so limit the words: SCAN with all options has eight.
             if cursor == .end, words.count <= 8 { return .many }
             let shard = cursor?.shard ?? number
@@ -472,23 +473,23 @@ extension Shard {
             return target == number ? .here : .shard(target)
         case .object:
             guard words.count == 3 else { return .here }
-            let target = unsafe store.shard(of: words[2], in: context.table)
+            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
             return target == number ? .here : .shard(target)
         case .sort, .sortRO: if sortsByOtherKeys(words) { return .many }
         default: if facts.acrossShards == .everyShard { return .many }
         }
         var target = -1
         for place in facts.keys(words) {
-            let shard = unsafe store.shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
             if target < 0 { target = shard }
             if shard != target { return .many }
         }
         if facts.command == .copy, let table = targetTable(facts, words, context) {
-            let shard = unsafe store.shard(of: words[2], in: table)
+            let shard = unsafe store.shard(of: words[2].unsafeBuffer, in: table)
             if shard != target { return .many }
         }
         if facts.command == .move, let table = targetTable(facts, words, context) {
-            let shard = unsafe store.shard(of: words[1], in: table)
+            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: table)
             if shard != target { return .many }
         }
         return target == number || target < 0 ? .here : .shard(target)

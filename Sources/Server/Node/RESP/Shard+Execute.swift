@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -120,6 +121,7 @@ extension Shard {
     }
 
     /// A call that only answers questions about a command.
+    @_lifetime(copy words)
     func inspect(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Call {
         unsafe Call(facts, words, context, storePlace, resp.scratch)
     }
@@ -134,9 +136,9 @@ extension Shard {
     /// Estimates how many microseconds a command takes.
     func effort(_ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext) -> Int {
         if facts.command == .pubsub,
-            unsafe !words[1].isOption("numsub") && !words[1].isOption("shardnumsub")
+            !words[1].isOption("numsub") && !words[1].isOption("shardnumsub")
         {
-            return unsafe resp.channels.nameCount * (1 + words[words.count - 1].count / 8)
+            return resp.channels.nameCount * (1 + words[words.count - 1].count / 8)
         }
         return inspect(facts, words, context).effortUs()
     }

@@ -113,7 +113,7 @@ extension Shard {
             let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
             var parser = RESPRequestParser()
             switch unsafe parser.parse(
-                rest, sessions[session].limits, into: &resp.arguments)
+                rest.bytes, sessions[session].limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
@@ -156,7 +156,7 @@ extension Shard {
         let hashes = unsafe http.aheadHashes
         var (at, count) = (0, 0)
         while count < Self.prefetchedMax,
-            let (key, end) = unsafe RESPLookahead.key(bytes, at: at)
+            let (key, end) = unsafe RESPLookahead.key(bytes.bytes, at: at)
         {
             let name = unsafe UnsafeRawBufferPointer(rebasing: bytes[key])
             let hash = unsafe store.keyspace.hashing.hash(table, name)
@@ -205,7 +205,7 @@ extension Shard {
         let here = unsafe UnsafeRawBufferPointer(
             start: arriving.bytes, count: arriving.count)
         let step = unsafe arriving.parser.parse(
-            here, sessions[session].limits, into: &arriving.arguments)
+            here.bytes, sessions[session].limits, into: &arriving.arguments)
         switch step {
         case .needMore(let missing):
             exemptFromShare(line, bytes: count, missing: missing)
@@ -218,7 +218,7 @@ extension Shard {
             return count
         case .command(let size):
             line.turnRequests &-= 1
-            let words = arriving.words
+            let words = unsafe arriving.words
             resp.mustSend = true
             let isDone = words.count == 0 || command(line, session, words)
             resp.mustSend = false

@@ -16,11 +16,11 @@ extension Shard {
         flushReplies(line)
         guard line.state == .open else { return true }
         var note = RequestNote(principal: principalName(sessions[session].context.asker))
-        if let facts = unsafe resp.lookup.find(words[0]), facts.takes(words.count) {
-            note.method = unsafe RequestNote.shown(Array(words[0])).uppercased()
+        if let facts = resp.lookup.find(words[0]), facts.takes(words.count) {
+            note.method = RequestNote.shown(Array(words[0])).uppercased()
             let key = Int(facts.firstKey)
             if key > 0, key < words.count {
-                note.path = unsafe RequestNote.shown(Array(words[key]))
+                note.path = RequestNote.shown(Array(words[key]))
             }
         }
         beginNote(note, line)

@@ -17,7 +17,7 @@ extension Shard {
         selectedBy word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
     ) -> Selection {
         guard unsafe RESPDatabases.isName(word) else {
-            guard let number = unsafe RESPNumber.integer(word) else {
+            guard let number = unsafe RESPNumber.integer(word.bytes) else {
                 return .refused(RedisError.notInteger)
             }
             return store.databaseTable(number, beside: context.table).map { .table($0) }

@@ -44,7 +44,7 @@ extension Shard {
         _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        switch unsafe table(selectedBy: words[1], sessions[session].context) {
+        switch unsafe table(selectedBy: words[1].unsafeBuffer, sessions[session].context) {
         case .refused(let why): out.error(why)
         case .table(let table):
             sessions[session].context.table = table
@@ -82,20 +82,22 @@ extension Shard {
     ) {
         let state = respState
         switch words.count {
-        case 2 where unsafe APIKey.digest(of: words[1].bytes) != nil:
-            unsafe logIn(line, session, apiKey: words[1], into: &state.value.out)
+        case 2 where APIKey.digest(of: words[1]) != nil:
+            unsafe logIn(line, session, apiKey: words[1].unsafeBuffer, into: &state.value.out)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
             var admin = Array("admin".utf8)
             unsafe admin.withUnsafeMutableBytes { name in
                 unsafe logIn(
-                    line, session, name: UnsafeRawBufferPointer(name), secret: words[1])
+                    line, session, name: UnsafeRawBufferPointer(name), secret: words[1].unsafeBuffer
+                )
             }
         case 2:
             resp.out.error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
-        case 3: unsafe logIn(line, session, name: words[1], secret: words[2])
+        case 3:
+            unsafe logIn(line, session, name: words[1].unsafeBuffer, secret: words[2].unsafeBuffer)
         default: resp.out.error(RedisError.syntax)
         }
     }
@@ -219,7 +221,7 @@ extension Shard {
     ) {
         var version = sessions[session].context.version
         if words.count > 1 {
-            guard let number = unsafe RESPNumber.integer(words[1]) else {
+            guard let number = RESPNumber.integer(words[1]) else {
                 return resp.out.error(
                     "ERR Protocol version is not an integer or out of range")
             }
@@ -233,24 +235,25 @@ extension Shard {
         var place = 2
         while place < words.count {
             let left = words.count - 1 - place
-            if unsafe words[place].isOption("auth"), left >= 2 {
+            if words[place].isOption("auth"), left >= 2 {
                 login = place + 1
                 place += 3
-            } else if unsafe words[place].isOption("setname"), left >= 1 {
-                guard unsafe Self.isName(words[place + 1]) else {
+            } else if words[place].isOption("setname"), left >= 1 {
+                guard unsafe Self.isName(words[place + 1].unsafeBuffer) else {
                     return resp.out.error(Self.badName)
                 }
-                name = unsafe Array(words[place + 1])
+                name = Array(words[place + 1])
                 place += 2
             } else {
-                return unsafe resp.out.error(
+                return resp.out.error(
                     "ERR Syntax error in HELLO option '", word: words[place], "'")
             }
         }
         if let login {
             sessions[session].helloAsked = (version, name)
             return unsafe logIn(
-                line, session, name: words[login], secret: words[login + 1])
+                line, session, name: words[login].unsafeBuffer,
+                secret: words[login + 1].unsafeBuffer)
         }
         guard sessions[session].isServed else {
             return resp.out.error(

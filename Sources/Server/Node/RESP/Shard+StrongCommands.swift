@@ -44,7 +44,7 @@ extension Shard {
     mutating func useOnStrongTable(_ facts: CommandFacts, _ words: RESPWords) -> StrongUse {
         switch facts.command {
         case .flushdb: .unsupported
-        case .debug: unsafe words[1].isOption("populate") ? .unsupported : .none
+        case .debug: words[1].isOption("populate") ? .unsupported : .none
         case .sort, .sortRO: sortsByOtherKeys(words) ? .unsupported : .keys
         case .keys, .scan, .dbsize, .randomkey, .object, .watch: .look
         // A reader changes nothing, so it can wait for the writes that this node merges.
@@ -162,9 +162,8 @@ extension Shard {
         for (number, entry) in queue.entries.enumerated() {
             queue.withWords(number) { words in
                 for place in entry.facts.keys(words)
-                where unsafe words[place].count <= Key.bytesMax && names.count <= Self.strongKeysMax
-                {
-                    names.append(.init(table: context.table, key: unsafe Array(words[place])))
+                where words[place].count <= Key.bytesMax && names.count <= Self.strongKeysMax {
+                    names.append(.init(table: context.table, key: Array(words[place])))
                 }
             }
         }
@@ -236,7 +235,7 @@ extension Shard {
         out.version = context.version
         for one in watched ?? [] {
             let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe store.stamp($0, one.table, for: context.asker)
+                unsafe store.stamp($0.bytes, one.table, for: context.asker)
             }
             if stamp == one.stamp { continue }
             out.nullArray()

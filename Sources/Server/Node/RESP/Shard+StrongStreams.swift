@@ -50,7 +50,7 @@ extension Shard {
             let fits = queue.withWords(number) { words in
                 guard runsOnItsKeys(entry.facts, words) else { return false }
                 for place in entry.facts.keys(words) {
-                    let name = unsafe RecordName(
+                    let name = RecordName(
                         table: entry.context.table, key: Array(words[place]))
                     if uses[number] == .keys { streams.insert(name) } else { others.insert(name) }
                 }
@@ -117,16 +117,16 @@ extension Shard {
     {
         guard store.hasStrongLogs(context.table), context.step == .whole, !context.ownsLocks,
             let place = facts.keys(words).first, facts.keys(words).allSatisfy({ $0 == place }),
-            unsafe words[place].count <= Key.bytesMax,
-            unsafe store.shard(of: words[place], in: context.table) == number,
+            words[place].count <= Key.bytesMax,
+            unsafe store.shard(of: words[place].unsafeBuffer, in: context.table) == number,
             runsOnItsKeys(facts, words), !facts.blocks(words)
         else { return false }
-        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
         let writes = Self.writes(facts)
         guard mustDivert(key, writes: writes) || strongLogUse(facts, words, context) == .keys else {
             return false
         }
-        return unsafe !writes || inspect(facts, words, context).mayOverwrite(words[place])
+        return !writes || inspect(facts, words, context).mayOverwrite(words[place])
     }
 
     /// Only the write leader may run a read-modify-write of a plain value.
@@ -137,7 +137,7 @@ extension Shard {
         guard Self.readsFirst(facts, words), facts.command != .del, facts.command != .unlink,
             strongLogUse(facts, words, context) == .none, let place = facts.keys(words).first
         else { return nil }
-        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
         return store.holdsStrongLog(key) ? nil : "TRYAGAIN The key's stream is being replaced"
     }
 
@@ -150,7 +150,7 @@ extension Shard {
         var queue = CommandQueue()
         queue.append(facts, context, words)
         let names = facts.keys(words).map {
-            unsafe RecordName(table: context.table, key: Array(words[$0]))
+            RecordName(table: context.table, key: Array(words[$0]))
         }
         let request = strongRequest(queue, nil, names, context, for: shard, ticket: ticket)
         request.role = .diverted

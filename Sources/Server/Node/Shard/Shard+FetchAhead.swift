@@ -45,7 +45,9 @@ extension Shard {
     ) -> UInt64? {
         if let session = line.resp {
             let all = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-            guard let (key, _) = unsafe RESPLookahead.firstArgument(all, at: 0) else { return nil }
+            guard let (key, _) = unsafe RESPLookahead.firstArgument(all.bytes, at: 0) else {
+                return nil
+            }
             let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
             return unsafe store.keyspace.hashing.hash(sessions[session].context.table, name)
         }

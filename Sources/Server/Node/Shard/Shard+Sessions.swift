@@ -83,7 +83,7 @@ extension Shard {
             line.flags.insert(.needsTLS)
         }
         let speaksRESP = line.flags.contains(.respListener)
-        let text = unsafe speaksRESP ? .inlineRESP : FirstLine(bytes, resp.lookup)
+        let text = unsafe speaksRESP ? .inlineRESP : FirstLine(bytes.bytes, resp.lookup)
         switch text {
         case .undecided: return 0
         case .http: line.session = .http

@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -65,10 +66,10 @@ extension Shard {
         var weights: [Origin: Int] = [:]
         let nodes = clusterNodes
         if words.count == 4 {
-            guard let node = unsafe member(named: words[2]) else {
+            guard let node = unsafe member(named: words[2].unsafeBuffer) else {
                 return out.error("ERR Unknown node")
             }
-            guard let weight = unsafe Double(String(decoding: words[3], as: UTF8.self)),
+            guard let weight = Double(String(decoding: words[3])),
                 weight == 0 || (0.01...Self.weightMax).contains(weight)
             else {
                 return out.error("ERR The weight must be 0, or from 0.01 to 100. The default is 1")

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -7,9 +8,9 @@ import Wire
 extension Call {
     /// Looks up a source collection for reading. It is on this shard, or another shard has lent a
     /// copy for this command.
-    func lookSource(_ key: UnsafeRawBufferPointer, _ kind: ValueKind) -> Members? {
+    func lookSource(_ key: RawSpan, _ kind: ValueKind) -> Members? {
         guard let block = unsafe scratch.lent?.block(of: key) else {
-            return unsafe lookMembers(key, kind)
+            return lookMembers(key, kind)
         }
         guard block.count > 0 else { return Members(none: kind) }
         let (value, _) = unsafe RecordBlock.read(block)
@@ -28,7 +29,7 @@ extension Call {
         var seen = Set<[UInt8]>()
         return keys.filter { place in
             if isDifference, place == keys.lowerBound { return true }
-            return unsafe seen.insert(Array(words[place])).inserted
+            return seen.insert(Array(words[place])).inserted
         }
     }
 
@@ -38,12 +39,12 @@ extension Call {
         all.reserveCapacity(keys.count)
         for place in keys {
             // A set counts as a sorted set whose scores are all 1.
-            if kind == .sortedSet, unsafe peekMembers(words[place], context.table)?.kind == .set {
-                guard let one = unsafe lookSource(words[place], .set) else { return nil }
+            if kind == .sortedSet, peekMembers(words[place], context.table)?.kind == .set {
+                guard let one = lookSource(words[place], .set) else { return nil }
                 all.append(one)
                 continue
             }
-            guard let one = unsafe lookSource(words[place], kind) else { return nil }
+            guard let one = lookSource(words[place], kind) else { return nil }
             all.append(one)
         }
         return all
@@ -71,22 +72,22 @@ extension Call {
 
     /// Stores the result from `scratch.members` and replies with its member count. An empty result
     /// deletes the key. False: more members remain to be stored.
-    func storeMembers(_ walk: inout MembersWalk, _ key: UnsafeRawBufferPointer, _ event: KeyEvent)
+    func storeMembers(_ walk: inout MembersWalk, _ key: RawSpan, _ event: KeyEvent)
         -> Bool
     {
         guard walk.mayStore else { return false }
         let count = scratch.members.count
         let value = unsafe Value(scratch.members.kind, scratch.members.value)
         if count == 0 {
-            let wasThere = unsafe isThere(key)
-            if unsafe !wasThere
-                || write(command(.delete, key), event: .del)
+            let wasThere = isThere(key)
+            if !wasThere
+                || delete(key, event: .del)
             {
                 out.integer(0)
             }
         } else if unsafe storesInSteps(walk, valueBytes: value.bytes.count) {
             let members = scratch.members.members
-            switch unsafe storeNext(&walk, members, as: key, .never, event) {
+            switch storeNext(&walk, members, as: key, .never, event) {
             case .more: return false
             case .refused: break
             case .done: out.integer(count)
@@ -139,9 +140,9 @@ extension Call {
             walk.replyStart = out.count
         }
         var found = 0
-        let isDone = unsafe combine(&walk, combination, sets) { name in
+        let isDone = combine(&walk, combination, sets) { name in
             found += 1
-            unsafe out.bulk(name)
+            out.bulk(name)
         }
         walk.found += found
         if isDone { out.insertSetHead(walk.found, at: walk.replyStart) }
@@ -159,19 +160,19 @@ extension Call {
             guard let (combination, sets) = operands(&walk, .set) else { return true }
             beginGathering(&walk, .set)
             let isComplete =
-                unsafe combination.operation == .union
+                combination.operation == .union
                 ? unite(&walk, sets)
-                : combine(&walk, combination, sets) { unsafe scratch.members.put($0) }
+                : combine(&walk, combination, sets) { unsafe scratch.members.put($0.unsafeBuffer) }
             guard isComplete else { return false }
             walk.isGathered = true
         }
-        return unsafe storeMembers(&walk, words[1], event)
+        return storeMembers(&walk, words[1], event)
     }
 
     /// Passes each member of the result to `body` once. False: there are more.
     private func combine(
         _ walk: inout MembersWalk, _ combination: Combination, _ sets: [Members],
-        _ body: (UnsafeRawBufferPointer) -> Void
+        _ body: (RawSpan) -> Void
     ) -> Bool {
         switch combination.operation {
         case .intersection:
@@ -182,14 +183,14 @@ extension Call {
                 for place in sets.indices where place != least {
                     guard unsafe sets[place].contains(member.name) else { return }
                 }
-                unsafe body(member.name)
+                unsafe body(member.name.bytes)
             }
-        case .difference: return combination.subtract(&walk, sets) { unsafe body($0.name) }
+        case .difference: return combination.subtract(&walk, sets) { unsafe body($0.name.bytes) }
         case .union:
             // A member of several sets is emitted only for the first set that has it.
             return walk.next(of: sets) { place, member in
                 for other in sets[..<place] where unsafe other.contains(member.name) { return }
-                unsafe body(member.name)
+                unsafe body(member.name.bytes)
             }
         }
     }
@@ -200,7 +201,7 @@ extension Call {
         guard let (combination, sets) = operands(&walk, kind) else { return true }
         let limit = combination.options.limit
         var found = 0
-        let isDone = unsafe combine(&walk, combination, sets) { _ in found += 1 }
+        let isDone = combine(&walk, combination, sets) { _ in found += 1 }
         walk.found += found
         guard isDone || walk.found >= limit else { return false }
         out.integer(min(walk.found, limit))
@@ -210,7 +211,7 @@ extension Call {
     private func parseCounted(_ kind: ValueKind) -> Operands? {
         let keys: Int64
         if kind == .set {
-            guard let number = unsafe RESPNumber.integer(words[1]), number > 0 else {
+            guard let number = RESPNumber.integer(words[1]), number > 0 else {
                 out.error("ERR numkeys should be greater than 0")
                 return nil
             }
@@ -233,11 +234,11 @@ extension Call {
         var limit = Int.max
         var place = 2 + Int(keys)
         while place < words.count {
-            guard unsafe words[place].isOption("limit"), place + 1 < words.count else {
+            guard words[place].isOption("limit"), place + 1 < words.count else {
                 out.error(RedisError.syntax)
                 return nil
             }
-            guard let number = unsafe RESPNumber.integer(words[place + 1]), number >= 0 else {
+            guard let number = RESPNumber.integer(words[place + 1]), number >= 0 else {
                 out.error("ERR LIMIT can't be negative")
                 return nil
             }
@@ -259,7 +260,7 @@ extension Call {
 
     /// How many keys a command names; nil when the error has been written.
     private func inputKeys(at place: Int, _ command: RESPCommand) -> Int? {
-        guard let number = unsafe integer(words[place]) else { return nil }
+        guard let number = integer(words[place]) else { return nil }
         guard number > 0 else {
             out.error("ERR at least 1 input key is needed for '", command.rawValue, "' command")
             return nil
@@ -294,7 +295,7 @@ extension Call {
                 case .zinterstore: .zinterstore
                 default: .zdiffstore
                 }
-            return unsafe storeMembers(&walk, words[1], event)
+            return storeMembers(&walk, words[1], event)
         }
         let result = scratch.members.members
         let withScores = walk.combination?.options.withScores == true
@@ -332,31 +333,31 @@ extension Call {
         if isWeighted { options.weights = Array(repeating: 1, count: keys.count) }
         var place = keys.upperBound
         while place < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             let left = words.count - place - 1
-            if isWeighted, left >= keys.count, unsafe option.isOption("weights") {
+            if isWeighted, left >= keys.count, option.isOption("weights") {
                 for number in 0..<keys.count {
-                    guard let weight = unsafe RESPNumber.double(words[place + 1 + number]) else {
+                    guard let weight = RESPNumber.double(words[place + 1 + number]) else {
                         out.error("ERR weight value is not a float")
                         return nil
                     }
                     options.weights[number] = weight
                 }
                 place += keys.count
-            } else if isWeighted, left >= 1, unsafe option.isOption("aggregate") {
-                let word = unsafe words[place + 1]
-                if unsafe word.isOption("sum") {
+            } else if isWeighted, left >= 1, option.isOption("aggregate") {
+                let word = words[place + 1]
+                if word.isOption("sum") {
                     options.aggregate = .sum
-                } else if unsafe word.isOption("min") {
+                } else if word.isOption("min") {
                     options.aggregate = .min
-                } else if unsafe word.isOption("max") {
+                } else if word.isOption("max") {
                     options.aggregate = .max
                 } else {
                     out.error(RedisError.syntax)
                     return nil
                 }
                 place += 1
-            } else if !facts.storesResult, unsafe option.isOption("withscores") {
+            } else if !facts.storesResult, option.isOption("withscores") {
                 options.withScores = true
             } else {
                 out.error(RedisError.syntax)

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 import Storage
 public import Wire
 
@@ -23,7 +24,7 @@ extension Call {
     /// The record of the command's key, if it is a hash with an expired field.
     public func hashWithExpired() -> Record? {
         guard store.keyspace.hasExpiringFields else { return nil }
-        let key = unsafe Key(context.table, words[1], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
         guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .hash,
             unsafe Members(record.value).hasExpired(at: store.wallMs)
         else { return nil }
@@ -42,7 +43,7 @@ extension Call {
         } while facts.waitsForFieldExpiry
         for place in 2..<words.count {
             guard let record = hashWithExpired() else { return }
-            if let field = unsafe Members(record.value).find(words[place]),
+            if let field = unsafe Members(record.value).find(words[place].unsafeBuffer),
                 field.isExpired(at: store.wallMs)
             {
                 _ = store.expire([field], of: record)
@@ -54,8 +55,8 @@ extension Call {
 
     /// HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT.
     func setFieldExpiry() {
-        guard let fields = unsafe lookMembers(words[1], .hash),
-            let time = unsafe integer(words[2])
+        guard let fields = lookMembers(words[1], .hash),
+            let time = integer(words[2])
         else { return }
         guard time >= 0 else { return out.error("ERR invalid expire time, must be >= 0") }
         let unitMs: Int64 = facts.command == .hexpire || facts.command == .hexpireat ? 1000 : 1
@@ -64,9 +65,9 @@ extension Call {
             return badExpiry()
         }
         let endMs = fromMs + time * unitMs
-        let option = unsafe words[3]
-        let (ifEndless, ifEnding) = unsafe (option.isOption("nx"), option.isOption("xx"))
-        let (ifLater, ifEarlier) = unsafe (option.isOption("gt"), option.isOption("lt"))
+        let option = words[3]
+        let (ifEndless, ifEnding) = (option.isOption("nx"), option.isOption("xx"))
+        let (ifLater, ifEarlier) = (option.isOption("gt"), option.isOption("lt"))
         guard
             let places = fieldPlaces(
                 from: ifEndless || ifEnding || ifLater || ifEarlier ? 4 : 3,
@@ -82,7 +83,7 @@ extension Call {
     }
 
     func persistFields() {
-        guard let fields = unsafe lookMembers(words[1], .hash),
+        guard let fields = lookMembers(words[1], .hash),
             let places = fieldPlaces(from: 2)
         else { return }
         changeExpiry(fields, places, to: 0) {
@@ -92,14 +93,14 @@ extension Call {
 
     /// HTTL, HPTTL, HEXPIRETIME and HPEXPIRETIME.
     func readFieldExpiry() {
-        guard let fields = unsafe lookMembers(words[1], .hash),
+        guard let fields = lookMembers(words[1], .hash),
             let places = fieldPlaces(from: 2)
         else { return }
         let unitMs: Int64 = facts.command == .httl || facts.command == .hexpiretime ? 1000 : 1
         let fromMs = facts.command == .httl || facts.command == .hpttl ? store.wallMs : 0
         out.array(places.count)
         for place in places {
-            switch unsafe fields.find(words[place])?.endMs {
+            switch unsafe fields.find(words[place].unsafeBuffer)?.endMs {
             case nil: out.integer(FieldReply.missing.rawValue)
             case 0?: out.integer(FieldReply.endless.rawValue)
             case let endMs?: out.integer((endMs - fromMs - 1) / unitMs + 1)
@@ -111,11 +112,11 @@ extension Call {
     private func fieldPlaces(
         from place: Int, badCount: StaticString = "ERR Number of fields must be a positive integer"
     ) -> Range<Int>? {
-        guard unsafe words[place].isOption("fields") else {
+        guard words[place].isOption("fields") else {
             out.error("ERR Mandatory argument FIELDS is missing or not at the right position")
             return nil
         }
-        guard let count = unsafe RESPNumber.integer(words[place + 1]), count > 0 else {
+        guard let count = RESPNumber.integer(words[place + 1]), count > 0 else {
             out.error(badCount)
             return nil
         }
@@ -131,14 +132,14 @@ extension Call {
     private func changeExpiry(
         _ fields: Members, _ places: Range<Int>, to endMs: Int64?, _ decide: (Int64) -> FieldReply
     ) {
-        guard unsafe mayOverwrite(words[1]) else { return out.error(RedisError.noPermission) }
+        guard mayOverwrite(words[1]) else { return out.error(RedisError.noPermission) }
         var chosen: [Member] = []
         // Detects a field that is named twice. The second time, the field already has its new
         // expiry.
         var addresses = Set<Int>()
         var bytes = 0
         let replies = places.map { place -> FieldReply in
-            guard let field = unsafe fields.find(words[place]) else { return .missing }
+            guard let field = unsafe fields.find(words[place].unsafeBuffer) else { return .missing }
             let address = unsafe Int(bitPattern: field.name.baseAddress)
             if addresses.contains(address) { return endMs.map(decide) ?? .missing }
             let reply = decide(field.endMs)
@@ -162,7 +163,7 @@ extension Call {
                 }
             }
             let event: KeyEvent = endMs == nil ? .hdel : endMs == 0 ? .hpersist : .hexpire
-            guard unsafe edit(words[1], .hash, edits, event) != nil else { return }
+            guard edit(words[1], .hash, edits, event) != nil else { return }
             scratch.hasWorkedLong = true
         }
         out.array(replies.count)

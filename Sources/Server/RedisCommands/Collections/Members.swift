@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -10,8 +11,8 @@ extension Call {
     /// The key's collection, or an empty one if the key does not exist. nil: the error has been
     /// written.
     @inline(__always)
-    func lookMembers(_ key: UnsafeRawBufferPointer, _ kind: ValueKind) -> Members? {
-        switch unsafe look(key) {
+    func lookMembers(_ key: RawSpan, _ kind: ValueKind) -> Members? {
+        switch look(key) {
         case .refused: return nil
         case .missing: return Members(none: kind)
         case .record(let record):
@@ -25,18 +26,18 @@ extension Call {
 
     /// The key's collection of any kind, also if another shard lent it. This does not check the
     /// client's access. nil: the key holds no collection.
-    func peekMembers(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Members? {
-        guard let value = unsafe peek(key, table), value.kind.hasMembers else { return nil }
+    func peekMembers(_ key: RawSpan, _ table: TableNumber) -> Members? {
+        guard let value = peek(key, table), value.kind.hasMembers else { return nil }
         return unsafe Members(value.bytes)
     }
 
     /// The key's value, also if another shard lent it. This does not check the client's access.
-    func peek(_ key: UnsafeRawBufferPointer, _ table: TableNumber) -> Value? {
+    func peek(_ key: RawSpan, _ table: TableNumber) -> Value? {
         if let block = unsafe scratch.lent?.block(of: key) {
             return block.count > 0 ? unsafe RecordBlock.read(block).0 : nil
         }
         guard key.count <= Key.bytesMax else { return nil }
-        let key = unsafe Key(table, key, store.keyspace.hashing)
+        let key = unsafe Key(table, key.unsafeBuffer, store.keyspace.hashing)
         return store.keyspace.get(key, at: store.wallMs).map { unsafe Value($0.kind, $0.value) }
     }
 
@@ -47,7 +48,7 @@ extension Call {
     func editsRoom(from first: Int) -> UnsafeMutableRawBufferPointer {
         var bytes = 0
         for place in first..<words.count {
-            bytes += unsafe MemberEdits.bytesMax(name: words[place].count)
+            bytes += MemberEdits.bytesMax(name: words[place].count)
         }
         return unsafe editsRoom(bytes)
     }
@@ -59,8 +60,8 @@ extension Call {
 
     /// The reply to a command that changes nothing. A client that may not change the key must learn
     /// nothing about its members from the reply.
-    func replyUnchanged(_ key: UnsafeRawBufferPointer) {
-        guard unsafe mayOverwrite(key) else { return out.error(RedisError.noPermission) }
+    func replyUnchanged(_ key: RawSpan) {
+        guard mayOverwrite(key) else { return out.error(RedisError.noPermission) }
         out.integer(0)
     }
 
@@ -68,7 +69,7 @@ extension Call {
     /// refused, and the error has been written.
     @discardableResult
     func edit(
-        _ key: UnsafeRawBufferPointer, _ kind: ValueKind, _ edits: borrowing MemberEdits,
+        _ key: RawSpan, _ kind: ValueKind, _ edits: borrowing MemberEdits,
         _ event: KeyEvent?, isSequel: Bool = false
     ) -> Int? {
         var command = unsafe command(.splice, key, value: Value(kind, noBytes))
@@ -76,7 +77,7 @@ extension Call {
         command.isSequel = isSequel
         guard let reply = outcome(ofWriting: command, event: event) else { return nil }
         guard reply.status != .deleted else {
-            unsafe note(.del, key)
+            note(.del, key)
             return 0
         }
         return reply.record.map { unsafe Members($0.value).count } ?? 0
@@ -98,25 +99,27 @@ extension Call {
     /// The work to compare one byte of a name. It grows with the pattern's length.
     private static func matchWork(patternBytes: Int) -> Int { 8 + patternBytes / 16 }
 
-    @safe private struct ScanOptions {
-        var pattern: UnsafeRawBufferPointer?
+    private struct ScanOptions {
+        /// The position of the pattern among the words.
+        var patternPlace: Int?
         var count: Int64 = 10
         var hasValues: Bool
     }
 
     /// HSCAN, SSCAN and ZSCAN.
     func scanMembers(_ kind: ValueKind) {
-        guard let cursor = unsafe ScanCursor.number(words[2]) else {
+        guard let cursor = ScanCursor.number(words[2]) else {
             return out.error("ERR invalid cursor")
         }
-        guard let members = unsafe lookMembers(words[1], kind) else { return }
+        guard let members = lookMembers(words[1], kind) else { return }
         let start = out.count
         // Redis looks up the key first, and checks the options only if the key exists.
         if members.isEmpty { return out.insertScanHead(cursor: 0, 0, at: start) }
         guard var options = scanOptions(kind) else { return }
         var found = 0
         let nowMs = store.wallMs
-        let workPerByte = unsafe options.pattern.map { Self.matchWork(patternBytes: $0.count) } ?? 1
+        let workPerByte =
+            options.patternPlace.map { Self.matchWork(patternBytes: words[$0].count) } ?? 1
         var (next, work, written) = (cursor, 0, 0)
         var hasFailed = false
         // The cursor can only stop between pages, and one page may refer to 200 long members.
@@ -125,18 +128,20 @@ extension Call {
                 options.count -= 1
                 work += unsafe Self.workPerMember + member.name.count * workPerByte
                 if hasFailed || member.isExpired(at: nowMs) { return }
-                if let pattern = unsafe options.pattern {
+                if let patternPlace = options.patternPlace {
                     if let refusal = Self.refusalToMatch(member, work: work) {
                         out.replace(from: start, withError: refusal)
                         hasFailed = true
                         return
                     }
-                    guard unsafe Glob.matches(pattern, member.name) else { return }
+                    guard unsafe Glob.matches(words[patternPlace], member.name.bytes) else {
+                        return
+                    }
                 }
                 unsafe out.bulk(member.name)
                 if options.hasValues, kind == .hash { unsafe out.bulk(member.value) }
                 if options.hasValues, kind == .sortedSet {
-                    unsafe RESPNumber.text(member.score) { unsafe out.bulk($0) }
+                    RESPNumber.text(member.score) { out.bulk($0) }
                 }
                 found += options.hasValues ? 2 : 1
                 written += unsafe member.value.count
@@ -148,14 +153,14 @@ extension Call {
 
     /// Estimates how many microseconds one call of a scan takes.
     func effortOfScan() -> Int {
-        guard let members = unsafe peekMembers(words[1], context.table) else { return 1 }
+        guard let members = peekMembers(words[1], context.table) else { return 1 }
         var (wanted, workPerByte) = (Int64(0), 1)
         // A pattern may look like an option, so the most costly reading counts.
         for place in 3..<max(3, words.count - 1) {
-            let value = unsafe words[place + 1]
-            if unsafe words[place].isOption("count") {
-                wanted = unsafe max(wanted, RESPNumber.integer(value) ?? 0)
-            } else if unsafe words[place].isOption("match") {
+            let value = words[place + 1]
+            if words[place].isOption("count") {
+                wanted = max(wanted, RESPNumber.integer(value) ?? 0)
+            } else if words[place].isOption("match") {
                 workPerByte = max(workPerByte, Self.matchWork(patternBytes: value.count))
             }
         }
@@ -179,10 +184,10 @@ extension Call {
             out.error(text)
             return nil
         }
-        var options = unsafe ScanOptions(hasValues: kind != .set)
+        var options = ScanOptions(hasValues: kind != .set)
         var place = 3
         while place < words.count {
-            if unsafe words[place].isOption("novalues") {
+            if words[place].isOption("novalues") {
                 guard kind == .hash else {
                     return refuse("ERR NOVALUES option can only be used in HSCAN")
                 }
@@ -191,17 +196,17 @@ extension Call {
                 continue
             }
             guard place + 1 < words.count else { return refuse(RedisError.syntax) }
-            let value = unsafe words[place + 1]
-            if unsafe words[place].isOption("count") {
-                guard let count = unsafe integer(value) else { return nil }
+            let value = words[place + 1]
+            if words[place].isOption("count") {
+                guard let count = integer(value) else { return nil }
                 guard count >= 1 else { return refuse(RedisError.syntax) }
                 options.count = count
-            } else if unsafe words[place].isOption("match") {
+            } else if words[place].isOption("match") {
                 guard value.count <= Key.bytesMax else { return refuse(RedisError.longPattern) }
                 // A lone `*` must also match the empty name. The glob matcher would not match it,
                 // just as in Redis.
-                let isAll = unsafe value.count == 1 && value[0] == UInt8(ascii: "*")
-                unsafe options.pattern = isAll ? nil : value
+                let isAll = value.count == 1 && value[0] == UInt8(ascii: "*")
+                options.patternPlace = isAll ? nil : place + 1
             } else {
                 return refuse(RedisError.syntax)
             }
@@ -219,13 +224,13 @@ extension Call {
     /// Runs HRANDFIELD, SRANDMEMBER and ZRANDMEMBER.
     func randomMembers(_ kind: ValueKind) {
         guard words.count > 2 else {
-            guard let members = unsafe lookMembers(words[1], kind) else {
+            guard let members = lookMembers(words[1], kind) else {
                 return
             }
             guard !members.isEmpty else { return out.null() }
             return unsafe out.bulk(members.member(at: Int.random(in: 0..<members.count)).name)
         }
-        guard let count = unsafe integer(words[2]) else { return }
+        guard let count = integer(words[2]) else { return }
         guard count != .min else {
             return out.error(
                 "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807"
@@ -234,13 +239,13 @@ extension Call {
         var withMore = false
         if words.count > 3 {
             let option: StaticString = kind == .hash ? "withvalues" : "withscores"
-            guard kind != .set, words.count == 4, unsafe words[3].isOption(option) else {
+            guard kind != .set, words.count == 4, words[3].isOption(option) else {
                 return out.error(RedisError.syntax)
             }
             withMore = true
             guard abs(count) <= Int64.max / 2 else { return out.error("ERR value is out of range") }
         }
-        guard let members = unsafe lookMembers(words[1], kind) else { return }
+        guard let members = lookMembers(words[1], kind) else { return }
         guard !members.isEmpty, count != 0 else { return out.array(0) }
         let isPair = withMore && out.version == 3
         func write(_ member: Member) {

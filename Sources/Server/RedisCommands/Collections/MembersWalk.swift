@@ -127,7 +127,7 @@ extension Call {
     /// Runs HGETALL, HKEYS, HVALS and SMEMBERS.
     func readAll(_ walk: inout MembersWalk) -> Bool {
         let kind: ValueKind = facts.command == .smembers ? .set : .hash
-        guard let members = unsafe lookMembers(words[1], kind) else {
+        guard let members = lookMembers(words[1], kind) else {
             return true
         }
         if !walk.isWriting {

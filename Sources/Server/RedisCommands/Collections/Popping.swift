@@ -7,14 +7,15 @@ extension Call {
     /// BLPOP, BZPOPMIN, BLMPOP and the like.
     func popOrWait() {
         guard facts.countAt > 0 else {
-            guard let waitsMs = unsafe timeoutMs(words[words.count - 1]) else { return }
+            guard let waitsMs = timeoutMs(words[words.count - 1]) else { return }
             let isList = facts.command == .blpop || facts.command == .brpop
             return isList ? popElement(waitsMs) : popScore(waitsMs)
         }
-        let (rest, isList) = (with(words.dropFirst(1)), facts.command == .blmpop)
+        let rest = with(words.dropFirst(1))
+        let isList = facts.command == .blmpop
         // For these commands, Redis checks the other arguments before the timeout.
         guard rest.popOptions(isList ? "left" : "min", isList ? "right" : "max") != nil,
-            let waitsMs = unsafe timeoutMs(words[1])
+            let waitsMs = timeoutMs(words[1])
         else { return }
         if isList {
             rest.popElements(waitsMs: waitsMs)
@@ -24,8 +25,8 @@ extension Call {
     }
 
     /// Parses a timeout in seconds and returns milliseconds. 0 means no timeout.
-    func timeoutMs(_ word: UnsafeRawBufferPointer) -> UInt64? {
-        guard let seconds = unsafe RESPNumber.double(word) else {
+    func timeoutMs(_ word: RawSpan) -> UInt64? {
+        guard let seconds = RESPNumber.double(word) else {
             out.error("ERR timeout is not a float or out of range")
             return nil
         }
@@ -44,11 +45,11 @@ extension Call {
 
     private func popElement(_ waitsMs: UInt64) {
         for place in 1..<(words.count - 1) {
-            guard let list = unsafe lookList(words[place]) else { return }
+            guard let list = lookList(words[place]) else { return }
             if list.count == 0 { continue }
             out.array(2)
-            unsafe out.bulk(words[place])
-            return unsafe popIntoReply(
+            out.bulk(words[place])
+            return popIntoReply(
                 1, from: list, words[place], fromFront: facts.command == .blpop)
         }
         waitOrNothing(waitsMs, .list)
@@ -58,13 +59,13 @@ extension Call {
     func popElements(waitsMs: UInt64?) {
         guard let asked = popOptions("left", "right") else { return }
         for place in asked.keys {
-            guard let list = unsafe lookList(words[place]) else { return }
+            guard let list = lookList(words[place]) else { return }
             if list.count == 0 { continue }
             let count = Int(min(asked.count, Int64(list.count)))
             out.array(2)
-            unsafe out.bulk(words[place])
+            out.bulk(words[place])
             out.array(count)
-            return unsafe popIntoReply(count, from: list, words[place], fromFront: !asked.isSecond)
+            return popIntoReply(count, from: list, words[place], fromFront: !asked.isSecond)
         }
         waitOrNothing(waitsMs, .list)
     }
@@ -72,7 +73,7 @@ extension Call {
     /// Writes elements to the reply and removes them from the list. If that fails, the error
     /// replaces the whole reply.
     func popIntoReply(
-        _ count: Int, from list: ListForm, _ key: UnsafeRawBufferPointer, fromFront: Bool
+        _ count: Int, from list: ListForm, _ key: RawSpan, fromFront: Bool
     ) {
         var place = fromFront ? 0 : list.used
         if count > 1, list.used > store.limits.valueBytesMax {
@@ -95,23 +96,23 @@ extension Call {
         let change = unsafe ListSplice(
             place: fromFront ? 0 : place, removed: fromFront ? place : list.used - place,
             inserted: noBytes, countChange: -count)
-        unsafe splice(key, change, fromFront ? .lpop : .rpop, isLast: count == list.count)
+        splice(key, change, fromFront ? .lpop : .rpop, isLast: count == list.count)
     }
 
     // MARK: Sorted sets
 
     private func popScore(_ waitsMs: UInt64) {
         for place in 1..<(words.count - 1) {
-            guard let members = unsafe lookMembers(words[place], .sortedSet) else { return }
+            guard let members = lookMembers(words[place], .sortedSet) else { return }
             if members.isEmpty { continue }
             let rank = facts.command == .bzpopmin ? 0 : members.count - 1
             out.array(3)
-            unsafe out.bulk(words[place])
+            out.bulk(words[place])
             let member = members.member(at: rank)
             unsafe out.bulk(member.name)
             out.double(member.score)
             let event: KeyEvent = facts.command == .bzpopmin ? .zpopmin : .zpopmax
-            unsafe remove(rank..<(rank + 1), of: members, words[place], event)
+            remove(rank..<(rank + 1), of: members, words[place], event)
             return
         }
         waitOrNothing(waitsMs, .sortedSet)

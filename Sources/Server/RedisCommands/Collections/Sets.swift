@@ -1,31 +1,34 @@
 import Keyspace
+import Safety
 import Storage
 import Wire
 
 /// Set commands, as in Redis.
 extension Call {
     func readSet() {
-        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        guard let members = lookMembers(words[1], .set) else { return }
         switch facts.command {
         case .scard: out.integer(members.count)
-        case .sismember: out.boolean(unsafe members.contains(words[2]))
+        case .sismember: out.boolean(unsafe members.contains(words[2].unsafeBuffer))
         default:
             out.array(words.count - 2)
-            for place in 2..<words.count { out.boolean(unsafe members.contains(words[place])) }
+            for place in 2..<words.count {
+                out.boolean(unsafe members.contains(words[place].unsafeBuffer))
+            }
         }
     }
 
     func addMembers() {
-        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        guard let members = lookMembers(words[1], .set) else { return }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        for place in 2..<words.count where unsafe !members.contains(words[place]) {
-            unsafe edits.put(words[place])
+        for place in 2..<words.count where unsafe !members.contains(words[place].unsafeBuffer) {
+            unsafe edits.put(words[place].unsafeBuffer)
         }
         guard edits.count > 0 else {
-            return unsafe replyUnchanged(words[1])
+            return replyUnchanged(words[1])
         }
-        guard let after = unsafe edit(words[1], .set, edits, .sadd) else { return }
+        guard let after = edit(words[1], .set, edits, .sadd) else { return }
         out.integer(after - before)
     }
 
@@ -33,12 +36,12 @@ extension Call {
         guard words.count <= 3 else { return out.error(RedisError.syntax) }
         var wanted: Int64? = nil
         if words.count == 3 {
-            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
                 return out.error("ERR value is out of range, must be positive")
             }
             wanted = number
         }
-        guard let members = unsafe lookMembers(words[1], .set) else { return }
+        guard let members = lookMembers(words[1], .set) else { return }
         guard !members.isEmpty, wanted != 0 else {
             return wanted == nil ? out.null() : out.set(0)
         }
@@ -56,31 +59,31 @@ extension Call {
             unsafe out.bulk(name)
             unsafe edits.remove(name)
         }
-        unsafe edit(words[1], .set, edits, .spop)
+        edit(words[1], .set, edits, .spop)
     }
 
     func moveMember() {
-        guard let source = unsafe lookMembers(words[1], .set) else { return }
+        guard let source = lookMembers(words[1], .set) else { return }
         guard !source.isEmpty else { return out.integer(0) }
-        guard let target = unsafe lookMembers(words[2], .set) else { return }
-        guard unsafe source.contains(words[3]) else { return out.integer(0) }
-        if unsafe words[1].isSame(as: words[2]) { return out.integer(1) }
-        guard unsafe mayOverwrite(words[1]), unsafe mayOverwrite(words[2]) else {
+        guard let target = lookMembers(words[2], .set) else { return }
+        guard unsafe source.contains(words[3].unsafeBuffer) else { return out.integer(0) }
+        if words[1].equals(words[2]) { return out.integer(1) }
+        guard mayOverwrite(words[1]), mayOverwrite(words[2]) else {
             return out.error(RedisError.noPermission)
         }
-        guard store.hasJournalRoom(changes: 2, valueBytes: unsafe words[3].count * 2) else {
+        guard store.hasJournalRoom(changes: 2, valueBytes: words[3].count * 2) else {
             return refuse(.unwritable)
         }
-        let isThere = unsafe target.contains(words[3])
+        let isThere = unsafe target.contains(words[3].unsafeBuffer)
         // Add the member to the target first, so that it is not lost if memory runs out.
         if !isThere {
             var addition = unsafe MemberEdits(in: editsRoom(from: 3))
-            unsafe addition.put(words[3])
-            guard unsafe edit(words[2], .set, addition, .sadd) != nil else { return }
+            unsafe addition.put(words[3].unsafeBuffer)
+            guard edit(words[2], .set, addition, .sadd) != nil else { return }
         }
         var removal = unsafe MemberEdits(in: editsRoom(from: 3))
-        unsafe removal.remove(words[3])
-        if unsafe edit(words[1], .set, removal, .srem) != nil {
+        unsafe removal.remove(words[3].unsafeBuffer)
+        if edit(words[1], .set, removal, .srem) != nil {
             out.integer(1)
         }
     }

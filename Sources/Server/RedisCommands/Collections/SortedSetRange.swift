@@ -1,9 +1,10 @@
 import Keyspace
+import Safety
 import Wire
 
 /// The part of a sorted set that a command selects: by rank, by score, or by name where all scores
 /// are the same. Each kind becomes a range of ranks.
-@safe struct SortedSetRange {
+struct SortedSetRange {
     enum Kind { case rank, score, name }
 
     /// A score bound, and whether it is exclusive.
@@ -12,32 +13,34 @@ import Wire
         var isLeftOut: Bool
 
         /// `1.5`, `(1.5`, `-inf`.
-        init?(_ word: UnsafeRawBufferPointer) {
-            isLeftOut = unsafe word.first == UInt8(ascii: "(")
-            let number = unsafe isLeftOut ? word.dropFirst(word, 1) : word
+        init?(_ word: RawSpan) {
+            isLeftOut = word.first == UInt8(ascii: "(")
+            let number = word.extracting(droppingFirst: isLeftOut ? 1 : 0)
             guard number.count > 0 else {
                 // C parses an empty string as zero.
                 score = 0
                 return
             }
-            guard let score = unsafe RESPNumber.double(number) else { return nil }
+            guard let score = RESPNumber.double(number) else { return nil }
             self.score = score
         }
     }
 
     /// A lexical bound: a name, before all names, or after all names.
-    @safe enum NameEnd {
+    enum NameEnd {
         case first, last
-        case name(UnsafeRawBufferPointer, isLeftOut: Bool)
+        case name([UInt8], isLeftOut: Bool)
 
         /// `[a`, `(a`, `-`, `+`.
-        init?(_ word: UnsafeRawBufferPointer) {
+        init?(_ word: RawSpan) {
             guard word.count > 0 else { return nil }
-            switch unsafe word[0] {
+            switch word[0] {
             case UInt8(ascii: "-") where word.count == 1: self = .first
             case UInt8(ascii: "+") where word.count == 1: self = .last
-            case UInt8(ascii: "["): self = unsafe .name(word.dropFirst(word, 1), isLeftOut: false)
-            case UInt8(ascii: "("): self = unsafe .name(word.dropFirst(word, 1), isLeftOut: true)
+            case UInt8(ascii: "["):
+                self = unsafe .name(Array(word.extracting(1...)), isLeftOut: false)
+            case UInt8(ascii: "("):
+                self = unsafe .name(Array(word.extracting(1...)), isLeftOut: true)
             default: return nil
             }
         }
@@ -57,21 +60,21 @@ import Wire
 
     /// nil: the words are not valid bounds of this kind.
     init?(
-        _ kind: Kind, _ first: UnsafeRawBufferPointer, _ last: UnsafeRawBufferPointer
+        _ kind: Kind, _ first: RawSpan, _ last: RawSpan
     ) {
         switch kind {
         case .rank:
-            guard let first = unsafe RESPNumber.integer(first),
-                let last = unsafe RESPNumber.integer(last)
+            guard let first = RESPNumber.integer(first),
+                let last = RESPNumber.integer(last)
             else { return nil }
             ends = .ranks(first, last)
         case .score:
-            guard let first = unsafe ScoreEnd(first), let last = unsafe ScoreEnd(last) else {
+            guard let first = ScoreEnd(first), let last = ScoreEnd(last) else {
                 return nil
             }
             ends = .scores(first, last)
         case .name:
-            guard let first = unsafe NameEnd(first), let last = unsafe NameEnd(last) else {
+            guard let first = NameEnd(first), let last = NameEnd(last) else {
                 return nil
             }
             ends = .names(first, last)
@@ -120,17 +123,7 @@ import Wire
         case .first: return 0
         case .last: return members.count
         case .name(let name, let isLeftOut):
-            return unsafe members.count(before: name, orAt: isUpper != isLeftOut)
+            return unsafe members.count(before: name.bytes.unsafeBuffer, orAt: isUpper != isLeftOut)
         }
-    }
-}
-
-extension UnsafeRawBufferPointer {
-    /// The bytes after the first `count`.
-    @inline(__always)
-    fileprivate func dropFirst(_ word: UnsafeRawBufferPointer, _ count: Int)
-        -> UnsafeRawBufferPointer
-    {
-        unsafe UnsafeRawBufferPointer(rebasing: word[count...])
     }
 }

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -8,30 +9,30 @@ extension Call {
     func readScores() {
         var range: SortedSetRange? = nil
         if facts.command == .zcount || facts.command == .zlexcount {
-            range = unsafe self.range(facts.command == .zcount ? .score : .name, words[2], words[3])
+            range = self.range(facts.command == .zcount ? .score : .name, words[2], words[3])
             guard range != nil else { return }
         }
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
         switch facts.command {
         case .zcard: out.integer(members.count)
-        case .zscore: writeScore(unsafe members.score(of: words[2]))
+        case .zscore: writeScore(unsafe members.score(of: words[2].unsafeBuffer))
         case .zmscore:
             out.array(words.count - 2)
             for place in 2..<words.count {
-                writeScore(unsafe members.score(of: words[place]))
+                writeScore(unsafe members.score(of: words[place].unsafeBuffer))
             }
         case .zrank, .zrevrank:
             guard words.count <= 4 else { return out.wrongArity(facts.command) }
             let hasScore = words.count == 4
-            if hasScore, unsafe !words[3].isOption("withscore") {
+            if hasScore, !words[3].isOption("withscore") {
                 return out.error(RedisError.syntax)
             }
-            guard let rank = unsafe members.rank(of: words[2]) else {
+            guard let rank = unsafe members.rank(of: words[2].unsafeBuffer) else {
                 return hasScore ? out.nullArray() : out.null()
             }
             if hasScore { out.array(2) }
             out.integer(facts.command == .zrank ? rank : members.count - 1 - rank)
-            if hasScore { writeScore(unsafe members.score(of: words[2])) }
+            if hasScore { writeScore(unsafe members.score(of: words[2].unsafeBuffer)) }
         default: out.integer(range?.ranks(in: members).count ?? 0)
         }
     }
@@ -51,28 +52,28 @@ extension Call {
         case .zrange:
             var by = SortedSetRange.Kind.rank
             for place in 4..<words.count {
-                if unsafe words[place].isOption("byscore") { by = .score }
-                if unsafe words[place].isOption("bylex") { by = .name }
+                if words[place].isOption("byscore") { by = .score }
+                if words[place].isOption("bylex") { by = .name }
             }
-            return unsafe reach(by, words[2], words[3], members)
+            return reach(by, words[2], words[3], members)
         default:
             guard let kind else { return nil }
-            return unsafe reach(kind, words[2], words[3], members)
+            return reach(kind, words[2], words[3], members)
         }
     }
 
     private func reach(
-        _ kind: SortedSetRange.Kind, _ first: UnsafeRawBufferPointer,
-        _ last: UnsafeRawBufferPointer, _ members: Members
+        _ kind: SortedSetRange.Kind, _ first: RawSpan,
+        _ last: RawSpan, _ members: Members
     ) -> Int {
-        guard let range = unsafe SortedSetRange(kind, first, last) else { return 1 }
+        guard let range = SortedSetRange(kind, first, last) else { return 1 }
         var count = range.ranks(in: members).count
         // In reverse order, the upper bound comes first.
-        if kind != .rank, let other = unsafe SortedSetRange(kind, last, first) {
+        if kind != .rank, let other = SortedSetRange(kind, last, first) {
             count = max(count, other.ranks(in: members).count)
         }
-        for place in 4..<max(4, words.count - 2) where unsafe words[place].isOption("limit") {
-            let limit = unsafe RESPNumber.integer(words[place + 2]) ?? 0
+        for place in 4..<max(4, words.count - 2) where words[place].isOption("limit") {
+            let limit = RESPNumber.integer(words[place + 2]) ?? 0
             return limit < 0 ? count : min(count, Int(min(limit, 1 << 30)))
         }
         return count
@@ -80,9 +81,9 @@ extension Call {
 
     /// Parses a range. nil: the bounds are invalid, and the error has been written.
     private func range(
-        _ kind: SortedSetRange.Kind, _ first: UnsafeRawBufferPointer, _ last: UnsafeRawBufferPointer
+        _ kind: SortedSetRange.Kind, _ first: RawSpan, _ last: RawSpan
     ) -> SortedSetRange? {
-        if let range = unsafe SortedSetRange(kind, first, last) { return range }
+        if let range = SortedSetRange(kind, first, last) { return range }
         switch kind {
         case .rank: out.error(RedisError.notInteger)
         case .score: out.error("ERR min or max is not a float")
@@ -112,14 +113,14 @@ extension Call {
     func scoreRange(_ walk: inout MembersWalk) -> Bool {
         let stores = facts.command == .zrangestore
         if walk.isGathered {
-            return unsafe storeMembers(&walk, words[1], .zrangestore)
+            return storeMembers(&walk, words[1], .zrangestore)
         }
         var options: (range: SortedSetRange, withScores: Bool)?
         if walk.range == nil {
             options = rangeOptions()
             if options == nil { return true }
         }
-        guard let members = unsafe lookSource(words[stores ? 2 : 1], .sortedSet) else {
+        guard let members = lookSource(words[stores ? 2 : 1], .sortedSet) else {
             return true
         }
         if let (range, withScores) = options {
@@ -135,7 +136,7 @@ extension Call {
         }
         guard isComplete else { return false }
         walk.isGathered = true
-        return unsafe storeMembers(&walk, words[1], .zrangestore)
+        return storeMembers(&walk, words[1], .zrangestore)
     }
 
     /// Parses a command's range and options. nil: the error has been written.
@@ -148,20 +149,20 @@ extension Call {
         var limit: Int64 = -1
         var place = source + 3
         while place < words.count {
-            let option = unsafe words[place]
-            if !stores, unsafe option.isOption("withscores") {
+            let option = words[place]
+            if !stores, option.isOption("withscores") {
                 withScores = true
-            } else if unsafe option.isOption("limit"), place + 2 < words.count {
-                guard let first = unsafe integer(words[place + 1]),
-                    let second = unsafe integer(words[place + 2])
+            } else if option.isOption("limit"), place + 2 < words.count {
+                guard let first = integer(words[place + 1]),
+                    let second = integer(words[place + 2])
                 else { return nil }
                 (offset, limit) = (first, second)
                 place += 2
-            } else if isReversed == nil, unsafe option.isOption("rev") {
+            } else if isReversed == nil, option.isOption("rev") {
                 isReversed = true
-            } else if kind == nil, unsafe option.isOption("bylex") {
+            } else if kind == nil, option.isOption("bylex") {
                 kind = .name
-            } else if kind == nil, unsafe option.isOption("byscore") {
+            } else if kind == nil, option.isOption("byscore") {
                 kind = .score
             } else {
                 out.error(RedisError.syntax)
@@ -183,7 +184,7 @@ extension Call {
         // In reverse order, the upper bound comes first.
         let swaps = isReversed == true && by != .rank
         guard
-            var range = unsafe range(
+            var range = range(
                 by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
         else { return nil }
         range.isReversed = isReversed ?? false
@@ -220,10 +221,10 @@ extension Call {
         var bounds: SortedSetRange?
         if !walk.hasBegun {
             walk.hasBegun = true
-            bounds = unsafe range(kind, words[2], words[3])
+            bounds = range(kind, words[2], words[3])
             if bounds == nil { return true }
         }
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return true }
+        guard let members = lookMembers(words[1], .sortedSet) else { return true }
         if let bounds { walk.removed = bounds.ranks(in: members) }
         // The collection may have expired since the last step.
         let ranks = walk.removed.clamped(to: 0..<members.count)
@@ -237,7 +238,7 @@ extension Call {
         if count > 0 {
             walk.isChanging = true
             let first = ranks.lowerBound..<(ranks.lowerBound + count)
-            guard unsafe remove(first, of: members, words[1], isLast ? event : nil) else {
+            guard remove(first, of: members, words[1], isLast ? event : nil) else {
                 return true
             }
         }
@@ -251,18 +252,18 @@ extension Call {
     /// removals follow for the same command.
     @discardableResult
     func remove(
-        _ ranks: Range<Int>, of members: Members, _ key: UnsafeRawBufferPointer, _ event: KeyEvent?
+        _ ranks: Range<Int>, of members: Members, _ key: RawSpan, _ event: KeyEvent?
     ) -> Bool {
         if ranks.count == members.count {
-            guard unsafe write(command(.delete, key), event: event) else { return false }
-            unsafe note(.del, key)
+            guard delete(key, event: event) else { return false }
+            note(.del, key)
             return true
         }
         var bytes = 0
         members.each(ranks) { bytes += unsafe MemberEdits.bytesMax(name: $0.name.count) }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         members.each(ranks) { unsafe edits.remove($0.name) }
-        return unsafe edit(key, .sortedSet, edits, event) != nil
+        return edit(key, .sortedSet, edits, event) != nil
     }
 
     // MARK: Adding
@@ -277,24 +278,24 @@ extension Call {
     }
 
     func addScores() {
-        if words.count == 4, let score = unsafe RESPNumber.double(words[2]) {
+        if words.count == 4, let score = RESPNumber.double(words[2]) {
             return addScore(score)
         }
         var options = AddOptions()
         var first = 2
         while first < words.count {
-            let word = unsafe words[first]
-            if unsafe word.isOption("nx") {
+            let word = words[first]
+            if word.isOption("nx") {
                 options.onlyNew = true
-            } else if unsafe word.isOption("xx") {
+            } else if word.isOption("xx") {
                 options.onlyThere = true
-            } else if unsafe word.isOption("gt") {
+            } else if word.isOption("gt") {
                 options.onlyGreater = true
-            } else if unsafe word.isOption("lt") {
+            } else if word.isOption("lt") {
                 options.onlyLess = true
-            } else if unsafe word.isOption("ch") {
+            } else if word.isOption("ch") {
                 options.countsChanges = true
-            } else if unsafe word.isOption("incr") {
+            } else if word.isOption("incr") {
                 options.increases = true
             } else {
                 break
@@ -320,14 +321,14 @@ extension Call {
 
     /// ZADD of one member, without options. A paged set is searched only once, by the edit.
     private func addScore(_ score: Double) {
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
-        if !members.isPaged, unsafe members.score(of: words[3]) == score {
-            return unsafe replyUnchanged(words[1])
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
+        if !members.isPaged, unsafe members.score(of: words[3].unsafeBuffer) == score {
+            return replyUnchanged(words[1])
         }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 3))
-        unsafe edits.put(words[3], score)
-        guard let count = unsafe edit(words[1], .sortedSet, edits, .zadd) else { return }
+        unsafe edits.put(words[3].unsafeBuffer, score)
+        guard let count = edit(words[1], .sortedSet, edits, .zadd) else { return }
         out.integer(count == before ? 0 : 1)
     }
 
@@ -340,10 +341,10 @@ extension Call {
     private func addScores(_ options: AddOptions, from first: Int) {
         // Nothing is added unless all scores are numbers.
         for place in stride(from: first, to: words.count, by: 2)
-        where unsafe RESPNumber.double(words[place]) == nil {
+        where RESPNumber.double(words[place]) == nil {
             return out.error(RedisError.notFloat)
         }
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
         if members.isEmpty, options.onlyThere {
             return options.increases ? out.null() : out.integer(0)
         }
@@ -356,11 +357,11 @@ extension Call {
         var updated = 0
         var result: Double? = nil
         for place in stride(from: first, to: words.count, by: 2) {
-            let name = unsafe words[place + 1]
-            var score = unsafe RESPNumber.double(words[place]) ?? 0
+            let name = words[place + 1]
+            var score = RESPNumber.double(words[place]) ?? 0
             let before =
-                unsafe (isMany ? scratch.members.members.score(of: name) : nil)
-                ?? members.score(of: name)
+                unsafe (isMany ? scratch.members.members.score(of: name.unsafeBuffer) : nil)
+                ?? members.score(of: name.unsafeBuffer)
             if let before {
                 if options.onlyNew { continue }
                 if options.increases {
@@ -380,13 +381,13 @@ extension Call {
                 result = score
                 added += 1
             }
-            unsafe edits.put(name, score)
-            if isMany { unsafe scratch.members.put(name, score: score) }
+            unsafe edits.put(name.unsafeBuffer, score)
+            if isMany { unsafe scratch.members.put(name.unsafeBuffer, score: score) }
         }
         if edits.count > 0 {
             let event: KeyEvent = options.increases ? .zincr : .zadd
-            guard unsafe edit(words[1], .sortedSet, edits, event) != nil else { return }
-        } else if unsafe !mayOverwrite(words[1]) {
+            guard edit(words[1], .sortedSet, edits, event) != nil else { return }
+        } else if !mayOverwrite(words[1]) {
             return out.error(RedisError.noPermission)
         }
         if options.increases {
@@ -402,12 +403,12 @@ extension Call {
         guard words.count <= 3 else { return out.error(RedisError.syntax) }
         var wanted: Int64 = 1
         if words.count == 3 {
-            guard let number = unsafe RESPNumber.integer(words[2]), number >= 0 else {
+            guard let number = RESPNumber.integer(words[2]), number >= 0 else {
                 return out.error("ERR value is out of range, must be positive")
             }
             wanted = number
         }
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
         let isMax = facts.command == .zpopmax
         let count = Int(min(wanted, Int64(members.count)))
         guard count > 0 else { return out.array(0) }
@@ -421,21 +422,21 @@ extension Call {
             out.double(member.score)
         }
         let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-        unsafe remove(ranks, of: members, words[1], event)
+        remove(ranks, of: members, words[1], event)
     }
 
     /// ZMPOP and BZMPOP: `words` begin with the key count.
     func popFromFirst(waitsMs: UInt64?) {
         guard let asked = popOptions("min", "max") else { return }
         for place in asked.keys {
-            guard let members = unsafe lookMembers(words[place], .sortedSet) else { return }
+            guard let members = lookMembers(words[place], .sortedSet) else { return }
             if members.isEmpty { continue }
             let count = Int(min(asked.count, Int64(members.count)))
             let isMax = asked.isSecond
             let ranks = isMax ? (members.count - count)..<members.count : 0..<count
             guard ensureRoomToCopy(ranks, of: members) else { return }
             out.array(2)
-            unsafe out.bulk(words[place])
+            out.bulk(words[place])
             out.array(count)
             members.each(ranks, isReversed: isMax) { member in
                 out.array(2)
@@ -443,7 +444,7 @@ extension Call {
                 out.double(member.score)
             }
             let event: KeyEvent = isMax ? .zpopmax : .zpopmin
-            unsafe remove(ranks, of: members, words[place], event)
+            remove(ranks, of: members, words[place], event)
             return
         }
         waitOrNothing(waitsMs, .sortedSet)
@@ -457,7 +458,7 @@ extension Call {
 
     /// `numkeys key … FIRST|SECOND [COUNT count]`; nil when the error has been written.
     func popOptions(_ first: StaticString, _ second: StaticString) -> PopOptions? {
-        guard let keys = unsafe RESPNumber.integer(words[1]), keys > 0 else {
+        guard let keys = RESPNumber.integer(words[1]), keys > 0 else {
             out.error("ERR numkeys should be greater than 0")
             return nil
         }
@@ -466,20 +467,20 @@ extension Call {
             return nil
         }
         var place = 2 + Int(keys)
-        let isSecond = unsafe words[place].isOption(second)
-        guard unsafe isSecond || words[place].isOption(first) else {
+        let isSecond = words[place].isOption(second)
+        guard isSecond || words[place].isOption(first) else {
             out.error(RedisError.syntax)
             return nil
         }
         var count: Int64? = nil
         place += 1
         while place < words.count {
-            guard count == nil, place + 1 < words.count, unsafe words[place].isOption("count")
+            guard count == nil, place + 1 < words.count, words[place].isOption("count")
             else {
                 out.error(RedisError.syntax)
                 return nil
             }
-            guard let number = unsafe RESPNumber.integer(words[place + 1]), number > 0 else {
+            guard let number = RESPNumber.integer(words[place + 1]), number > 0 else {
                 out.error("ERR count should be greater than 0")
                 return nil
             }

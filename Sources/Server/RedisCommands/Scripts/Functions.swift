@@ -2,6 +2,7 @@ public import Buffers
 import Journal
 import Keyspace
 public import Machine
+import Safety
 public import Wire
 
 /// A library of functions, loaded by FUNCTION LOAD.
@@ -182,16 +183,16 @@ extension FunctionLibraries {
         var pattern: Int?
         var place = 2
         while place < words.count {
-            if !showsText, unsafe words[place].isOption("withcode") {
+            if !showsText, words[place].isOption("withcode") {
                 showsText = true
-            } else if pattern == nil, unsafe words[place].isOption("libraryname") {
+            } else if pattern == nil, words[place].isOption("libraryname") {
                 guard place + 1 < words.count else {
                     return out.error("ERR library name argument was not given")
                 }
                 place += 1
                 pattern = place
             } else {
-                return unsafe out.error("ERR Unknown argument ", word: words[place])
+                return out.error("ERR Unknown argument ", word: words[place])
             }
             place += 1
         }
@@ -199,14 +200,14 @@ extension FunctionLibraries {
             guard let pattern else { return true }
             return unsafe library.name.withUnsafeBytes {
                 unsafe words[pattern].count <= 1024
-                    && Glob.matches(words[pattern], $0, ignoringCase: true)
+                    && Glob.matches(words[pattern], $0.bytes, ignoringCase: true)
             }
         }
         out.array(libraries.count)
         for library in libraries {
             out.map(showsText ? 4 : 3)
             out.bulk("library_name")
-            unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
+            out.bulk(library.name)
             out.bulk("engine")
             out.bulk("LUA")
             out.bulk("functions")
@@ -214,20 +215,20 @@ extension FunctionLibraries {
             for function in library.functions {
                 out.map(3)
                 out.bulk("name")
-                unsafe function.name.withUnsafeBytes { unsafe out.bulk($0) }
+                out.bulk(function.name)
                 out.bulk("description")
                 if let description = function.description {
-                    unsafe description.withUnsafeBytes { unsafe out.bulk($0) }
+                    out.bulk(description)
                 } else {
                     out.null()
                 }
                 out.bulk("flags")
                 out.set(function.flags.count)
-                for flag in function.flags { unsafe flag.withUnsafeBytes { unsafe out.bulk($0) } }
+                for flag in function.flags { out.bulk(flag) }
             }
             if showsText {
                 out.bulk("library_code")
-                unsafe library.text.bytes.withUnsafeBytes { unsafe out.bulk($0) }
+                out.bulk(library.text.bytes)
             }
         }
     }

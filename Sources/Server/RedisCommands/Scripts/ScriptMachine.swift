@@ -3,6 +3,7 @@ import CScripts
 public import Keyspace
 public import Machine
 import Pools
+import Safety
 public import Wire
 
 /// An interpreter with its memory and its stack. It serves only one principal, so scripts of other
@@ -69,8 +70,8 @@ public import Wire
         unsafe function.withUnsafeBytes { unsafe script_function(script, $0.baseAddress, $0.count) }
     }
 
-    public func add(_ word: UnsafeRawBufferPointer, isKey: Bool) {
-        unsafe script_add(script, isKey ? 1 : 0, word.baseAddress, word.count)
+    public func add(_ word: RawSpan, isKey: Bool) {
+        unsafe script_add(script, isKey ? 1 : 0, word.unsafeBuffer.baseAddress, word.count)
     }
 
     public enum Event {
@@ -104,16 +105,18 @@ public import Wire
 
     /// Passes the reply to the script's command, and resumes the script.
     public func run(reply: [UInt8]) -> Event {
-        unsafe reply.withUnsafeBytes { unsafe run(replyBytes: $0) }
+        run(replyBytes: reply.bytes)
     }
 
-    public func run(replyBytes reply: UnsafeRawBufferPointer) -> Event {
-        unsafe script_reply(script, reply.baseAddress, reply.count)
+    public func run(replyBytes reply: RawSpan) -> Event {
+        unsafe script_reply(script, reply.unsafeBuffer.baseAddress, reply.count)
         return run()
     }
 
     /// The command that the script waits for. Valid until the script resumes.
-    public var words: RESPWords { unsafe RESPWords(packed: script_words(script)) }
+    @unsafe public var words: RESPWords {
+        @_lifetime(immortal) get { unsafe RESPWords(packed: script_words(script)) }
+    }
     /// Whether the script only asks if the command is permitted. The command is then not executed.
     public var asksForPermission: Bool { unsafe script_asks(script) != 0 }
     /// The RESP version of the command's reply.
@@ -200,7 +203,7 @@ public struct RunningFunction: Sendable {
     /// A user's keys and arguments must not be revealed to others.
     public init(_ words: RESPWords, withArguments: Bool, startedMs: UInt64) {
         self.words = (0..<min(words.count, withArguments ? Self.wordsMax : 3)).map {
-            unsafe Array(words[$0].prefix(Self.wordBytesMax))
+            Array(words[$0].extracting(first: Self.wordBytesMax))
         }
         self.startedMs = startedMs
     }

@@ -1,4 +1,5 @@
 public import Machine
+import Safety
 public import Synchronization
 
 /// The 40 digits of the SHA-1 of a script's text, under which EVALSHA finds it.
@@ -7,9 +8,9 @@ public struct ScriptName: Hashable, Sendable {
     public let digits: [UInt8]
 
     /// nil if the word is not a SHA-1 in hexadecimal. Case is ignored.
-    public init?(_ word: UnsafeRawBufferPointer) {
+    public init?(_ word: RawSpan) {
         guard word.count == Self.count else { return nil }
-        digits = unsafe word.map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
+        digits = Array(word).map { $0 &- 0x41 < 26 ? $0 | 0x20 : $0 }
     }
 
     public init(digits: [UInt8]) { self.digits = digits }

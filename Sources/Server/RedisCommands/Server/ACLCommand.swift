@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 public import Wire
 
 /// ACL, based on the node's own users: reports a client's identity and the names of commands. Users
@@ -17,7 +18,7 @@ public enum ACLCommand {
         let own = user.isEmpty ? "default" : String(decoding: user, as: UTF8.self)
         // A client that needs no login acts as `default`.
         let known = own == "default" ? [own] : ["default", own]
-        switch unsafe String(decoding: words[1], as: UTF8.self).lowercased() {
+        switch String(decoding: words[1]).lowercased() {
         case "whoami": out.bulk(own)
         case "users":
             out.array(known.count)
@@ -26,14 +27,14 @@ public enum ACLCommand {
             out.array(known.count)
             for name in known { out.bulk("user \(name) on \(rules(name))") }
         case "getuser":
-            let asked = unsafe String(decoding: words[2], as: UTF8.self)
+            let asked = String(decoding: words[2])
             guard known.contains(asked) else { return out.null() }
             describe(asked, into: &out)
         case "cat": categories(words, into: &out)
         case "genpass": generatePassword(words, into: &out)
         case "log":
             // Failed logins go to the node's log, so ACL LOG is empty.
-            if words.count > 2, unsafe words[2].isOption("reset") { return out.ok() }
+            if words.count > 2, words[2].isOption("reset") { return out.ok() }
             out.array(0)
         case "dryrun": dryRun(words, known, mayAdminister, lookup, into: &out)
         case "setuser", "deluser", "save", "load": out.error(elsewhere)
@@ -76,10 +77,10 @@ public enum ACLCommand {
             for category in all { out.bulk(String(category.dropFirst())) }
             return
         }
-        let asked = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
+        let asked = String(decoding: words[2]).lowercased()
         let found = rows.filter { $0.1.categories.contains("@" + asked) }
         guard !found.isEmpty else {
-            return unsafe out.error("ERR Unknown category '", word: words[2], "'")
+            return out.error("ERR Unknown category '", word: words[2], "'")
         }
         out.array(found.count)
         for (name, _) in found { out.bulk(name) }
@@ -88,7 +89,7 @@ public enum ACLCommand {
     private static func generatePassword(_ words: RESPWords, into out: inout RESPWriter) {
         var bits: Int64 = 256
         if words.count > 2 {
-            guard let number = unsafe RESPNumber.integer(words[2]), (1...4096).contains(number)
+            guard let number = RESPNumber.integer(words[2]), (1...4096).contains(number)
             else {
                 return out.error(
                     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096"
@@ -106,16 +107,16 @@ public enum ACLCommand {
         _ words: RESPWords, _ known: [String], _ mayAdminister: Bool, _ lookup: CommandLookup,
         into out: inout RESPWriter
     ) {
-        let name = unsafe String(decoding: words[2], as: UTF8.self)
+        let name = String(decoding: words[2])
         guard known.contains(name) else {
-            return unsafe out.error("ERR User '", word: words[2], "' not found")
+            return out.error("ERR User '", word: words[2], "' not found")
         }
-        guard let facts = unsafe lookup.find(words[3]) else {
-            return unsafe out.error("ERR Command '", word: words[3], "' not found")
+        guard let facts = lookup.find(words[3]) else {
+            return out.error("ERR Command '", word: words[3], "' not found")
         }
         guard facts.takes(words.count - 3) else { return out.wrongArity(facts.command) }
         var flags = facts.flags
-        if words.count > 4, let row = unsafe facts.command.subcommand(words[4]) {
+        if words.count > 4, let row = facts.command.subcommand(words[4]) {
             flags = row.flags
         }
         guard !flags.contains(.adminOnly) || mayAdminister else {

@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// Selects the connections for CLIENT LIST, CLIENT KILL or CLIENT UNBLOCK.
@@ -18,26 +19,26 @@ public struct ClientFilter: Sendable {
 
     /// nil: the error has been written.
     public static func read(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
-        if unsafe words[1].isOption("unblock") { return unblock(words, into: &out) }
-        return unsafe words[1].isOption("kill") ? kill(words, into: &out) : list(words, into: &out)
+        if words[1].isOption("unblock") { return unblock(words, into: &out) }
+        return words[1].isOption("kill") ? kill(words, into: &out) : list(words, into: &out)
     }
 
     private static func list(_ words: RESPWords, into out: inout RESPWriter) -> ClientFilter? {
         let count = words.count
         var filter = ClientFilter()
         if count == 2 { return filter }
-        if count == 4, unsafe words[2].isOption("type") {
-            guard let kind = unsafe Self.kind(words[3], into: &out) else { return nil }
+        if count == 4, words[2].isOption("type") {
+            guard let kind = Self.kind(words[3], into: &out) else { return nil }
             filter.kind = kind
             return filter
         }
-        guard count > 3, unsafe words[2].isOption("id") else {
+        guard count > 3, words[2].isOption("id") else {
             out.error("ERR syntax error")
             return nil
         }
         var ids: [UInt64] = []
         for place in 3..<count {
-            guard let id = unsafe RESPNumber.integer(words[place]) else {
+            guard let id = RESPNumber.integer(words[place]) else {
                 out.error("ERR Invalid client ID")
                 return nil
             }
@@ -55,13 +56,13 @@ public struct ClientFilter: Sendable {
         var filter = ClientFilter()
         filter.kills = true
         filter.unblocks = .timeout
-        if count == 4, unsafe words[3].isOption("error") {
+        if count == 4, words[3].isOption("error") {
             filter.unblocks = .error
-        } else if count > 4 || count == 4, unsafe !words[3].isOption("timeout") {
+        } else if count > 4 || count == 4, !words[3].isOption("timeout") {
             out.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
             return nil
         }
-        guard let id = unsafe RESPNumber.integer(words[2]) else {
+        guard let id = RESPNumber.integer(words[2]) else {
             out.error("ERR value is not an integer or out of range")
             return nil
         }
@@ -75,36 +76,36 @@ public struct ClientFilter: Sendable {
         filter.kills = true
         if count == 3 {
             filter.isOldForm = true
-            filter.address = unsafe Array(words[2])
+            filter.address = Array(words[2])
             return filter
         }
         filter.sparesAsker = true
         for place in stride(from: 2, to: count, by: 2) {
-            let option = unsafe words[place]
+            let option = words[place]
             guard place + 1 < count else {
                 out.error("ERR syntax error")
                 return nil
             }
-            let value = unsafe words[place + 1]
-            if unsafe option.isOption("id") {
-                guard let id = unsafe RESPNumber.integer(value), id > 0 else {
+            let value = words[place + 1]
+            if option.isOption("id") {
+                guard let id = RESPNumber.integer(value), id > 0 else {
                     out.error("ERR client-id should be greater than 0")
                     return nil
                 }
                 filter.ids = [UInt64(id)]
-            } else if unsafe option.isOption("type") {
-                guard let kind = unsafe Self.kind(value, into: &out) else { return nil }
+            } else if option.isOption("type") {
+                guard let kind = Self.kind(value, into: &out) else { return nil }
                 filter.kind = kind
-            } else if unsafe option.isOption("addr") {
-                filter.address = unsafe Array(value)
-            } else if unsafe option.isOption("laddr") {
-                filter.localAddress = unsafe Array(value)
-            } else if unsafe option.isOption("user") {
-                filter.user = unsafe Array(value)
-            } else if unsafe option.isOption("skipme"),
-                unsafe value.isOption("yes") || value.isOption("no")
+            } else if option.isOption("addr") {
+                filter.address = Array(value)
+            } else if option.isOption("laddr") {
+                filter.localAddress = Array(value)
+            } else if option.isOption("user") {
+                filter.user = Array(value)
+            } else if option.isOption("skipme"),
+                value.isOption("yes") || value.isOption("no")
             {
-                filter.sparesAsker = unsafe value.isOption("yes")
+                filter.sparesAsker = value.isOption("yes")
             } else {
                 out.error("ERR syntax error")
                 return nil
@@ -114,16 +115,16 @@ public struct ClientFilter: Sendable {
     }
 
     private static func kind(
-        _ word: UnsafeRawBufferPointer, into out: inout RESPWriter
+        _ word: RawSpan, into out: inout RESPWriter
     ) -> Kind? {
-        if unsafe word.isOption("normal") { return .normal }
-        if unsafe word.isOption("pubsub") { return .pubsub }
+        if word.isOption("normal") { return .normal }
+        if word.isOption("pubsub") { return .pubsub }
         // No client has one of these types, but the filter is valid.
         for known: StaticString in ["master", "slave", "replica"]
-        where unsafe word.isOption(known) {
+        where word.isOption(known) {
             return .other
         }
-        unsafe out.error("ERR Unknown client type '", word: word, "'")
+        out.error("ERR Unknown client type '", word: word, "'")
         return nil
     }
 

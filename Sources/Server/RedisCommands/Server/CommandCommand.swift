@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// COMMAND: the command table, in the form that clients expect.
@@ -25,10 +26,10 @@ extension Call {
         }
     }
 
-    private func named(_ word: UnsafeRawBufferPointer) -> (
+    private func named(_ word: RawSpan) -> (
         CommandRow, parent: CommandRow?
     )? {
-        let parts = unsafe String(decoding: word, as: UTF8.self).split(
+        let parts = String(decoding: word).split(
             separator: "|", omittingEmptySubsequences: false)
         guard parts.count <= 2, let row = CommandTable.row(named: String(parts[0])) else {
             return nil
@@ -46,7 +47,7 @@ extension Call {
         }
         out.array(words.count - 2)
         for place in 2..<words.count {
-            if let (row, parent) = unsafe named(words[place]) {
+            if let (row, parent) = named(words[place]) {
                 describe(row, parent: parent)
             } else {
                 out.nullArray()
@@ -112,7 +113,7 @@ extension Call {
             rows = CommandTable.rows.map { ($0, nil) }
         } else {
             for place in 2..<words.count {
-                if let found = unsafe named(words[place]) { rows.append(found) }
+                if let found = named(words[place]) { rows.append(found) }
             }
         }
         out.map(rows.count)
@@ -185,20 +186,20 @@ extension Call {
                 + row.subcommands.map { (name: "\(row.name)|\($0.name)", row: $0) }
         }
         if words.count > 2 {
-            guard words.count == 5, unsafe words[2].isOption("filterby") else {
+            guard words.count == 5, words[2].isOption("filterby") else {
                 return out.error(RedisError.syntax)
             }
-            let asked = unsafe words[4]
-            if unsafe words[3].isOption("pattern") {
+            let asked = words[4]
+            if words[3].isOption("pattern") {
                 all = all.filter { one in
                     unsafe Array(one.name.utf8).withUnsafeBytes {
-                        unsafe Glob.matches(asked, $0, ignoringCase: true)
+                        unsafe Glob.matches(asked, $0.bytes, ignoringCase: true)
                     }
                 }
-            } else if unsafe words[3].isOption("aclcat") {
-                let category = unsafe "@" + String(decoding: asked, as: UTF8.self).lowercased()
+            } else if words[3].isOption("aclcat") {
+                let category = "@" + String(decoding: asked).lowercased()
                 all = all.filter { $0.row.categories.contains(category) }
-            } else if unsafe words[3].isOption("module") {
+            } else if words[3].isOption("module") {
                 all = []
             } else {
                 return out.error(RedisError.syntax)
@@ -209,17 +210,17 @@ extension Call {
     }
 
     private func commandKeys() {
-        guard let row = unsafe CommandTable.row(named: String(decoding: words[2], as: UTF8.self))
+        guard let row = CommandTable.row(named: String(decoding: words[2]))
         else { return out.error("ERR Invalid command specified") }
         let count = words.count - 2
-        if count > 1, let sub = unsafe (row.command ?? .ping).subcommand(words[3]),
+        if count > 1, let sub = (row.command ?? .ping).subcommand(words[3]),
             sub.keys.first > 0
         {
             guard sub.takes(count) else {
                 return out.error("ERR Invalid number of arguments specified for command")
             }
             out.array(1)
-            return unsafe out.bulk(words[2 + sub.keys.first])
+            return out.bulk(words[2 + sub.keys.first])
         }
         guard row.keys.first > 0 || row.keys.countAt > 0 || row.keys == .afterStreams else {
             return out.error("ERR The command has no key arguments")
@@ -227,14 +228,14 @@ extension Call {
         guard row.takes(count) else {
             return out.error("ERR Invalid number of arguments specified for command")
         }
-        guard let facts = unsafe scratch.lookup.find(words[2]) else { return }
+        guard let facts = scratch.lookup.find(words[2]) else { return }
         let asked = words.dropFirst(2)
         let places = facts.keys(asked).sorted()
         guard !places.isEmpty || facts.command.runsScript else {
             return out.error("ERR Invalid arguments specified for command")
         }
         out.array(places.count)
-        for place in places { unsafe out.bulk(asked[place]) }
+        for place in places { out.bulk(asked[place]) }
     }
 }
 
@@ -268,8 +269,8 @@ extension RESPWriter {
 }
 
 extension RESPCommand {
-    public func subcommand(_ name: UnsafeRawBufferPointer) -> CommandRow? {
-        let asked = unsafe String(decoding: name, as: UTF8.self).lowercased()
+    public func subcommand(_ name: RawSpan) -> CommandRow? {
+        let asked = String(decoding: name).lowercased()
         return CommandTable.row(self).subcommands.first { $0.name == asked }
     }
 }

@@ -1,6 +1,7 @@
 import Glibc
 import Journal
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -12,20 +13,21 @@ extension Call {
     private static var populatedMax: Int64 { 10_000_000 }
 
     func debug() {
-        let name = unsafe String(decoding: words[1], as: UTF8.self).lowercased()
+        let name = String(decoding: words[1]).lowercased()
         switch (name, words.count) {
-        case ("sleep", 3): sleep(unsafe RESPNumber.double(words[2]) ?? 0)
+        case ("sleep", 3): sleep(RESPNumber.double(words[2]) ?? 0)
         case ("digest", 2): out.line(digest().text)
         case ("digest-value", 3...):
             out.array(words.count - 2)
             for place in 2..<words.count {
-                let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+                let key = unsafe Key(
+                    context.table, words[place].unsafeBuffer, store.keyspace.hashing)
                 let record = store.keyspace.get(key, at: store.wallMs)
-                out.line((record.map(digest(of:)) ?? ValueDigest()).text)
+                out.line((record.map { digest(of: $0) } ?? ValueDigest()).text)
             }
         case ("object", 3): describe()
         case ("populate", 3...5): populate()
-        case ("protocol", 3): unsafe showType(words[2])
+        case ("protocol", 3): showType(words[2])
         // These do nothing: the journal is always on, and the switches and encodings that they set
         // do not exist here.
         case ("reload", _), ("loadaof", 2), ("set-active-expire", 3),
@@ -33,7 +35,7 @@ extension Call {
             ("set-disable-deny-scripts", 3), ("jmap", 2):
             out.ok()
         default:
-            unsafe out.error(
+            out.error(
                 "ERR unknown subcommand or wrong number of arguments for '", word: words[1],
                 "'. Try DEBUG HELP.")
         }
@@ -45,7 +47,7 @@ extension Call {
     }
 
     private func describe() {
-        let key = unsafe Key(context.table, words[2], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[2].unsafeBuffer, store.keyspace.hashing)
         guard let record = store.keyspace.get(key, at: store.wallMs) else {
             return out.error("ERR no such key")
         }
@@ -106,13 +108,13 @@ extension Call {
 
     /// Creates the requested keys that belong to this shard.
     private func populate() {
-        guard let count = unsafe integer(words[2]), count >= 0,
+        guard let count = integer(words[2]), count >= 0,
             count <= Self.populatedMax
         else { return out.error("ERR value is out of range") }
-        let prefix = words.count > 3 ? unsafe Array(words[3]) : Array("key".utf8)
+        let prefix = words.count > 3 ? Array(words[3]) : Array("key".utf8)
         var size: Int? = nil
         if words.count > 4 {
-            guard let number = unsafe integer(words[4]), number >= 0,
+            guard let number = integer(words[4]), number >= 0,
                 number <= Int64(store.limits.valueBytesMax)
             else { return out.error("ERR value is out of range") }
             size = Int(number)
@@ -126,10 +128,10 @@ extension Call {
             }
             let isMade = unsafe key.withUnsafeBytes { key in
                 guard unsafe store.shard(of: key, in: context.table) == store.shard,
-                    unsafe !isThere(key)
+                    unsafe !isThere(key.bytes)
                 else { return true }
                 return unsafe value.withUnsafeBytes {
-                    let command = unsafe command(.put, key, value: Value(.bytes, $0))
+                    let command = unsafe command(.put, key.bytes, value: Value(.bytes, $0))
                     return write(command, event: .set)
                 }
             }
@@ -141,9 +143,9 @@ extension Call {
     // MARK: PROTOCOL
 
     /// An example of each type of RESP3.
-    private func showType(_ name: UnsafeRawBufferPointer) {
+    private func showType(_ name: RawSpan) {
         let isNew = out.version == 3
-        switch unsafe String(decoding: name, as: UTF8.self).lowercased() {
+        switch String(decoding: name).lowercased() {
         case "string": out.bulk("Hello World")
         case "integer": out.integer(12345)
         case "double": out.double(3.141)

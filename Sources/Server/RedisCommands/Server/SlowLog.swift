@@ -1,4 +1,5 @@
 public import Machine
+import Safety
 public import Wire
 
 /// The most recent slow commands, for SLOWLOG.
@@ -63,24 +64,24 @@ public struct SlowLog {
         let redacted = Array("(redacted)".utf8)
         var hidden = 0
         for place in 0..<words.count {
-            let word = unsafe words[place]
+            let word = words[place]
             var isHidden = hidden > 0
             hidden = max(0, hidden - 1)
             switch facts.command {
             case .auth: isHidden = place > 0
-            case .acl: isHidden = unsafe place > 1 && words[1].isOption("setuser")
-            case .hello: if !isHidden, unsafe word.isOption("auth") { hidden = 2 }
+            case .acl: isHidden = place > 1 && words[1].isOption("setuser")
+            case .hello: if !isHidden, word.isOption("auth") { hidden = 2 }
             case .config:
                 // Hide the value of a parameter whose name suggests a secret.
-                let name = unsafe String(decoding: word, as: UTF8.self).lowercased()
-                if !isHidden, place > 1, place % 2 == 0, unsafe words[1].isOption("set"),
+                let name = String(decoding: word).lowercased()
+                if !isHidden, place > 1, place % 2 == 0, words[1].isOption("set"),
                     name.contains("auth") || name.contains("pass") || name == "masteruser"
                 {
                     hidden = 1
                 }
             default: break
             }
-            unsafe shown.append(isHidden ? redacted : Array(word))
+            shown.append(isHidden ? redacted : Array(word))
         }
         return shown
     }
@@ -88,16 +89,16 @@ public struct SlowLog {
     /// SLOWLOG
     public static func run(_ words: RESPWords, on log: Guarded<SlowLog>, into out: inout RESPWriter)
     {
-        let name = unsafe words[1]
-        if unsafe name.isOption("len") {
+        let name = words[1]
+        if name.isOption("len") {
             out.integer(log.withLock { $0.entries.count })
-        } else if unsafe name.isOption("reset") {
+        } else if name.isOption("reset") {
             log.withLock { $0.entries = [] }
             out.ok()
-        } else if unsafe name.isOption("get") {
+        } else if name.isOption("get") {
             var count = 10
             if words.count > 2 {
-                guard let number = unsafe RESPNumber.integer(words[2]), number >= -1 else {
+                guard let number = RESPNumber.integer(words[2]), number >= -1 else {
                     return out.error("ERR count should be greater than or equal to -1")
                 }
                 count = number < 0 ? Int.max : Int(number)
@@ -110,9 +111,9 @@ public struct SlowLog {
                 out.integer(entry.timeS)
                 out.integer(entry.durationUs)
                 out.array(entry.words.count)
-                for word in entry.words { unsafe word.withUnsafeBytes { unsafe out.bulk($0) } }
+                for word in entry.words { out.bulk(word) }
                 out.bulk(entry.address)
-                unsafe entry.name.withUnsafeBytes { unsafe out.bulk($0) }
+                out.bulk(entry.name)
             }
         } else {
             out.help(.slowlog)
@@ -163,11 +164,11 @@ public struct Latencies {
     public static func run(
         _ words: RESPWords, on latencies: Guarded<Latencies>, isOn: Bool, into out: inout RESPWriter
     ) {
-        let name = unsafe words[1]
+        let name = words[1]
         let names = (2..<max(2, words.count)).map {
-            unsafe String(decoding: words[$0], as: UTF8.self)
+            String(decoding: words[$0])
         }
-        if unsafe name.isOption("latest") {
+        if name.isOption("latest") {
             let (events, longest) = latencies.withLock { ($0.events, $0.longest) }
             out.array(events.count)
             for (event, samples) in events.sorted(by: { $0.key < $1.key }) {
@@ -177,7 +178,7 @@ public struct Latencies {
                 out.integer(samples.last?.ms ?? 0)
                 out.integer(longest[event] ?? 0)
             }
-        } else if unsafe name.isOption("history") {
+        } else if name.isOption("history") {
             let samples = latencies.withLock { $0.events[names[0]] ?? [] }
             out.array(samples.count)
             for sample in samples {
@@ -185,9 +186,9 @@ public struct Latencies {
                 out.integer(sample.timeS)
                 out.integer(sample.ms)
             }
-        } else if unsafe name.isOption("reset") {
+        } else if name.isOption("reset") {
             out.integer(latencies.withLock { $0.forget(names) })
-        } else if unsafe name.isOption("doctor") {
+        } else if name.isOption("doctor") {
             out.verbatim("txt", latencies.withLock { $0 }.doctorText(isOn: isOn))
         } else {
             out.help(.latency)

@@ -141,7 +141,7 @@ extension Call {
             let idleMs = integer(at: 4, or: "ERR Invalid min-idle-time argument for XCLAIM")
         else { return }
         var ids: [LogID] = []
-        while 5 + ids.count < words.count, let id = unsafe LogID(words[5 + ids.count]) {
+        while 5 + ids.count < words.count, let id = LogID(words[5 + ids.count]) {
             ids.append(id)
         }
         var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
@@ -259,7 +259,7 @@ extension Call {
         while place < words.count {
             if place + 1 < words.count, isWord(place, "count") {
                 place += 1
-                guard let number = unsafe RESPNumber.integer(words[place]), number > 0,
+                guard let number = RESPNumber.integer(words[place]), number > 0,
                     number < 1 << 59
                 else { return failed("ERR COUNT must be > 0") }
                 count = Int(number)

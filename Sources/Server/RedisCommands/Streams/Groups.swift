@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -48,12 +49,12 @@ extension Call {
     }
 
     func addName(at place: Int) {
-        unsafe out.addPrintable(UnsafeRawBufferPointer(rebasing: words[place].prefix(Key.bytesMax)))
+        out.addPrintable(words[place].extracting(first: Key.bytesMax))
     }
 
     /// Whether a word may name a group or a consumer. If not, the error has been written.
     func isName(at place: Int) -> Bool {
-        if unsafe words[place].count <= ConsumerGroup.nameBytesMax { return true }
+        if words[place].count <= ConsumerGroup.nameBytesMax { return true }
         out.error("ERR a group or consumer name must be at most 512 bytes")
         return false
     }
@@ -73,7 +74,7 @@ extension Call {
 
     /// Without `edits`, the side record is deleted.
     private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
-        let key = unsafe Key(context.table, words[place], store.keyspace.hashing)
+        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
         let reply = store.changeGroup(side, of: key, edits)
         switch reply.status {
         case .created, .updated, .deleted: store.revealedWrite = reply.position
@@ -86,7 +87,8 @@ extension Call {
     }
 
     func note(_ event: KeyEvent, keyAt place: Int) {
-        store.noteOfGroup(event, unsafe Key(context.table, words[place], store.keyspace.hashing))
+        store.noteOfGroup(
+            event, unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing))
     }
 
     // MARK: XGROUP
@@ -136,7 +138,9 @@ extension Call {
         }
         guard apply(edits, groupAt: 3, keyAt: 2) else { return }
         note(event, keyAt: 2)
-        if event == .xgroupSetID { unsafe store.wakeClients(of: words[2], in: context.table) }
+        if event == .xgroupSetID {
+            unsafe store.wakeClients(of: words[2].unsafeBuffer, in: context.table)
+        }
     }
 
     private func groupStart() -> LogID? {
@@ -200,7 +204,7 @@ extension Call {
             apply(edits, groupAt: 3, keyAt: 2)
         else {
             // The memory or the quota is full. Deleting needs neither.
-            if log == nil { _ = unsafe silenced().write(command(.delete, words[2]), event: nil) }
+            if log == nil { _ = silenced().delete(words[2], event: nil) }
             return unlist(name)
         }
         note(.xgroupCreate, keyAt: 2)
@@ -221,7 +225,7 @@ extension Call {
         guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
         unlist(name)
         note(.xgroupDestroy, keyAt: 2)
-        unsafe store.wakeClients(of: words[2], in: context.table)
+        unsafe store.wakeClients(of: words[2].unsafeBuffer, in: context.table)
         out.integer(1)
     }
 }

@@ -28,7 +28,7 @@ extension Call {
             var isJustID = false
             let count = min(call.autoclaimCount(isJustID: &isJustID) ?? 0, ReadBudget.entriesMax)
             return Self.pendingUs * min(count, group?.memberCount ?? 0) + 1
-        case .xpending: return group.map(call.effortOfPending) ?? 1
+        case .xpending: return group.map { call.effortOfPending($0) } ?? 1
         case .xgroup where isWord(1, "delconsumer") && words.count > 4:
             return Self.pendingUs * (group?.pendingRanks(of: bytes(at: 4)).count ?? 0) + 1
         case .xinfo: return call.effortOfInfo(log, group)
@@ -64,7 +64,7 @@ extension Call {
         for place in read.keys {
             guard let log = peekStream(at: place) else { continue }
             let group = read.group > 0 ? group(bytes(at: read.group), of: log) : nil
-            let id = unsafe LogID(words[place + read.keys.count])
+            let id = LogID(words[place + read.keys.count])
             var count = min(most, group?.memberCount ?? 1)
             if let after = group == nil ? id : id == nil ? group?.position.lastID : nil {
                 count = reach(in: log, from: after.next ?? .max, through: .max, most)

@@ -44,7 +44,7 @@ extension Call {
             guard idleMs >= range.idleMsMin else { return true }
             out.array(4)
             out.bulk(one.id)
-            out.bulk(name: one.consumer)
+            out.bulk(one.consumer)
             out.integer(idleMs)
             out.integer(one.deliveries)
             count += 1
@@ -73,7 +73,7 @@ extension Call {
         out.array(owners.count { $0.1 > 0 })
         for (name, count) in owners where count > 0 {
             out.array(2)
-            out.bulk(name: name)
+            out.bulk(name)
             out.bulk(decimal: Int64(count))
         }
     }
@@ -119,7 +119,7 @@ extension Call {
     private func beginMap(_ pairs: Int, name: [UInt8]) {
         out.map(pairs)
         out.bulk("name")
-        out.bulk(name: name)
+        out.bulk(name)
     }
 
     private func describeConsumers(of group: ConsumerGroup) {
@@ -210,7 +210,7 @@ extension Call {
         group.eachPending(ranks.prefix(most)) { one in
             out.array(consumer == nil ? 4 : 3)
             out.bulk(one.id)
-            if consumer == nil { out.bulk(name: one.consumer) }
+            if consumer == nil { out.bulk(one.consumer) }
             out.integer(one.deliveredMs)
             out.integer(one.deliveries)
             return true

@@ -190,7 +190,7 @@ extension Call {
         guard let read = streamRead(), let start = start(at: read.keys.lowerBound, read) else {
             return
         }
-        out.bulk(name: start.word)
+        out.bulk(start.word)
     }
 
     // MARK: Reading
@@ -234,7 +234,7 @@ extension Call {
     private func readStream(at place: Int, from start: Start, _ read: StreamRead) -> Bool? {
         guard let log = peekStream(at: place) else { return false }
         if out.version == 2 { out.array(2) }
-        unsafe out.bulk(words[place])
+        out.bulk(words[place])
         let listStart = out.count
         let budget = ReadBudget(count: read.count, streams: read.keys.count)
         let count: Int?
@@ -270,7 +270,7 @@ extension Call {
 
     /// The key's log. This does not check the client's access.
     func peekStream(at place: Int) -> Log? {
-        guard let value = unsafe peek(words[place], context.table), value.kind == .log else {
+        guard let value = peek(words[place], context.table), value.kind == .log else {
             return nil
         }
         return unsafe Log(value.bytes)

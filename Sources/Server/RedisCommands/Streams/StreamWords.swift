@@ -1,18 +1,19 @@
 import Keyspace
+import Safety
 import Storage
 public import Wire
 
 /// Ids and entries of streams as commands and replies spell them.
 extension LogID {
     /// Parses `ms-sequence`, or `ms` alone, which has the sequence `missing`.
-    init?(_ word: UnsafeRawBufferPointer, missing: UInt64 = 0) {
-        let dash = unsafe word.firstIndex(of: UInt8(ascii: "-"))
-        let head = unsafe UnsafeRawBufferPointer(rebasing: word[..<(dash ?? word.count)])
-        guard let ms = unsafe ScanCursor.number(head) else { return nil }
+    init?(_ word: RawSpan, missing: UInt64 = 0) {
+        let dash = word.firstIndex(of: UInt8(ascii: "-"))
+        let head = word.extracting(..<(dash ?? word.count))
+        guard let ms = ScanCursor.number(head) else { return nil }
         var sequence: UInt64? = missing
         if let dash {
-            sequence = unsafe ScanCursor.number(
-                UnsafeRawBufferPointer(rebasing: word[(dash + 1)...]))
+            sequence = ScanCursor.number(
+                word.extracting((dash + 1)...))
         }
         guard let sequence else { return nil }
         self.init(ms, sequence)
@@ -33,16 +34,16 @@ extension Call {
     }
 
     func isWord(_ place: Int, _ option: StaticString) -> Bool {
-        unsafe words[place].isOption(option)
+        words[place].isOption(option)
     }
 
-    func bytes(at place: Int) -> [UInt8] { unsafe Array(words[place]) }
+    func bytes(at place: Int) -> [UInt8] { Array(words[place]) }
 
     /// nil, here and below: the error has been written.
-    func id(at place: Int) -> LogID? { unsafe LogID(words[place]) ?? failed(Self.invalidID) }
+    func id(at place: Int) -> LogID? { LogID(words[place]) ?? failed(Self.invalidID) }
 
     func ids(from first: Int) -> [LogID]? {
-        let all = (first..<words.count).compactMap { unsafe LogID(words[$0]) }
+        let all = (first..<words.count).compactMap { LogID(words[$0]) }
         return all.count == words.count - first ? all : failed(Self.invalidID)
     }
 
@@ -50,10 +51,10 @@ extension Call {
     func bound(at place: Int, isStart: Bool) -> LogID? {
         if isWord(place, "-") { return .zero }
         if isWord(place, "+") { return .max }
-        let word = unsafe words[place]
-        let isOpen = unsafe word.first == UInt8(ascii: "(")
-        let rest = unsafe UnsafeRawBufferPointer(rebasing: word[(isOpen ? 1 : 0)...])
-        guard let id = unsafe LogID(rest, missing: isStart ? 0 : .max) else {
+        let word = words[place]
+        let isOpen = word.first == UInt8(ascii: "(")
+        let rest = word.extracting((isOpen ? 1 : 0)...)
+        guard let id = LogID(rest, missing: isStart ? 0 : .max) else {
             return failed(Self.invalidID)
         }
         guard isOpen else { return id }
@@ -62,7 +63,7 @@ extension Call {
     }
 
     func integer(at place: Int, or error: StaticString = RedisError.notInteger) -> Int64? {
-        unsafe RESPNumber.integer(words[place]) ?? failed(error)
+        RESPNumber.integer(words[place]) ?? failed(error)
     }
 }
 
@@ -81,8 +82,6 @@ extension RESPWriter {
             unsafe bulk(UnsafeRawBufferPointer(text.written))
         }
     }
-
-    mutating func bulk(name: [UInt8]) { unsafe name.withUnsafeBytes { unsafe bulk($0) } }
 
     mutating func integer(orNull number: Int64?) {
         if let number { integer(number) } else { null() }

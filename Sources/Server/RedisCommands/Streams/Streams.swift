@@ -1,5 +1,6 @@
 import Buffers
 import Keyspace
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -17,7 +18,7 @@ extension Call {
 
     @inline(__always)
     func lookStream(at place: Int) -> FoundStream {
-        switch unsafe look(words[place]) {
+        switch look(words[place]) {
         case .refused: return .refused
         case .missing: return .missing
         case .record(let record):
@@ -29,7 +30,7 @@ extension Call {
 
     /// The same for a command that may write. It is refused even where it would change nothing.
     func lookStreamToChange(at place: Int) -> FoundStream {
-        guard unsafe mayOverwrite(words[place]) else {
+        guard mayOverwrite(words[place]) else {
             out.error(RedisError.noPermission)
             return .refused
         }
@@ -107,10 +108,10 @@ extension Call {
 
     @inline(__always)
     func logWrite(at place: Int, creates: Bool = false) -> LogWrite {
-        let key = unsafe words[place]
+        let key = words[place]
         var write = unsafe LogWrite(
-            Key(context.table, key, store.keyspace.hashing), by: context.asker.author,
-            reach: store.writing(context.table, context.asker).reach(at: key))
+            Key(context.table, key.unsafeBuffer, store.keyspace.hashing), by: context.asker.author,
+            reach: store.writing(context.table, context.asker).reach(at: key.unsafeBuffer))
         write.creates = creates
         return write
     }
@@ -163,19 +164,19 @@ extension Call {
         case .log(let found): log = found
         }
         var bytes = 0
-        for place in (idPlace + 1)..<words.count { bytes += unsafe words[place].count }
+        for place in (idPlace + 1)..<words.count { bytes += words[place].count }
         guard bytes <= store.limits.valueBytesMax else {
             return out.error("ERR the fields of an entry must total at most --max-value bytes")
         }
         let room = unsafe scratch.value.take(EntryFields.bytesMax(count: count, bytes: bytes))
         let fields = unsafe EntryFields.write(count: count, to: room) {
-            unsafe words[idPlace + 1 + $0]
+            unsafe words[idPlace + 1 + $0].unsafeBuffer
         }
         var write = logWrite(at: 1, creates: true)
         if trimming.isAsked { write.trim = trim(trimming, of: log, adding: 1) }
         let reply = unsafe store.writeLog(write, NewLogEntry(fields, kind: .fields, id: id))
         guard isDone(reply) else { return }
-        unsafe note(.xadd, words[1])
+        note(.xadd, words[1])
         // The entry is there, so its id is the reply even if the rest of a trim fails.
         if trimming.isAsked { _ = finishTrim(write, after: reply) }
         out.bulk(reply.lastID)
@@ -183,9 +184,9 @@ extension Call {
 
     private func newID(at place: Int) -> NewLogEntry.ID? {
         if isWord(place, "*") { return .automatic }
-        let word = unsafe words[place]
-        if unsafe word.suffix(2).elementsEqual("-*".utf8),
-            let ms = unsafe ScanCursor.number(UnsafeRawBufferPointer(rebasing: word.dropLast(2)))
+        let word = words[place]
+        if word.extracting(last: 2).equals("-*"),
+            let ms = ScanCursor.number(word.extracting(droppingLast: 2))
         {
             return .within(ms: ms)
         }
@@ -207,7 +208,7 @@ extension Call {
             guard isDone(reply) else { return }
             deleted += reply.removed
         }
-        if deleted > 0 { unsafe note(.xdel, words[1]) }
+        if deleted > 0 { note(.xdel, words[1]) }
         out.integer(deleted)
     }
 
@@ -251,7 +252,7 @@ extension Call {
         if let added { write.addedCount = .init(added) }
         if deleted != .zero { write.deletedIDMax = deleted }
         guard isDone(store.writeLog(write)) else { return }
-        unsafe note(.xsetid, words[1])
+        note(.xsetid, words[1])
         out.ok()
     }
 
@@ -306,7 +307,7 @@ extension Call {
             store.revealedWrite = max(store.revealedWrite, reply.position)
             scratch.hasWorkedLong = true
         }
-        if removed > 0 { unsafe note(.xtrim, words[1]) }
+        if removed > 0 { note(.xtrim, words[1]) }
         return (removed, reply)
     }
 

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -10,24 +11,26 @@ extension Call {
 
     /// Looks up a string for reading, on this shard or lent by another. Empty if the key does not
     /// exist; nil when the error has been written. Valid until the next text is read.
+    @unsafe @_lifetime(immortal)
     func lookText(
-        _ key: UnsafeRawBufferPointer, isThere: inout Bool,
+        _ key: RawSpan, isThere: inout Bool,
         wrongType: StaticString = RedisError.wrongType
-    ) -> UnsafeRawBufferPointer? {
+    ) -> RawSpan? {
         if let block = unsafe scratch.lent?.block(of: key) {
             isThere = block.count > 0
-            guard isThere else { return unsafe block }
+            guard isThere else { return RawSpan() }
             let (value, _) = unsafe RecordBlock.read(block)
             guard value.kind.isString else {
                 out.error(wrongType)
                 return nil
             }
-            return unsafe value.kind == .json ? scratch.jsonText(value.bytes) : value.bytes
+            let text = unsafe value.kind == .json ? scratch.jsonText(value.bytes) : value.bytes
+            return unsafe RawSpan(unsafeBuffer: text)
         }
         isThere = false
-        switch unsafe look(key) {
+        switch look(key) {
         case .refused: return nil
-        case .missing: return unsafe noBytes
+        case .missing: return RawSpan()
         case .record(let record) where record.kind.isString:
             isThere = true
             return unsafe text(record)
@@ -42,11 +45,11 @@ extension Call {
     public func touchedBytes() -> Range<Int>? {
         switch facts.command {
         case .setrange, .setbit:
-            guard let offset = unsafe RESPNumber.integer(words[2]), offset >= 0,
+            guard let offset = RESPNumber.integer(words[2]), offset >= 0,
                 case let start = Int(facts.command == .setbit ? offset >> 3 : offset),
                 start < store.limits.valueBytesMax
             else { return nil }
-            return unsafe start..<start + words[3].count
+            return start..<start + words[3].count
         case .bitfield, .bitfieldRO:
             let places = (fieldWork() ?? []).map { $0.offset >> 3 }
             guard let first = places.min(), let last = places.max() else { return nil }
@@ -58,14 +61,14 @@ extension Call {
     // MARK: One bit
 
     /// The offset of a bit; nil when the error has been written.
-    private func bitOffset(_ word: UnsafeRawBufferPointer, field: Int? = nil) -> Int? {
-        var digits = unsafe word
+    private func bitOffset(_ word: RawSpan, field: Int? = nil) -> Int? {
+        var digits = word
         var scale: Int64 = 1
-        if let field, unsafe word.first == UInt8(ascii: "#") {
-            unsafe digits = UnsafeRawBufferPointer(rebasing: word[1...])
+        if let field, word.first == UInt8(ascii: "#") {
+            digits = word.extracting(1...)
             scale = Int64(field)
         }
-        guard let number = unsafe RESPNumber.integer(digits), number >= 0,
+        guard let number = RESPNumber.integer(digits), number >= 0,
             case let (offset, isOver) = number.multipliedReportingOverflow(by: scale), !isOver,
             offset >> 3 < Int64(store.limits.valueBytesMax)
         else {
@@ -76,24 +79,24 @@ extension Call {
     }
 
     func setBit() {
-        guard let offset = unsafe bitOffset(words[2]) else { return }
-        guard let on = unsafe RESPNumber.integer(words[3]), on == 0 || on == 1 else {
+        guard let offset = bitOffset(words[2]) else { return }
+        guard let on = RESPNumber.integer(words[3]), on == 0 || on == 1 else {
             return out.error("ERR bit is not an integer or out of range")
         }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe record.map { unsafe self.text($0) } ?? noBytes
+        let text = unsafe RawSpan(unsafeBuffer: record.map { unsafe scratch.text($0) } ?? noBytes)
         let (at, mark) = (offset >> 3, UInt8(0x80) >> UInt8(offset & 7))
-        let before = at < text.count ? unsafe text[at] : 0
+        let before = at < text.count ? text[at] : 0
         if at >= text.count || (before & mark != 0) != (on == 1) {
             var byte = on == 1 ? before | mark : before & ~mark
             let end = text.count
             let count = unsafe withUnsafeBytes(of: &byte) {
-                unsafe write($0, at: at, of: record, end: end, words[1], .setbit)
+                unsafe write($0.bytes, at: at, of: record, end: end, words[1], .setbit)
             }
             if count == nil { return }
-        } else if unsafe !mayOverwrite(words[1]) {
+        } else if !mayOverwrite(words[1]) {
             return out.error(RedisError.noPermission)
         }
         out.integer(before & mark == 0 ? 0 : 1)
@@ -101,11 +104,11 @@ extension Call {
 
     func getBit() {
         var isThere = false
-        guard let offset = unsafe bitOffset(words[2]),
+        guard let offset = bitOffset(words[2]),
             let text = unsafe lookText(words[1], isThere: &isThere)
         else { return }
         let at = offset >> 3
-        let byte = at < text.count ? unsafe text[at] : 0
+        let byte = at < text.count ? text[at] : 0
         out.integer(Int(byte >> UInt8(7 - offset & 7) & 1))
     }
 
@@ -113,13 +116,13 @@ extension Call {
 
     /// Parses `start end [BYTE|BIT]` as a range of bits; nil when the error has been written. Redis
     /// checks the unit last for BITCOUNT, and before `end` for BITPOS.
-    private func bitRange(from place: Int, of text: UnsafeRawBufferPointer, isCount: Bool) -> Range<
+    private func bitRange(from place: Int, of text: RawSpan, isCount: Bool) -> Range<
         Int
     >? {
-        guard var first = unsafe integer(words[place]) else { return nil }
-        let unit = unsafe words.count > place + 2 ? words[place + 2] : nil
-        let isBits = unsafe unit?.isOption("bit") ?? false
-        let isUnit = unsafe isBits || unit?.isOption("byte") ?? true
+        guard var first = integer(words[place]) else { return nil }
+        let hasUnit = words.count > place + 2
+        let isBits = hasUnit && words[place + 2].isOption("bit")
+        let isUnit = !hasUnit || isBits || words[place + 2].isOption("byte")
         if !isCount, !isUnit {
             out.error(RedisError.syntax)
             return nil
@@ -127,7 +130,7 @@ extension Call {
         let count = Int64(text.count) * (isBits ? 8 : 1)
         var last = count - 1
         if words.count > place + 1 {
-            guard let number = unsafe integer(words[place + 1]) else { return nil }
+            guard let number = integer(words[place + 1]) else { return nil }
             last = number
             if isCount, first < 0, last < 0, first > last { return 0..<0 }
         }
@@ -149,18 +152,19 @@ extension Call {
         guard words.count != 3, words.count <= 5 else { return out.error(RedisError.syntax) }
         var range = 0..<text.count * 8
         if words.count > 3 {
-            guard let asked = unsafe bitRange(from: 2, of: text, isCount: true) else { return }
+            guard let asked = bitRange(from: 2, of: text, isCount: true) else { return }
             range = asked
         }
         var count = 0
         var at = range.lowerBound
         while at < range.upperBound {
             if at & 7 == 0, range.upperBound - at >= 64 {
-                count += unsafe text.loadUnaligned(fromByteOffset: at >> 3, as: UInt64.self)
+                count +=
+                    text.integer(at: at >> 3, as: UInt64.self)
                     .nonzeroBitCount
                 at += 64
             } else {
-                count += unsafe Int(text[at >> 3] >> UInt8(7 - at & 7) & 1)
+                count += Int(text[at >> 3] >> UInt8(7 - at & 7) & 1)
                 at += 1
             }
         }
@@ -168,7 +172,7 @@ extension Call {
     }
 
     func findBit() {
-        guard let bit = unsafe integer(words[2]) else { return }
+        guard let bit = integer(words[2]) else { return }
         guard bit == 0 || bit == 1 else {
             return out.error("ERR The bit argument must be 1 or 0.")
         }
@@ -178,14 +182,14 @@ extension Call {
         guard words.count <= 6 else { return out.error(RedisError.syntax) }
         var range = 0..<text.count * 8
         if words.count > 3 {
-            guard let asked = unsafe bitRange(from: 3, of: text, isCount: false) else { return }
+            guard let asked = bitRange(from: 3, of: text, isCount: false) else { return }
             range = asked
         }
         // Skip whole bytes that do not contain the wanted bit.
         let dull: UInt8 = bit == 1 ? 0 : 255
         var at = range.lowerBound
         while at < range.upperBound {
-            let byte = unsafe text[at >> 3]
+            let byte = text[at >> 3]
             if at & 7 == 0, byte == dull, range.upperBound - at >= 8 {
                 at += 8
                 continue
@@ -204,11 +208,11 @@ extension Call {
     private static var combinedBytesMax: Int { 64 << 20 }
 
     func combineBits() {
-        let name = unsafe words[1]
-        let isAnd = unsafe name.isOption("and")
-        let isXor = unsafe name.isOption("xor")
-        let isNot = unsafe name.isOption("not")
-        guard unsafe isAnd || isXor || isNot || name.isOption("or") else {
+        let name = words[1]
+        let isAnd = name.isOption("and")
+        let isXor = name.isOption("xor")
+        let isNot = name.isOption("not")
+        guard isAnd || isXor || isNot || name.isOption("or") else {
             return out.error(RedisError.syntax)
         }
         guard !isNot || words.count == 4 else {
@@ -219,8 +223,8 @@ extension Call {
             var isThere = false
             guard let text = unsafe lookText(words[place], isThere: &isThere) else { return }
             if place == 3 {
-                result = unsafe Array(text)
-                if isNot { unsafe Self.combine(&result, text) { byte, _ in ~byte } }
+                result = Array(text)
+                if isNot { Self.combine(&result, text) { byte, _ in ~byte } }
                 continue
             }
             guard (words.count - 3) * max(text.count, result.count) <= Self.combinedBytesMax else {
@@ -228,28 +232,28 @@ extension Call {
             }
             result += repeatElement(0, count: max(0, text.count - result.count))
             if isAnd {
-                unsafe Self.combine(&result, text) { $0 & $1 }
+                Self.combine(&result, text) { $0 & $1 }
                 let rest = text.count..<result.count
                 result.replaceSubrange(rest, with: repeatElement(0, count: rest.count))
             } else if isXor {
-                unsafe Self.combine(&result, text) { $0 ^ $1 }
+                Self.combine(&result, text) { $0 ^ $1 }
             } else {
-                unsafe Self.combine(&result, text) { $0 | $1 }
+                Self.combine(&result, text) { $0 | $1 }
             }
         }
-        unsafe storeResult(result, words[2])
+        storeResult(result, words[2])
     }
 
     /// Combines `text` into the first bytes of `result`, eight at a time.
     @inline(__always)
     private static func combine(
-        _ result: inout [UInt8], _ text: UnsafeRawBufferPointer, _ by: (UInt64, UInt64) -> UInt64
+        _ result: inout [UInt8], _ text: RawSpan, _ by: (UInt64, UInt64) -> UInt64
     ) {
         unsafe result.withUnsafeMutableBytes { bytes in
             let whole = text.count & ~7
             for at in stride(from: 0, to: whole, by: 8) {
                 let one = unsafe bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self)
-                let other = unsafe text.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+                let other = text.integer(at: at, as: UInt64.self)
                 unsafe bytes.storeBytes(of: by(one, other), toByteOffset: at, as: UInt64.self)
             }
             for at in whole..<text.count {
@@ -261,19 +265,16 @@ extension Call {
 
     /// Stores the result of a command as a string and replies with its length. An empty result
     /// deletes the key.
-    private func storeResult(_ result: [UInt8], _ key: UnsafeRawBufferPointer) {
+    private func storeResult(_ result: [UInt8], _ key: RawSpan) {
         guard !result.isEmpty else {
-            if unsafe isThere(key),
-                unsafe !write(command(.delete, key), event: .del)
+            if isThere(key),
+                !delete(key, event: .del)
             {
                 return
             }
             return out.integer(0)
         }
-        unsafe result.withUnsafeBytes { bytes in
-            let command = unsafe command(.put, key, value: Value(.bytes, bytes))
-            if write(command, event: .set) { out.integer(result.count) }
-        }
+        if put(key, .bytes, result.bytes, event: .set) { out.integer(result.count) }
     }
 
     // MARK: BITFIELD
@@ -294,15 +295,15 @@ extension Call {
         var place = 2
         while place < words.count {
             let left = words.count - place - 1
-            let name = unsafe words[place]
+            let name = words[place]
             var kind = FieldWork.Kind.get
-            if unsafe name.isOption("overflow"), left >= 1 {
-                let word = unsafe words[place + 1]
-                if unsafe word.isOption("wrap") {
+            if name.isOption("overflow"), left >= 1 {
+                let word = words[place + 1]
+                if word.isOption("wrap") {
                     overflow = .wrap
-                } else if unsafe word.isOption("sat") {
+                } else if word.isOption("sat") {
                     overflow = .saturate
-                } else if unsafe word.isOption("fail") {
+                } else if word.isOption("fail") {
                     overflow = .fail
                 } else {
                     out.error("ERR Invalid OVERFLOW type specified")
@@ -310,26 +311,26 @@ extension Call {
                 }
                 place += 2
                 continue
-            } else if unsafe name.isOption("set"), left >= 3 {
+            } else if name.isOption("set"), left >= 3 {
                 kind = .set
-            } else if unsafe name.isOption("incrby"), left >= 3 {
+            } else if name.isOption("incrby"), left >= 3 {
                 kind = .increase
-            } else if unsafe !name.isOption("get") || left < 2 {
+            } else if !name.isOption("get") || left < 2 {
                 out.error(RedisError.syntax)
                 return nil
             }
-            guard let field = unsafe BitField(words[place + 1]) else {
+            guard let field = BitField(words[place + 1]) else {
                 out.error(
                     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
                 )
                 return nil
             }
-            guard let offset = unsafe bitOffset(words[place + 2], field: field.bits) else {
+            guard let offset = bitOffset(words[place + 2], field: field.bits) else {
                 return nil
             }
             var one = FieldWork(kind: kind, field: field, offset: offset, overflow: overflow)
             if kind != .get {
-                guard let value = unsafe integer(words[place + 3]) else { return nil }
+                guard let value = integer(words[place + 3]) else { return nil }
                 one.value = value
             }
             work.append(one)
@@ -345,16 +346,16 @@ extension Call {
     func bitField() {
         guard let work = fieldWork() else { return }
         var isRefused = false
-        let record = unsafe string(words[1], isRefused: &isRefused)
+        let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe record.map { unsafe self.text($0) } ?? noBytes
+        let text = unsafe RawSpan(unsafeBuffer: record.map { unsafe scratch.text($0) } ?? noBytes)
         let end = text.count
         // Only the bytes that contain the fields are read and written.
         let first = work.map { $0.offset >> 3 }.min() ?? 0
         let last = work.map { ($0.offset + $0.field.bits - 1) >> 3 }.max() ?? 0
         let lastWritten =
             work.filter { $0.kind != .get }.map { ($0.offset + $0.field.bits - 1) >> 3 }.max()
-        var window = first < end ? unsafe Array(text[first..<min(end, last + 1)]) : []
+        var window = first < end ? Array(text.extracting(first..<min(end, last + 1))) : []
         window += [UInt8](repeating: 0, count: last + 1 - first - window.count)
         let before = window
 
@@ -377,15 +378,13 @@ extension Call {
         }
         guard let lastWritten else { return }
         guard lastWritten >= end || window != before else {
-            if unsafe !mayOverwrite(words[1]) {
+            if !mayOverwrite(words[1]) {
                 refuse(.notOwner)
             }
             return
         }
-        _ = unsafe window.withUnsafeBytes {
-            let changed = unsafe UnsafeRawBufferPointer(rebasing: $0[...(lastWritten - first)])
-            return unsafe write(changed, at: first, of: record, end: end, words[1], .setbit)
-        }
+        let changed = window.bytes.extracting(...(lastWritten - first))
+        _ = write(changed, at: first, of: record, end: end, words[1], .setbit)
 
     }
 }

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -7,8 +8,8 @@ import Wire
 extension Call {
     /// Longitude and latitude; nil when the error has been written.
     private func point(at place: Int) -> Geohash.Point? {
-        guard let longitude = unsafe RESPNumber.double(words[place]),
-            let latitude = unsafe RESPNumber.double(words[place + 1])
+        guard let longitude = RESPNumber.double(words[place]),
+            let latitude = RESPNumber.double(words[place + 1])
         else {
             out.error(RedisError.notFloat)
             return nil
@@ -36,11 +37,11 @@ extension Call {
     }
 
     /// How many meters a unit has; nil when the error has been written.
-    private func unitM(_ word: UnsafeRawBufferPointer) -> Double? {
-        if unsafe word.isOption("m") { return 1 }
-        if unsafe word.isOption("km") { return 1000 }
-        if unsafe word.isOption("ft") { return 0.3048 }
-        if unsafe word.isOption("mi") { return 1609.34 }
+    private func unitM(_ word: RawSpan) -> Double? {
+        if word.isOption("m") { return 1 }
+        if word.isOption("km") { return 1000 }
+        if word.isOption("ft") { return 0.3048 }
+        if word.isOption("mi") { return 1609.34 }
         out.error("ERR unsupported unit provided. please use M, KM, FT, MI")
         return nil
     }
@@ -51,12 +52,12 @@ extension Call {
         var first = 2
         var (onlyNew, onlyThere) = (false, false)
         while first < words.count {
-            let word = unsafe words[first]
-            if unsafe word.isOption("nx") {
+            let word = words[first]
+            if word.isOption("nx") {
                 onlyNew = true
-            } else if unsafe word.isOption("xx") {
+            } else if word.isOption("xx") {
                 onlyThere = true
-            } else if unsafe !word.isOption("ch") {
+            } else if !word.isOption("ch") {
                 break
             }
             first += 1
@@ -66,20 +67,20 @@ extension Call {
         }
         // GEOADD runs as the equivalent ZADD.
         var added = [Array("zadd".utf8)]
-        for place in 1..<first { unsafe added.append(Array(words[place])) }
+        for place in 1..<first { added.append(Array(words[place])) }
         for place in stride(from: first, to: words.count, by: 3) {
             guard let point = point(at: place) else { return }
             added.append(Array("\(UInt64(Geohash.score(of: point)))".utf8))
-            unsafe added.append(Array(words[place + 2]))
+            added.append(Array(words[place + 2]))
         }
         PackedCommand(added).withWords { with($0).addScores() }
     }
 
     func showPlaces() {
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
         out.array(words.count - 2)
         for place in 2..<max(2, words.count) {
-            let score = unsafe members.score(of: words[place])
+            let score = unsafe members.score(of: words[place].unsafeBuffer)
             if facts.command == .geohash {
                 guard let score else {
                     out.null()
@@ -97,10 +98,10 @@ extension Call {
     private func write(_ point: Geohash.Point) {
         out.array(2)
         for coordinate in [point.longitude, point.latitude] {
-            unsafe RESPNumber.text(RESPNumber.Long(coordinate)) { text in
-                guard out.version == 3 else { return unsafe out.bulk(text) }
+            RESPNumber.text(RESPNumber.Long(coordinate)) { text in
+                guard out.version == 3 else { return out.bulk(text) }
                 out.add(byte: UInt8(ascii: ","))
-                unsafe out.add(text)
+                out.add(text)
                 out.endLine()
             }
         }
@@ -109,14 +110,14 @@ extension Call {
     func placesDistance() {
         var meters = 1.0
         if words.count == 5 {
-            guard let unit = unsafe unitM(words[4]) else { return }
+            guard let unit = unitM(words[4]) else { return }
             meters = unit
         } else if words.count > 5 {
             return out.error(RedisError.syntax)
         }
-        guard let members = unsafe lookMembers(words[1], .sortedSet) else { return }
-        guard let one = unsafe members.score(of: words[2]),
-            let other = unsafe members.score(of: words[3])
+        guard let members = lookMembers(words[1], .sortedSet) else { return }
+        guard let one = unsafe members.score(of: words[2].unsafeBuffer),
+            let other = unsafe members.score(of: words[3].unsafeBuffer)
         else { return out.null() }
         let distance = Geohash.point(ofScore: one).distance(to: Geohash.point(ofScore: other))
         out.bulk(Self.decimal(distance / meters, digits: 4))
@@ -149,8 +150,8 @@ extension Call {
     }
 
     func searchPlaces() {
-        let source = unsafe words[facts.command == .geosearchstore ? 2 : 1]
-        guard let members = unsafe lookSource(source, .sortedSet) else { return }
+        let source = words[facts.command == .geosearchstore ? 2 : 1]
+        guard let members = lookSource(source, .sortedSet) else { return }
         // Another shard may have lent a plain set, which other commands accept as a sorted set.
         guard members.kind == .sortedSet else { return out.error(RedisError.wrongType) }
         guard let search = placeSearch(members) else { return }
@@ -182,13 +183,13 @@ extension Call {
         }
         let event: KeyEvent = facts.command == .geosearchstore ? .geosearchstore : .georadiusstore
         var walk = MembersWalk()
-        _ = unsafe storeMembers(&walk, words[target], event)
+        _ = storeMembers(&walk, words[target], event)
     }
 
     /// Estimates the microseconds of a search by the places near its area.
     func effortOfSearch() -> Int {
-        let source = unsafe words[facts.command == .geosearchstore ? 2 : 1]
-        guard let members = unsafe peekMembers(source, context.table), members.kind == .sortedSet,
+        let source = words[facts.command == .geosearchstore ? 2 : 1]
+        guard let members = peekMembers(source, context.table), members.kind == .sortedSet,
             let search = placeSearch(members),
             let center = search.center, let extent = search.extent
         else { return 1 }
@@ -239,7 +240,7 @@ extension Call {
 
     /// Parses `radius unit`. False: the error has been written.
     private func radius(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let radius = unsafe RESPNumber.double(words[place]) else {
+        guard let radius = RESPNumber.double(words[place]) else {
             out.error("ERR need numeric radius")
             return false
         }
@@ -247,18 +248,18 @@ extension Call {
             out.error("ERR radius cannot be negative")
             return false
         }
-        guard let unit = unsafe unitM(words[place + 1]) else { return false }
+        guard let unit = unitM(words[place + 1]) else { return false }
         search.unitM = unit
         search.extent = .circle(radiusM: radius * unit)
         return true
     }
 
     private func box(at place: Int, _ search: inout PlaceSearch) -> Bool {
-        guard let width = unsafe RESPNumber.double(words[place]) else {
+        guard let width = RESPNumber.double(words[place]) else {
             out.error("ERR need numeric width")
             return false
         }
-        guard let height = unsafe RESPNumber.double(words[place + 1]) else {
+        guard let height = RESPNumber.double(words[place + 1]) else {
             out.error("ERR need numeric height")
             return false
         }
@@ -266,7 +267,7 @@ extension Call {
             out.error("ERR height or width cannot be negative")
             return false
         }
-        guard let unit = unsafe unitM(words[place + 2]) else { return false }
+        guard let unit = unitM(words[place + 2]) else { return false }
         search.unitM = unit
         search.extent = .box(widthM: width * unit, heightM: height * unit)
         return true
@@ -275,11 +276,11 @@ extension Call {
     /// Centers the search on a member. False: the member does not exist, and the error has been
     /// written.
     private func center(
-        _ name: UnsafeRawBufferPointer, _ members: Members, _ search: inout PlaceSearch
+        _ name: RawSpan, _ members: Members, _ search: inout PlaceSearch
     ) -> Bool {
         // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
-        guard let score = unsafe members.score(of: name) else {
+        guard let score = unsafe members.score(of: name.unsafeBuffer) else {
             out.error("ERR could not decode requested zset member")
             return false
         }
@@ -301,7 +302,7 @@ extension Call {
             mayStore = facts.command == .georadius
         case .georadiusbymember, .georadiusbymemberRO:
             if !members.isEmpty {
-                guard unsafe center(words[2], members, &search),
+                guard center(words[2], members, &search),
                     radius(at: 3, &search)
                 else { return nil }
             }
@@ -314,22 +315,22 @@ extension Call {
         }
         let isSearch = facts.command == .geosearch || facts.command == .geosearchstore
         while place < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             let left = words.count - place - 1
-            if unsafe option.isOption("withdist") {
+            if option.isOption("withdist") {
                 search.withDistance = true
-            } else if unsafe option.isOption("withhash") {
+            } else if option.isOption("withhash") {
                 search.withHash = true
-            } else if unsafe option.isOption("withcoord") {
+            } else if option.isOption("withcoord") {
                 search.withPoint = true
-            } else if unsafe option.isOption("any") {
+            } else if option.isOption("any") {
                 search.isAny = true
-            } else if unsafe option.isOption("asc") {
+            } else if option.isOption("asc") {
                 search.isAscending = true
-            } else if unsafe option.isOption("desc") {
+            } else if option.isOption("desc") {
                 search.isAscending = false
-            } else if left >= 1, unsafe option.isOption("count") {
-                guard let count = unsafe integer(words[place + 1]) else { return nil }
+            } else if left >= 1, option.isOption("count") {
+                guard let count = integer(words[place + 1]) else { return nil }
                 guard count > 0 else {
                     out.error("ERR COUNT must be > 0")
                     return nil
@@ -337,27 +338,26 @@ extension Call {
                 search.count = Int(count)
                 place += 1
             } else if mayStore, left >= 1,
-                unsafe option.isOption("store") || option.isOption("storedist")
+                option.isOption("store") || option.isOption("storedist")
             {
                 search.target = place + 1
-                search.storesDistance = unsafe option.isOption("storedist")
+                search.storesDistance = option.isOption("storedist")
                 place += 1
-            } else if facts.command == .geosearchstore, unsafe option.isOption("storedist") {
+            } else if facts.command == .geosearchstore, option.isOption("storedist") {
                 search.storesDistance = true
-            } else if isSearch, left >= 1, !search.fromPoint, unsafe option.isOption("frommember") {
-                guard unsafe center(words[place + 1], members, &search) else { return nil }
+            } else if isSearch, left >= 1, !search.fromPoint, option.isOption("frommember") {
+                guard center(words[place + 1], members, &search) else { return nil }
                 search.fromMember = true
                 place += 1
-            } else if isSearch, left >= 2, !search.fromMember, unsafe option.isOption("fromlonlat")
-            {
+            } else if isSearch, left >= 2, !search.fromMember, option.isOption("fromlonlat") {
                 guard let center = point(at: place + 1) else { return nil }
                 search.center = center
                 search.fromPoint = true
                 place += 2
-            } else if isSearch, left >= 2, !search.isBox, unsafe option.isOption("byradius") {
+            } else if isSearch, left >= 2, !search.isBox, option.isOption("byradius") {
                 guard radius(at: place + 1, &search) else { return nil }
                 place += 2
-            } else if isSearch, left >= 3, !search.isCircle, unsafe option.isOption("bybox") {
+            } else if isSearch, left >= 3, !search.isCircle, option.isOption("bybox") {
                 guard box(at: place + 1, &search) else { return nil }
                 place += 3
             } else {
@@ -389,7 +389,7 @@ extension Call {
         } else {
             return true
         }
-        unsafe out.addPrintable(words[0])
+        out.addPrintable(words[0])
         out.endLine()
         return false
     }

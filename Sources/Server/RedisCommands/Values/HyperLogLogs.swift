@@ -1,5 +1,6 @@
 import Journal
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -11,7 +12,7 @@ extension Call {
 
     func mergeEstimates() {
         guard var all = unite() else { return }
-        if unsafe store(&all, words[1]) { out.ok() }
+        if store(&all, words[1]) { out.ok() }
     }
 
     private func refuse(_ damage: HyperLogLog.Damage) {
@@ -22,9 +23,9 @@ extension Call {
     }
 
     /// Parses a string as a HyperLogLog; nil when the error has been written.
-    private func estimate(_ text: UnsafeRawBufferPointer) -> HyperLogLog? {
+    private func estimate(_ text: RawSpan) -> HyperLogLog? {
         do throws(HyperLogLog.Damage) {
-            return try unsafe HyperLogLog(text)
+            return try HyperLogLog(text)
         } catch {
             refuse(error)
             return nil
@@ -32,12 +33,10 @@ extension Call {
     }
 
     private func store(
-        _ one: inout HyperLogLog, _ key: UnsafeRawBufferPointer, estimate: UInt64? = nil
+        _ one: inout HyperLogLog, _ key: RawSpan, estimate: UInt64? = nil
     ) -> Bool {
-        unsafe one.written(estimate: estimate).withUnsafeBytes { bytes in
-            let command = unsafe command(.put, key, value: Value(.bytes, bytes), expiry: .keep)
-            return write(command, event: .pfadd)
-        }
+        let value = one.written(estimate: estimate)
+        return put(key, .bytes, value.bytes, expiry: .keep, event: .pfadd)
     }
 
     func addToEstimate() {
@@ -45,13 +44,13 @@ extension Call {
         guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
         var one = HyperLogLog()
         if isThere {
-            guard let kept = unsafe estimate(text) else { return }
+            guard let kept = estimate(text) else { return }
             one = kept
         }
         var isChanged = !isThere
-        for place in 2..<max(2, words.count) where unsafe one.add(words[place]) { isChanged = true }
-        guard isChanged else { return unsafe replyUnchanged(words[1]) }
-        if unsafe store(&one, words[1]) { out.integer(1) }
+        for place in 2..<max(2, words.count) where one.add(words[place]) { isChanged = true }
+        guard isChanged else { return replyUnchanged(words[1]) }
+        if store(&one, words[1]) { out.integer(1) }
     }
 
     /// Computes the estimate once after each change, and caches it in the value, as Redis does.
@@ -59,17 +58,18 @@ extension Call {
         var isThere = false
         guard let text = unsafe lookText(words[1], isThere: &isThere) else { return }
         guard isThere else { return out.integer(0) }
-        guard unsafe HyperLogLog.isOne(text) else { return refuse(.otherValue) }
-        if let kept = unsafe HyperLogLog.keptEstimate(text) { return out.integer(Int64(kept)) }
-        guard let one = unsafe estimate(text) else { return }
+        guard HyperLogLog.isOne(text) else { return refuse(.otherValue) }
+        if let kept = HyperLogLog.keptEstimate(text) { return out.integer(Int64(kept)) }
+        guard let one = estimate(text) else { return }
         let count = one.estimate
         out.integer(Int64(count))
         // The count is not cached inside a transaction, where a read must not write. A client that
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
-            unsafe mayOverwrite(words[1]),
+            mayOverwrite(words[1]),
             unsafe store.keyspace.get(
-                Key(context.table, words[1], store.keyspace.hashing), at: store.wallMs)?.kind
+                Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing), at: store.wallMs)?
+                .kind
                 == .bytes
         else { return }
         var littleEndian = count.littleEndian
@@ -96,7 +96,7 @@ extension Call {
             var isThere = false
             guard let text = unsafe lookText(words[place], isThere: &isThere) else { return nil }
             guard isThere else { continue }
-            guard let one = unsafe estimate(text) else { return nil }
+            guard let one = estimate(text) else { return nil }
             // The first key is the target of PFMERGE, and the result keeps its header.
             if place == 1 { all = one } else { all.merge(one) }
         }
@@ -109,28 +109,28 @@ extension Call {
         var isThere = false
         guard let text = unsafe lookText(words[2], isThere: &isThere) else { return }
         guard isThere else { return out.error("ERR The specified key does not exist") }
-        guard var one = unsafe estimate(text) else { return }
-        let name = unsafe words[1]
-        if unsafe name.isOption("encoding") {
+        guard var one = estimate(text) else { return }
+        let name = words[1]
+        if name.isOption("encoding") {
             out.simple(one.isDense ? "dense" : "sparse")
-        } else if unsafe name.isOption("decode") {
+        } else if name.isOption("decode") {
             guard !one.isDense else { return out.error("ERR HLL encoding is not sparse") }
             var runs: [String] = []
-            unsafe HyperLogLog.runs(text) { count, value in
+            HyperLogLog.runs(text) { count, value in
                 runs.append(
                     value == 0 ? "\(count > 64 ? "Z" : "z"):\(count)" : "v:\(value),\(count)")
             }
             out.bulk(runs.joined(separator: " "))
-        } else if unsafe name.isOption("getreg") {
+        } else if name.isOption("getreg") {
             out.array(one.registers.count)
             for value in one.registers { out.integer(Int(value)) }
-        } else if unsafe name.isOption("todense") {
+        } else if name.isOption("todense") {
             guard !one.isDense else { return out.integer(0) }
             one.makeDense()
-            let kept = unsafe HyperLogLog.keptEstimate(text)
-            if unsafe store(&one, words[2], estimate: kept) { out.integer(1) }
+            let kept = HyperLogLog.keptEstimate(text)
+            if store(&one, words[2], estimate: kept) { out.integer(1) }
         } else {
-            unsafe out.error("ERR Unknown PFDEBUG subcommand '", word: name, "'")
+            out.error("ERR Unknown PFDEBUG subcommand '", word: name, "'")
         }
     }
 
@@ -140,7 +140,7 @@ extension Call {
         var next = 10
         for number in 1...10_000 {
             var element = UInt64(number).littleEndian
-            _ = unsafe withUnsafeBytes(of: &element) { unsafe one.add($0) }
+            _ = unsafe withUnsafeBytes(of: &element) { unsafe one.add($0.bytes) }
             guard number == next else { continue }
             next *= 10
             let error = abs(Double(one.estimate) - Double(number))

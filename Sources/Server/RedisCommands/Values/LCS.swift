@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// LCS: the longest text that two strings have in common, with gaps allowed.
@@ -14,22 +15,22 @@ extension Call {
             let text = unsafe lookText(
                 words[place], isThere: &isThere,
                 wrongType: "ERR The specified keys must contain string values")
-            guard let text = unsafe text else { return }
-            unsafe texts.append(Array(text))
+            guard let text = text else { return }
+            texts.append(Array(text))
         }
         var (onlyCount, withPlaces, withCounts) = (false, false, false)
         var countMin: Int64 = 0
         var place = 3
         while place < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isOption("idx") {
+            let option = words[place]
+            if option.isOption("idx") {
                 withPlaces = true
-            } else if unsafe option.isOption("len") {
+            } else if option.isOption("len") {
                 onlyCount = true
-            } else if unsafe option.isOption("withmatchlen") {
+            } else if option.isOption("withmatchlen") {
                 withCounts = true
-            } else if place + 1 < words.count, unsafe option.isOption("minmatchlen") {
-                guard let number = unsafe integer(words[place + 1]) else { return }
+            } else if place + 1 < words.count, option.isOption("minmatchlen") {
+                guard let number = integer(words[place + 1]) else { return }
                 countMin = max(0, number)
                 place += 1
             } else {
@@ -49,7 +50,7 @@ extension Call {
         let common = CommonText(one, other)
         if onlyCount { return out.integer(common.count) }
         let (text, matches) = common.matches()
-        guard withPlaces else { return unsafe text.withUnsafeBytes { unsafe out.bulk($0) } }
+        guard withPlaces else { return out.bulk(text) }
         let shown = matches.filter { $0.count >= countMin }
         out.map(2)
         out.bulk("matches")

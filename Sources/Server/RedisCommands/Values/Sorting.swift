@@ -1,6 +1,6 @@
 import Buffers
-import Glibc
 public import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -9,7 +9,7 @@ import Wire
 extension Call {
     func sort() {
         guard let asked = sorting(),
-            let found = unsafe elements(of: words[1])
+            let found = elements(of: words[1])
         else { return }
         var budget = sortBudget
         let order = SortOrder(asked, found.elements.count, isSet: found.kind == .set)
@@ -32,27 +32,26 @@ extension Call {
             out.array(results.count)
             for one in results {
                 if let one {
-                    unsafe one.withUnsafeBytes { unsafe out.bulk($0) }
+                    out.bulk(one)
                 } else {
                     out.null()
                 }
             }
             return
         }
-        unsafe storeList(results.map { $0 ?? [] }, words[target])
+        storeList(results.map { $0 ?? [] }, words[target])
     }
 
     private var sortBudget: SortBudget { SortBudget(valueBytesMax: store.limits.valueBytesMax) }
 
     /// The elements of a key that can be sorted; nil when the error has been written.
-    private func elements(of key: UnsafeRawBufferPointer) -> (elements: [[UInt8]], kind: ValueKind)?
-    {
+    private func elements(of key: RawSpan) -> (elements: [[UInt8]], kind: ValueKind)? {
         if let block = unsafe scratch.lent?.block(of: key) {
             guard block.count > 0 else { return ([], .list) }
             let (value, _) = unsafe RecordBlock.read(block)
             return unsafe sortable(value.kind, value.bytes)
         }
-        switch unsafe look(key) {
+        switch look(key) {
         case .refused: return nil
         case .missing: return ([], .list)
         case .record(let record): return unsafe sortable(record.kind, record.value)
@@ -71,10 +70,10 @@ extension Call {
         return (elements, kind)
     }
 
-    private func storeList(_ elements: [[UInt8]], _ key: UnsafeRawBufferPointer) {
+    private func storeList(_ elements: [[UInt8]], _ key: RawSpan) {
         guard !elements.isEmpty else {
-            if unsafe isThere(key),
-                unsafe !write(command(.delete, key), event: .del)
+            if isThere(key),
+                !delete(key, event: .del)
             {
                 return
             }
@@ -87,7 +86,7 @@ extension Call {
             to: room.baseAddress.unsafelyUnwrapped)
         var at = ListForm.headBytes
         for element in elements {
-            at += unsafe element.withUnsafeBytes { unsafe ListForm.write($0, to: room, at: at) }
+            unsafe at += ListForm.write(element.bytes.unsafeBuffer, to: room, at: at)
         }
         let value = unsafe Value(.list, UnsafeRawBufferPointer(room))
         if unsafe write(command(.put, key, value: value), event: .sortstore) {
@@ -122,7 +121,7 @@ extension Call {
             if order.isText {
                 one.text = asked.target == nil ? weight.map(SortOrder.beforeZero) : weight
             } else if let weight {
-                guard let number = unsafe weight.withUnsafeBytes({ unsafe RESPNumber.double($0) })
+                guard let number = RESPNumber.double(weight.bytes)
                 else {
                     // C parses an empty string as 0.
                     guard weight.isEmpty else {
@@ -165,18 +164,16 @@ extension Call {
     private func look(_ pattern: SortPattern, _ element: [UInt8]) -> (bytes: [UInt8]?, ())? {
         if pattern.isElement { return (element, ()) }
         guard let key = pattern.key(for: element) else { return (nil, ()) }
-        return unsafe key.withUnsafeBytes { key in
-            if let block = unsafe scratch.lent?.block(of: key) {
-                guard block.count > 0 else { return (nil, ()) }
-                let (value, _) = unsafe RecordBlock.read(block)
-                return unsafe (patternValue(pattern, value.kind, value.bytes), ())
-            }
-            switch unsafe look(key) {
-            case .refused: return nil
-            case .missing: return (nil, ())
-            case .record(let record):
-                return unsafe (patternValue(pattern, record.kind, record.value), ())
-            }
+        if let block = unsafe scratch.lent?.block(of: key.bytes) {
+            guard block.count > 0 else { return (nil, ()) }
+            let (value, _) = unsafe RecordBlock.read(block)
+            return unsafe (patternValue(pattern, value.kind, value.bytes), ())
+        }
+        switch look(key.bytes) {
+        case .refused: return nil
+        case .missing: return (nil, ())
+        case .record(let record):
+            return unsafe (patternValue(pattern, record.kind, record.value), ())
         }
     }
 
@@ -185,8 +182,8 @@ extension Call {
     ) -> [UInt8]? {
         if let field = pattern.field {
             guard kind == .hash else { return nil }
-            return unsafe field.withUnsafeBytes { name in
-                unsafe Members(value).find(name).map { unsafe Array($0.value) }
+            return unsafe Members(value).find(field.bytes.unsafeBuffer).map {
+                unsafe Array($0.value)
             }
         }
         guard kind.isString else { return nil }
@@ -200,28 +197,28 @@ extension Call {
         var asked = Sorting()
         var place = 2
         while place < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             let left = words.count - place - 1
-            if unsafe option.isOption("asc") {
+            if option.isOption("asc") {
                 asked.isDescending = false
-            } else if unsafe option.isOption("desc") {
+            } else if option.isOption("desc") {
                 asked.isDescending = true
-            } else if unsafe option.isOption("alpha") {
+            } else if option.isOption("alpha") {
                 asked.isText = true
-            } else if left >= 2, unsafe option.isOption("limit") {
-                guard let offset = unsafe integer(words[place + 1]),
-                    let count = unsafe integer(words[place + 2])
+            } else if left >= 2, option.isOption("limit") {
+                guard let offset = integer(words[place + 1]),
+                    let count = integer(words[place + 2])
                 else { return nil }
                 (asked.offset, asked.count) = (offset, count)
                 place += 2
-            } else if left >= 1, facts.command == .sort, unsafe option.isOption("store") {
+            } else if left >= 1, facts.command == .sort, option.isOption("store") {
                 asked.target = place + 1
                 place += 1
-            } else if left >= 1, unsafe option.isOption("by") {
-                asked.by = unsafe SortPattern(words[place + 1])
+            } else if left >= 1, option.isOption("by") {
+                asked.by = SortPattern(words[place + 1])
                 place += 1
-            } else if left >= 1, unsafe option.isOption("get") {
-                asked.gets.append(unsafe SortPattern(words[place + 1]))
+            } else if left >= 1, option.isOption("get") {
+                asked.gets.append(SortPattern(words[place + 1]))
                 place += 1
             } else {
                 out.error(RedisError.syntax)
@@ -276,8 +273,8 @@ public struct SortPattern {
     /// A pattern without `*` names no key.
     let hasStar: Bool
 
-    public init(_ word: UnsafeRawBufferPointer) {
-        let text = unsafe Array(word)
+    public init(_ word: RawSpan) {
+        let text = Array(word)
         isElement = text == Array("#".utf8)
         guard let star = text.firstIndex(of: UInt8(ascii: "*")) else {
             (field, before, after, hasStar) = (nil, [], [], false)
@@ -338,9 +335,9 @@ public struct SortOrder {
     {
         var all: [[UInt8]] = []
         var bytesLeft = budget.bytes
-        func add(_ element: UnsafeRawBufferPointer) {
+        func add(_ element: RawSpan) {
             bytesLeft -= element.count
-            if bytesLeft >= 0 { unsafe all.append(Array(element)) }
+            if bytesLeft >= 0 { all.append(Array(element)) }
         }
         switch kind {
         case .list:
@@ -349,13 +346,13 @@ public struct SortOrder {
             var at = 0
             for _ in 0..<list.count {
                 let (bytes, next) = unsafe list.element(at: at)
-                unsafe add(bytes)
+                unsafe add(bytes.bytes)
                 at = next
             }
         case .set, .sortedSet:
             let members = unsafe Members(value)
             guard members.count <= SortBudget.countMax else { return nil }
-            members.each(0..<members.count) { unsafe add($0.name) }
+            members.each(0..<members.count) { unsafe add($0.name.bytes) }
         default: return nil
         }
         return bytesLeft >= 0 ? all : nil
@@ -363,9 +360,7 @@ public struct SortOrder {
 
     /// Whether `one` comes first, byte by byte.
     static func precedes(_ one: [UInt8], _ other: [UInt8]) -> Bool {
-        let shared = min(one.count, other.count)
-        let order = shared == 0 ? 0 : unsafe memcmp(one, other, shared)
-        return order == 0 ? one.count < other.count : order < 0
+        one.bytes.compare(other.bytes) < 0
     }
 
     /// The text before its first zero byte. Without STORE, Redis compares with `strcoll`, which

@@ -147,7 +147,7 @@ enum MembersText {
     /// JSON has no infinite numbers: they are strings.
     private static func withScore(_ score: Double, _ body: (UnsafeRawBufferPointer) -> Void) {
         if abs(score) < 0x1p53, score == score.rounded(.towardZero) {
-            return unsafe RESPNumber.text(score, body)
+            return RESPNumber.text(score) { unsafe body($0.unsafeBuffer) }
         }
         guard score.isInfinite else {
             // The shortest digits that give the number back. printf takes several times as long.

@@ -117,17 +117,17 @@ public struct StreamReadPlaces {
     public init(_ words: RESPWords) {
         var place = 1
         while place + 1 < words.count {
-            let option = unsafe words[place]
+            let option = words[place]
             place += 1
-            if unsafe option.isWord("streams") {
+            if option.isOption("streams") {
                 let rest = words.count - place
                 if rest % 2 == 0 { keys = place..<(place + rest / 2) }
                 return
-            } else if unsafe option.isWord("group") {
+            } else if option.isOption("group") {
                 group = place
                 place += 2
-            } else if unsafe !option.isWord("noack") {
-                if unsafe option.isWord("block") { timeout = place }
+            } else if !option.isOption("noack") {
+                if option.isOption("block") { timeout = place }
                 place += 1
             }
         }

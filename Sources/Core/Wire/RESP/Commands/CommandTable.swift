@@ -1,3 +1,5 @@
+public import Safety
+
 /// The commands, a row each, in the order of docs/reference/commands.md.
 public enum CommandTable {
     public static let rows: [CommandRow] =
@@ -106,7 +108,7 @@ public struct CommandFacts: BitwiseCopyable, Sendable {
         }
         if countAt < 0 { return movableKeys(words) }
         let at = Int(countAt)
-        let count = at < words.count ? unsafe RESPNumber.integer(words[at]) ?? 0 : 0
+        let count = at < words.count ? RESPNumber.integer(words[at]) ?? 0 : 0
         let last = at + Int(max(0, min(count, Int64(words.count - 1 - at))))
         return KeyPlaces(before: Int(firstKey), place: at + 1, last: last, step: 1)
     }
@@ -130,32 +132,24 @@ extension CommandFacts {
         var place = 2
         var found = 0
         while place + 1 < words.count {
-            let option = unsafe words[place]
-            if unsafe option.isWord("store") || option.isWord("storedist") {
+            let option = words[place]
+            if option.isOption("store") || option.isOption("storedist") {
                 found = place + 1
                 place += 2
-            } else if unsafe option.isWord("by") || option.isWord("get") {
+            } else if option.isOption("by") || option.isOption("get") {
                 place += 2
             } else {
-                place += unsafe option.isWord("limit") ? 3 : 1
+                place += option.isOption("limit") ? 3 : 1
             }
         }
         return found
     }
 }
 
-extension UnsafeRawBufferPointer {
-    /// Whether these are the letters of a word, in upper or lower case. `word` is in lower case.
-    func isWord(_ word: StaticString) -> Bool {
-        guard count == word.utf8CodeUnitCount else { return false }
-        for place in 0..<count {
-            let byte = unsafe self[place]
-            guard unsafe (byte &- 0x41 < 26 ? byte | 0x20 : byte) == word.utf8Start[place] else {
-                return false
-            }
-        }
-        return true
-    }
+extension RawSpan {
+    /// Whether the word is this option, in upper or lower case. `option` must be in lower case.
+    @inlinable
+    public func isOption(_ option: StaticString) -> Bool { equalsIgnoringCase(option) }
 }
 
 /// The indices of a command's keys among its words, in order.
@@ -190,11 +184,9 @@ public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
 /// Finds a command by name in a few instructions. Names are folded to lower case, packed into two
 /// words and kept in a small open-addressing table.
 ///
-/// This struct is a handle. The memory lives as long as the process, and every shard has a copy of
-/// the pointer.
-@safe
+/// This struct is a handle. All shards read the same table, which never changes.
 public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
-    private struct Entry {
+    struct Entry {
         var low: UInt64 = 0
         var high: UInt64 = 0
         var facts: CommandFacts? = nil
@@ -206,12 +198,11 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
         ("georadiusbymember", .georadiusbymember),
         ("georadiusbymember_ro", .georadiusbymemberRO),
     ]
-    private let entries: UnsafeMutablePointer<Entry>
+    private let entries: ImmortalArray<Entry>
 
     public static func make() -> CommandLookup {
         let count = entriesCount + longNames.count
-        let entries = UnsafeMutablePointer<Entry>.allocate(capacity: count)
-        unsafe entries.initialize(repeating: Entry(), count: count)
+        let entries = ImmortalArray<Entry>(count: count) { _ in Entry() }
         for (number, row) in CommandTable.rows.enumerated() {
             guard let command = row.command else { continue }
             let facts = CommandFacts(
@@ -221,41 +212,40 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
                 keyStep: Int8(row.keys.step), countAt: Int8(row.keys.countAt),
                 number: UInt16(number))
             if let long = longNames.firstIndex(where: { $0.command == command }) {
-                unsafe entries[entriesCount + long].facts = facts
+                entries[entriesCount + long].facts = facts
                 continue
             }
-            var name = row.name
-            let key = name.withUTF8 { unsafe pack(UnsafeRawBufferPointer($0)) }
+            let key = row.name.withBytes { pack($0) }
             guard let key else { fatalError("the command \(row.name) has too long a name") }
             var place = place(key.low, key.high)
-            while unsafe entries[place].low != 0 { place = (place + 1) & (entriesCount - 1) }
-            unsafe entries[place] = Entry(low: key.low, high: key.high, facts: facts)
+            while entries[place].low != 0 { place = (place + 1) & (entriesCount - 1) }
+            entries[place] = Entry(low: key.low, high: key.high, facts: facts)
         }
-        return unsafe CommandLookup(entries)
+        return CommandLookup(entries)
     }
 
-    private init(_ entries: UnsafeMutablePointer<Entry>) { unsafe self.entries = unsafe entries }
+    private init(_ entries: ImmortalArray<Entry>) { self.entries = entries }
 
     @inline(__always)
-    public func find(_ name: UnsafeRawBufferPointer) -> CommandFacts? {
-        guard let key = unsafe CommandLookup.pack(name) else { return unsafe findLong(name) }
+    public func find(_ name: RawSpan) -> CommandFacts? {
+        guard let key = CommandLookup.pack(name) else { return findLong(name) }
         var place = CommandLookup.place(key.low, key.high)
         while true {
-            let entry = unsafe entries + place
-            if unsafe entry.pointee.low == key.low, unsafe entry.pointee.high == key.high {
-                return unsafe entry.pointee.facts
+            let entry = entries[place]
+            if entry.low == key.low, entry.high == key.high {
+                return entry.facts
             }
-            if unsafe entry.pointee.low == 0 { return nil }
+            if entry.low == 0 { return nil }
             place = (place + 1) & (CommandLookup.entriesCount - 1)
         }
     }
 
     @inline(never)
-    private func findLong(_ name: UnsafeRawBufferPointer) -> CommandFacts? {
+    private func findLong(_ name: RawSpan) -> CommandFacts? {
         guard
-            let long = CommandLookup.longNames.firstIndex(where: { unsafe name.isWord($0.name) })
+            let long = CommandLookup.longNames.firstIndex(where: { name.isOption($0.name) })
         else { return nil }
-        return unsafe entries[CommandLookup.entriesCount + long].facts
+        return entries[CommandLookup.entriesCount + long].facts
     }
 
     @inline(__always)
@@ -266,14 +256,14 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
 
     /// Names have 1 to 16 letters. For fewer than 16, the last byte holds the length.
     @inline(__always)
-    private static func pack(_ name: UnsafeRawBufferPointer) -> (low: UInt64, high: UInt64)? {
+    private static func pack(_ name: RawSpan) -> (low: UInt64, high: UInt64)? {
         guard name.count > 0, name.count <= 16 else { return nil }
-        if name.count <= 8 { return unsafe packShort(name) }
-        if name.count == 16, unsafe name[15] < 0x41 { return nil }
+        if name.count <= 8 { return packShort(name) }
+        if name.count == 16, name[15] < 0x41 { return nil }
         var low: UInt64 = 0
         var high = name.count == 16 ? 0 : UInt64(name.count) << 56
         for place in 0..<name.count {
-            let byte = unsafe name[place]
+            let byte = name[place]
             let folded = UInt64(byte &- 0x41 < 26 ? byte | 0x20 : byte)
             if place < 8 {
                 low |= folded << UInt64(place * 8)
@@ -288,19 +278,18 @@ public struct CommandLookup: @unchecked Sendable, BitwiseCopyable {
     /// overlapping loads and lowercases it at once.
     @inline(__always)
     private static func packShort(
-        _ name: UnsafeRawBufferPointer
+        _ name: RawSpan
     ) -> (low: UInt64, high: UInt64)? {
         let count = name.count
-        let start = unsafe name.baseAddress.unsafelyUnwrapped
         var word: UInt64
         if count >= 4 {
-            word = UInt64(unsafe start.loadUnaligned(as: UInt32.self))
-            let last = unsafe start.loadUnaligned(fromByteOffset: count &- 4, as: UInt32.self)
+            word = UInt64(name.integer(at: 0, as: UInt32.self))
+            let last = name.integer(at: count &- 4, as: UInt32.self)
             word |= UInt64(last) &<< UInt64((count &- 4) &* 8)
         } else {
-            word = UInt64(unsafe start.load(as: UInt8.self))
-            let middle = unsafe start.load(fromByteOffset: count &>> 1, as: UInt8.self)
-            let last = unsafe start.load(fromByteOffset: count &- 1, as: UInt8.self)
+            word = UInt64(name[0])
+            let middle = name[count &>> 1]
+            let last = name[count &- 1]
             word |= UInt64(middle) &<< UInt64((count &>> 1) &* 8)
             word |= UInt64(last) &<< UInt64((count &- 1) &* 8)
         }

@@ -1,3 +1,5 @@
+import Safety
+
 /// An integer field within a string, as BITFIELD reads and writes it: highest bit first.
 public struct BitField: Equatable, Sendable {
     public enum Overflow: Sendable { case wrap, saturate, fail }
@@ -6,13 +8,13 @@ public struct BitField: Equatable, Sendable {
     public var isSigned: Bool
 
     /// `i16`, `u8`; at most 64 bits with a sign, 63 without.
-    public init?(_ word: UnsafeRawBufferPointer) {
+    public init?(_ word: RawSpan) {
         guard word.count > 1 else { return nil }
-        let first = unsafe word[0]
+        let first = word[0]
         guard first == UInt8(ascii: "i") || first == UInt8(ascii: "u") else { return nil }
         isSigned = first == UInt8(ascii: "i")
         guard
-            let bits = unsafe RESPNumber.integer(UnsafeRawBufferPointer(rebasing: word[1...])),
+            let bits = RESPNumber.integer(word.extracting(1...)),
             bits >= 1, bits <= (isSigned ? 64 : 63)
         else { return nil }
         self.bits = Int(bits)

@@ -1,3 +1,5 @@
+import Safety
+
 /// Estimates the number of distinct elements, in Redis' byte format: a 16-byte head, then 16384
 /// registers. Each register holds the longest run of zeros in the hashes of its elements.
 ///
@@ -30,31 +32,31 @@ public struct HyperLogLog {
     // MARK: Reading
 
     /// Whether a value has a HyperLogLog head and the right length for its form.
-    public static func isOne(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard bytes.count >= headBytes, unsafe bytes[0] == 0x48, unsafe bytes[1] == 0x59,
-            unsafe bytes[2] == 0x4C, unsafe bytes[3] == 0x4C, unsafe bytes[4] <= 1
+    public static func isOne(_ bytes: RawSpan) -> Bool {
+        guard bytes.count >= headBytes, bytes[0] == 0x48, bytes[1] == 0x59,
+            bytes[2] == 0x4C, bytes[3] == 0x4C, bytes[4] <= 1
         else { return false }
-        return unsafe bytes[4] == 1 || bytes.count == denseBytes
+        return bytes[4] == 1 || bytes.count == denseBytes
     }
 
-    public init(_ bytes: UnsafeRawBufferPointer) throws(Damage) {
-        guard unsafe Self.isOne(bytes) else { throw .otherValue }
+    public init(_ bytes: RawSpan) throws(Damage) {
+        guard Self.isOne(bytes) else { throw .otherValue }
         self.init()
-        isDense = unsafe bytes[4] == 0
-        lastEstimate = unsafe Self.head(of: bytes) & ~Self.staleBit
+        isDense = bytes[4] == 0
+        lastEstimate = Self.head(of: bytes) & ~Self.staleBit
         if isDense {
             for number in 0..<Self.registersCount {
                 let bit = number * 6
                 let at = Self.headBytes + bit / 8
-                let next = at + 1 < bytes.count ? unsafe bytes[at + 1] : 0
-                let pair = unsafe UInt16(bytes[at]) | UInt16(next) << 8
+                let next = at + 1 < bytes.count ? bytes[at + 1] : 0
+                let pair = UInt16(bytes[at]) | UInt16(next) << 8
                 registers[number] = UInt8(pair >> UInt16(bit % 8) & 63)
             }
             return
         }
         var number = 0
         var isWhole = true
-        unsafe Self.runs(bytes) { count, value in
+        Self.runs(bytes) { count, value in
             guard number + count <= Self.registersCount else {
                 isWhole = false
                 return
@@ -67,11 +69,11 @@ public struct HyperLogLog {
 
     /// The runs of a sparse form: how many registers have which value.
     public static func runs(
-        _ bytes: UnsafeRawBufferPointer, _ body: (_ count: Int, _ value: UInt8) -> Void
+        _ bytes: RawSpan, _ body: (_ count: Int, _ value: UInt8) -> Void
     ) {
         var at = headBytes
         while at < bytes.count {
-            let first = unsafe bytes[at]
+            let first = bytes[at]
             at += 1
             if first & 0x80 != 0 {
                 body(Int(first & 3) + 1, first >> 2 & 31 + 1)
@@ -79,7 +81,7 @@ public struct HyperLogLog {
                 body(Int(first & 63) + 1, 0)
             } else {
                 // A missing second byte produces an impossibly long run.
-                let second = at < bytes.count ? unsafe Int(bytes[at]) : registersCount
+                let second = at < bytes.count ? Int(bytes[at]) : registersCount
                 at += 1
                 body((Int(first & 63) << 8 | second) + 1, 0)
             }
@@ -87,21 +89,21 @@ public struct HyperLogLog {
     }
 
     /// The estimate cached in the head, unless it is stale.
-    public static func keptEstimate(_ bytes: UnsafeRawBufferPointer) -> UInt64? {
+    public static func keptEstimate(_ bytes: RawSpan) -> UInt64? {
         guard bytes.count >= headBytes else { return nil }
-        let kept = unsafe head(of: bytes)
+        let kept = head(of: bytes)
         return kept & staleBit == 0 ? kept : nil
     }
 
-    private static func head(of bytes: UnsafeRawBufferPointer) -> UInt64 {
-        unsafe UInt64(littleEndian: bytes.loadUnaligned(fromByteOffset: 8, as: UInt64.self))
+    private static func head(of bytes: RawSpan) -> UInt64 {
+        UInt64(littleEndian: bytes.integer(at: 8, as: UInt64.self))
     }
 
     // MARK: Adding
 
     /// Returns true if a register changed.
-    public mutating func add(_ element: UnsafeRawBufferPointer) -> Bool {
-        let hash = unsafe Self.hash(element)
+    public mutating func add(_ element: RawSpan) -> Bool {
+        let hash = Self.hash(element)
         let number = Int(hash & UInt64(Self.registersCount - 1))
         let rest = hash >> 14 | 1 << UInt64(Self.runMax)
         let run = UInt8(rest.trailingZeroBitCount + 1)
@@ -120,13 +122,13 @@ public struct HyperLogLog {
     public mutating func makeDense() { isDense = true }
 
     /// MurmurHash2 of 64 bits, with the seed of Redis.
-    static func hash(_ bytes: UnsafeRawBufferPointer) -> UInt64 {
+    static func hash(_ bytes: RawSpan) -> UInt64 {
         let mix: UInt64 = 0xC6A4_A793_5BD1_E995
         var hash = 0xADC8_3B19 ^ UInt64(bytes.count) &* mix
         let whole = bytes.count & ~7
         for at in stride(from: 0, to: whole, by: 8) {
-            var word = unsafe UInt64(
-                littleEndian: bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self))
+            var word = UInt64(
+                littleEndian: bytes.integer(at: at, as: UInt64.self))
             word &*= mix
             word ^= word >> 47
             word &*= mix
@@ -135,7 +137,7 @@ public struct HyperLogLog {
         }
         if whole < bytes.count {
             for at in whole..<bytes.count {
-                hash ^= unsafe UInt64(bytes[at]) << UInt64(8 * (at - whole))
+                hash ^= UInt64(bytes[at]) << UInt64(8 * (at - whole))
             }
             hash &*= mix
         }

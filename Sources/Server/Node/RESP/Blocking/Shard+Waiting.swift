@@ -22,7 +22,7 @@ extension Shard {
         let retried = scratch.retriedWords.take()
         let table = head.context.table
         let keys = waitedKeys(head.facts, words).map {
-            unsafe WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
+            WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
         guard let held = holdForWaiting(words, of: head.context.asker) else {
             return unsafe RESPTransaction.outOfRoom.withUnsafeBytes {
@@ -71,7 +71,7 @@ extension Shard {
     }
 
     private func waitedGroup(_ facts: CommandFacts, _ words: RESPWords) -> [UInt8]? {
-        facts.command == .xreadgroup ? unsafe Array(words[StreamReadPlaces(words).group]) : nil
+        facts.command == .xreadgroup ? Array(words[StreamReadPlaces(words).group]) : nil
     }
 
     private func countWaiting(_ more: Int) {
@@ -252,23 +252,23 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        guard let asker = unsafe RESPNumber.integer(words[1]),
-            let ticket = unsafe UInt64(String(decoding: words[2], as: UTF8.self))
+        guard let asker = RESPNumber.integer(words[1]),
+            let ticket = UInt64(String(decoding: words[2]))
         else { return }
         switch context.step {
         case .wait:
             let keys = (3..<words.count).map {
-                unsafe WaitingClients.WaitingKey(table: context.table, name: Array(words[$0]))
+                WaitingClients.WaitingKey(table: context.table, name: Array(words[$0]))
             }
             block(
                 WaitingClients.Client(
                     asker: Int(asker), ticket: ticket, keys: keys, kind: waitedKind(facts.command),
                     untilMs: 0, command: nil,
-                    group: facts.command == .xreadgroup ? unsafe Array(words[0]) : nil))
+                    group: facts.command == .xreadgroup ? Array(words[0]) : nil))
             out.ok()
         case .leave:
             endWaiting(
-                ticket, of: Int(asker), error: words.count > 3 ? unsafe Array(words[3]) : nil)
+                ticket, of: Int(asker), error: words.count > 3 ? Array(words[3]) : nil)
         default: resp.called.append(ticket)
         }
     }
@@ -321,7 +321,7 @@ extension Shard {
         transaction.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
-            let shard = unsafe store.shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
             if let part = parts.firstIndex(where: { $0.shard == shard }) {
                 parts[part].words.append(place)
             } else {
@@ -337,7 +337,7 @@ extension Shard {
         let name = waitedGroup(facts, words) ?? Array("wait".utf8)
         let head = [name, Array("\(self.number)".utf8), Array("\(ticket)".utf8)]
         for part in parts.indices {
-            let names = parts[part].words.map { unsafe Array(words[$0]) }
+            let names = parts[part].words.map { Array(words[$0]) }
             sendPart(transaction, part, facts, asked, head + names)
         }
         return false
@@ -346,10 +346,10 @@ extension Shard {
     /// The timeout of a command whose words were checked.
     private func timeoutMs(_ facts: CommandFacts, _ words: RESPWords) -> UInt64 {
         if facts.readsStreams {
-            return unsafe UInt64(RESPNumber.integer(words[StreamReadPlaces(words).timeout]) ?? 0)
+            return UInt64(RESPNumber.integer(words[StreamReadPlaces(words).timeout]) ?? 0)
         }
-        let timeout = unsafe words[facts.countAt > 0 ? 1 : words.count - 1]
-        return unsafe UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
+        let timeout = words[facts.countAt > 0 ? 1 : words.count - 1]
+        return UInt64(((RESPNumber.double(timeout) ?? 0) * 1000).rounded(.up))
     }
 
     /// Saves the command of a transaction whose client keeps waiting, for the retry.

@@ -40,13 +40,13 @@ extension Shard {
                 return resp.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
-                unsafe addSubscription(line, session, words[place], kind)
+                unsafe addSubscription(line, session, words[place].unsafeBuffer, kind)
             }
             return
         }
         for place in 1..<max(1, words.count) {
-            unsafe removeSubscription(session, words[place], kind)
-            unsafe confirm(session, facts.command, words[place])
+            unsafe removeSubscription(session, words[place].unsafeBuffer, kind)
+            unsafe confirm(session, facts.command, words[place].unsafeBuffer)
         }
         guard words.count == 1 else { return }
         let own = subscriptions(of: session, kind)
@@ -190,7 +190,7 @@ extension Shard {
             resp.out.array(2)
             resp.out.bulk("pong")
             if words.count > 1 {
-                unsafe resp.out.bulk(words[1])
+                resp.out.bulk(words[1])
             } else {
                 resp.out.bulk("")
             }
@@ -207,12 +207,14 @@ extension Shard {
 
     /// Delivers a message to this shard's subscribers, and replies with their number.
     mutating func publish(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
-        if unsafe Self.isTopicChannel(words[1]) {
+        if unsafe Self.isTopicChannel(words[1].unsafeBuffer) {
             return publishToTopic(words, context, into: &out)
         }
-        out.integer(unsafe deliver(words[1], words[2]) { _, _ in true })
+        out.integer(unsafe deliver(words[1].unsafeBuffer, words[2].unsafeBuffer) { _, _ in true })
         // Every shard runs this, so only one of them forwards the message to the other nodes.
-        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: false) }
+        if number == 0 {
+            unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false)
+        }
     }
 
     /// Delivers a message that was published on another node.
@@ -229,8 +231,10 @@ extension Shard {
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
     /// number. Patterns never match.
     mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
-        out.integer(unsafe deliverSharded(words[1], words[2]))
-        if number == 0 { unsafe publishToNodes(words[1], words[2], isSharded: true) }
+        out.integer(unsafe deliverSharded(words[1].unsafeBuffer, words[2].unsafeBuffer))
+        if number == 0 {
+            unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true)
+        }
     }
 
     private mutating func deliverSharded(
@@ -262,7 +266,7 @@ extension Shard {
         let owner = context.asker.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
-        _ = unsafe deliver(words[1], words[2]) {
+        _ = unsafe deliver(words[1].unsafeBuffer, words[2].unsafeBuffer) {
             rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
         }
     }
@@ -300,7 +304,7 @@ extension Shard {
         unsafe resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
             let pattern = unsafe resp.channels.pattern(number)
-            guard unsafe Glob.matches(pattern, channel) else { continue }
+            guard unsafe Glob.matches(pattern.bytes, channel.bytes) else { continue }
             next = resp.channels.firstSubscription(ofPattern: number)
             while next != Channels.none {
                 let index = resp.channels.connection(of: next)
@@ -359,7 +363,9 @@ extension Shard {
             var count = 0
             let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
             unsafe resp.channels.forEachChannel(kind: kind) { channel in
-                guard unsafe words.count < 3 || Glob.matches(words[2], channel) else { return }
+                guard unsafe words.count < 3 || Glob.matches(words[2], channel.bytes) else {
+                    return
+                }
                 unsafe out.bulk(channel)
                 count += 1
             }
@@ -368,9 +374,9 @@ extension Shard {
             let kind: Channels.Kind = row.name == "numsub" ? .channel : .sharded
             out.array((words.count - 2) * 2)
             for place in 2..<max(2, words.count) {
-                unsafe out.bulk(words[place])
+                out.bulk(words[place])
                 unsafe out.integer(
-                    resp.channels.listenerCount(of: words[place], kind: kind))
+                    resp.channels.listenerCount(of: words[place].unsafeBuffer, kind: kind))
             }
         case "numpat":
             guard nodeState.shardCount > 1 else {
@@ -386,8 +392,8 @@ extension Shard {
 
     /// Combines the replies of all shards to PUBSUB.
     mutating func joinedChannels(_ parts: [RESPTransaction.Part], _ words: RESPWords) -> [UInt8] {
-        let name = unsafe words[1]
-        if unsafe name.isOption("numpat") {
+        let name = words[1]
+        if name.isOption("numpat") {
             let names = parts.map { part in
                 RESPText.elements(part.reply)
             }
@@ -396,11 +402,11 @@ extension Shard {
         let lists = parts.map { part in
             RESPText.elements(part.reply)
         }
-        if unsafe name.isOption("channels") || name.isOption("shardchannels") {
+        if name.isOption("channels") || name.isOption("shardchannels") {
             let names = Set(lists.joined())
             return RESPText.array(names.count) + names.joined()
         }
-        if unsafe name.isOption("numsub") || name.isOption("shardnumsub"), let first = lists.first {
+        if name.isOption("numsub") || name.isOption("shardnumsub"), let first = lists.first {
             var reply = RESPText.array(first.count)
             for place in stride(from: 0, to: first.count, by: 2) {
                 let sum = lists.reduce(Int64(0)) { sum, list in

@@ -59,7 +59,7 @@ extension Shard {
     }
 
     private mutating func messageDelay(of words: RESPWords, by asker: Asker) -> MessageDelay? {
-        guard !isLoading, let path = unsafe Self.topic(ofChannel: words[1]),
+        guard !isLoading, let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer),
             let table = unsafe path.table.withUnsafeBytes({
                 unsafe store.table($0, for: asker, writes: true)
             })
@@ -68,7 +68,7 @@ extension Shard {
             let work = unsafe TableWork(
                 kind: .publish, asker: asker, table: table,
                 hash: store.keyspace.hashing.hash(table, key), key: key)
-            return unsafe messageDelay(work, by: asker.author, valueBytes: words[2].count)
+            return messageDelay(work, by: asker.author, valueBytes: words[2].count)
         }
     }
 
@@ -78,7 +78,7 @@ extension Shard {
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
         let asker = context.asker
-        guard let path = unsafe Self.topic(ofChannel: words[1])
+        guard let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer)
         else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !isLoading else { return out.error("LOADING the node is still loading") }
         let table = unsafe path.table.withUnsafeBytes {
@@ -87,7 +87,7 @@ extension Shard {
         guard let table else { return out.error(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            _ = unsafe deliver(words[1], key) { shard, reader in
+            _ = unsafe deliver(words[1].unsafeBuffer, key) { shard, reader in
                 if unsafe shard.store.reading(table, reader).covers(key, of: asker.author) {
                     count += 1
                 }
@@ -104,7 +104,7 @@ extension Shard {
                 kind: .check, asker: asker, table: table,
                 hash: store.keyspace.hashing.hash(table, key), key: key)
             var outcome = runWork(work)
-            unsafe work.value = unsafe words[2]
+            unsafe work.value = unsafe words[2].unsafeBuffer
             if outcome.status == .ok {
                 outcome = publish(work, isJSON: false, hasWaited: context.hasWaited)
             }

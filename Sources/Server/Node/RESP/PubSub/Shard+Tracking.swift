@@ -129,8 +129,8 @@ extension Shard {
         guard reads, !tracking.wantsAll
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
-        for place in facts.keys(words) where unsafe words[place].count <= Key.bytesMax {
-            tracking.remember(unsafe trackedHash(words[place]))
+        for place in facts.keys(words) where words[place].count <= Key.bytesMax {
+            tracking.remember(unsafe trackedHash(words[place].unsafeBuffer))
         }
     }
 
@@ -302,8 +302,8 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        let isOn = unsafe words[2].isOption("on")
-        guard unsafe isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
+        let isOn = words[2].isOption("on")
+        guard isOn || words[2].isOption("off") else { return out.error(RedisError.syntax) }
         let asker = sessions[session].context.asker
         guard var options = trackingOptions(words, asker, into: &out) else { return }
         guard isOn else {
@@ -365,21 +365,21 @@ extension Shard {
         var modes: [TrackingOptions.Mode] = []
         var place = 3
         while place < words.count {
-            let word = unsafe words[place]
+            let word = words[place]
             place += 1
-            if unsafe word.isOption("bcast") {
+            if word.isOption("bcast") {
                 modes.append(.broadcast)
-            } else if unsafe word.isOption("optin") {
+            } else if word.isOption("optin") {
                 modes.append(.optIn)
-            } else if unsafe word.isOption("optout") {
+            } else if word.isOption("optout") {
                 modes.append(.optOut)
-            } else if unsafe word.isOption("noloop") {
+            } else if word.isOption("noloop") {
                 tracking.hasNoLoop = true
-            } else if unsafe word.isOption("prefix"), place < words.count {
-                unsafe tracking.prefixes.append(Array(words[place]))
+            } else if word.isOption("prefix"), place < words.count {
+                tracking.prefixes.append(Array(words[place]))
                 place += 1
-            } else if unsafe word.isOption("redirect"), place < words.count {
-                guard let id = unsafe out.requireInteger(words[place]) else { return nil }
+            } else if word.isOption("redirect"), place < words.count {
+                guard let id = out.requireInteger(words[place]) else { return nil }
                 guard id > 0, ownClient(UInt64(id), of: asker) != nil else {
                     out.error("ERR The client ID you want redirect to does not exist")
                     return nil
@@ -420,14 +420,14 @@ extension Shard {
                 "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
             )
         }
-        if unsafe words[2].isOption(mode == .optIn ? "yes" : "no") {
+        if words[2].isOption(mode == .optIn ? "yes" : "no") {
             // Inside a transaction, the override must not carry over to the command after EXEC.
             tracking?.hasCachingOverride = sessions[session].lastCommand != .exec
             out.ok()
-        } else if unsafe words[2].isOption("yes") {
+        } else if words[2].isOption("yes") {
             out.error(
                 "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
-        } else if unsafe words[2].isOption("no") {
+        } else if words[2].isOption("no") {
             out.error(
                 "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
         } else {

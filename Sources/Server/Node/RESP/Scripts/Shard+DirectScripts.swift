@@ -46,7 +46,7 @@ extension Shard {
             store.endAtomicWrites()
             // A write to a strong table is durable only once the end record is synced.
             if store.commitPoint.waitsForDisk { store.syncBeforeRevealing() }
-            unsafe resp.out.add(reply: run.machine.replyBytes)
+            unsafe resp.out.add(reply: run.machine.replyBytes.bytes)
             resp.machines.give(run.machine)
             serveWaiting()
         } else {
@@ -84,11 +84,11 @@ extension Shard {
             switch verdict(run) {
             case .answer(let reply): event = machine.run(reply: reply)
             case .command(let called):
-                let call = machine.words
+                let call = unsafe machine.words
                 guard isShortAndLocal(called, call, run.context) else { return event }
                 if !needsAll {
                     let isDeclared = called.keys(call).allSatisfy { key in
-                        facts.keys(words).contains { unsafe words[$0].isSame(as: call[key]) }
+                        facts.keys(words).contains { words[$0].equals(call[key]) }
                     }
                     guard isDeclared, run.context.table == table,
                         !called.command.writesUnnamedRecords
@@ -127,7 +127,7 @@ extension Shard {
         execute(facts, words, context, into: &state.value.out)
         let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
         let parts = Self.parts(resp.out, from: start)
-        if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply) }
+        if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply.bytes) }
         let whole = unsafe LongText(Array(reply), parts).flattened(
             heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
         if whole == nil { replyMemory.callForRoom() }

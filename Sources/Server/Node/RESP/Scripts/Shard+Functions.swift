@@ -2,6 +2,7 @@ import Journal
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -17,11 +18,11 @@ extension Shard {
         case "load" where isOverMemoryMax(), "restore" where isOverMemoryMax():
             out.error(RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
         case "load":
-            let replaces = unsafe words.count == 4 && words[2].isOption("replace")
+            let replaces = words.count == 4 && words[2].isOption("replace")
             guard words.count == 3 || replaces else {
                 return out.error("ERR Unknown option given")
             }
-            switch unsafe FunctionLibrary.read(
+            switch FunctionLibrary.read(
                 Array(words[words.count - 1]), countedIn: clientMemory)
             {
             case .success(let library):
@@ -33,14 +34,14 @@ extension Shard {
             }
         case "list": nodeState.scripts.libraries.withLock { $0 }.list(words, into: &out)
         case "delete":
-            let name = unsafe Array(words[2])
+            let name = Array(words[2])
             let isDone = changeLibraries(into: &out) {
                 $0.remove(name) ? nil : "ERR Library not found"
             }
             if isDone { out.ok() }
         case "flush":
             guard
-                unsafe words.count == 2
+                words.count == 2
                     || words.count == 3
                         && (words[2].isOption("sync") || words[2].isOption("async"))
             else { return out.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option") }
@@ -96,8 +97,8 @@ extension Shard {
 
     /// Whether a subcommand of FUNCTION changes the libraries. Those run on `librariesShard`.
     func changesLibraries(_ words: RESPWords) -> Bool {
-        let name = unsafe words[1]
-        return unsafe name.isOption("load") || name.isOption("delete") || name.isOption("flush")
+        let name = words[1]
+        return name.isOption("load") || name.isOption("delete") || name.isOption("flush")
             || name.isOption("restore")
     }
 
@@ -145,13 +146,13 @@ extension Shard {
     }
 
     private mutating func restoreLibraries(_ words: RESPWords, into out: inout RESPWriter) {
-        guard let texts = try? unsafe RDBPayload.readLibraries(words[2]) else {
+        guard let texts = try? unsafe RDBPayload.readLibraries(words[2].unsafeBuffer) else {
             return out.error("ERR DUMP payload version or checksum are wrong")
         }
-        let isFlushing = unsafe words.count == 4 && words[3].isOption("flush")
-        let isReplacing = unsafe words.count == 4 && words[3].isOption("replace")
+        let isFlushing = words.count == 4 && words[3].isOption("flush")
+        let isReplacing = words.count == 4 && words[3].isOption("replace")
         guard
-            unsafe words.count == 3
+            words.count == 3
                 || words.count == 4
                     && (isFlushing || isReplacing || words[3].isOption("append"))
         else {

@@ -1,6 +1,7 @@
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Synchronization
 import Wire
 
@@ -13,7 +14,7 @@ extension Shard {
         case "exists":
             out.array(words.count - 2)
             for place in 2..<words.count {
-                let name = unsafe ScriptName(words[place])
+                let name = ScriptName(words[place])
                 let isKnown = nodeState.scripts.texts.withLock { texts in
                     name.map { texts.knows($0) } ?? false
                 }
@@ -21,7 +22,7 @@ extension Shard {
             }
         case "flush":
             guard
-                unsafe words.count == 2
+                words.count == 2
                     || words.count == 3
                         && (words[2].isOption("sync") || words[2].isOption("async"))
             else { return out.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option") }
@@ -35,7 +36,7 @@ extension Shard {
 
     private mutating func loadScript(_ words: RESPWords, _ asker: Asker, into out: inout RESPWriter)
     {
-        let text = unsafe Array(words[2])
+        let text = Array(words[2])
         if let mistake = ScriptMachine.mistake(in: text) {
             return out.error("ERR Error compiling script (new function): ", mistake)
         }

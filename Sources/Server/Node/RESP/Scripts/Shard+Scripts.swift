@@ -2,6 +2,7 @@ import Buffers
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -42,7 +43,7 @@ extension Shard {
     private static func mistakeInKeyCount(_ command: RESPCommand, _ words: RESPWords)
         -> StaticString?
     {
-        guard let count = unsafe RESPNumber.integer(words[2]) else {
+        guard let count = RESPNumber.integer(words[2]) else {
             if command == .fcall || command == .fcallRO { return "ERR Bad number of keys provided" }
             return RedisError.notInteger
         }
@@ -74,7 +75,7 @@ extension Shard {
         guard command == .fcall || command == .fcallRO else {
             return script(command, words).map { FoundScript(text: $0) }
         }
-        let name = unsafe Array(words[1])
+        let name = Array(words[1])
         guard
             let (library, function) = nodeState.scripts.libraries.withLock({
                 $0.find(name)
@@ -88,22 +89,22 @@ extension Shard {
     mutating func script(
         _ command: RESPCommand, _ words: RESPWords
     ) -> Result<ScriptText, ScriptHeader.Mistake> {
-        let word = unsafe words[1]
+        let word = words[1]
         let forgotten = nodeState.scripts.forgotten.load(ordering: .relaxed)
         if let (last, known) = resp.lastScript, known == forgotten {
             let bytes = command.namesScript ? last.name.digits : last.bytes
-            if unsafe bytes.withUnsafeBytes({ unsafe word.isSame(as: $0) }) {
+            if word.equals(bytes.bytes) {
                 return .success(last)
             }
         }
         var found: ScriptText?
         if command.namesScript {
-            if let name = unsafe ScriptName(word) {
+            if let name = ScriptName(word) {
                 found = nodeState.scripts.texts.withLock { $0.find(name) }
             }
             guard found != nil else { return .failure(ScriptHeader.Mistake("\(Self.noScript)")) }
         } else {
-            switch unsafe addScript(Array(word), isLoaded: false) {
+            switch addScript(Array(word), isLoaded: false) {
             case .success(let text): found = text
             case .failure(let mistake): return .failure(mistake)
             }
@@ -153,8 +154,8 @@ extension Shard {
         if !isAlone, facts.command == .eval || facts.command == .evalRO {
             // Do not cache the script yet. It may never run, and SCRIPT EXISTS must not report it
             // before then.
-            guard unsafe words[1].count <= ScriptLimits.textBytesMax else { return true }
-            let bytes = unsafe Array(words[1])
+            guard words[1].count <= ScriptLimits.textBytesMax else { return true }
+            let bytes = Array(words[1])
             guard case .success(let header) = ScriptHeader.read(bytes) else { return true }
             let name = ScriptMachine.name(of: bytes)
             let known = nodeState.scripts.texts.withLock { $0.find(name) }
@@ -180,9 +181,9 @@ extension Shard {
         default: break
         }
         for place in facts.keys(words) {
-            let key = unsafe words[place]
-            let shard = unsafe store.shard(of: key, in: table)
-            let hash = unsafe store.keyspace.hashing.hash(table, key)
+            let key = words[place]
+            let shard = unsafe store.shard(of: key.unsafeBuffer, in: table)
+            let hash = unsafe store.keyspace.hashing.hash(table, key.unsafeBuffer)
             let isLocked = transaction.lockSets.contains {
                 $0.shard == shard && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
             }
@@ -250,11 +251,11 @@ extension Shard {
                 switch verdict(run, transaction) {
                 case .command(let facts):
                     if nodeState.redisAdmin.hooks.contains(.monitors) {
-                        showToMonitors(facts, run.machine.words, run.context, from: "lua")
+                        unsafe showToMonitors(facts, run.machine.words, run.context, from: "lua")
                     }
                     if store.hasTrackers {
                         let ticket = transaction.ticket
-                        trackReads(ofScript: ticket, facts, run.machine.words)
+                        unsafe trackReads(ofScript: ticket, facts, run.machine.words)
                     }
                     run.calls = facts
                     run.isSent = sendCommand(facts, of: run, transaction, number)
@@ -341,15 +342,15 @@ extension Shard {
         }
         machine.begin(text.name, version: context.version)
         if let function = found.function { machine.call(function: function.name) }
-        let keys = unsafe RESPNumber.integer(words[2]) ?? 0
+        let keys = RESPNumber.integer(words[2]) ?? 0
         for place in 3..<max(3, words.count) {
-            unsafe machine.add(words[place], isKey: place - 3 < keys)
+            machine.add(words[place], isKey: place - 3 < keys)
         }
         let run = ScriptRun(
             machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
             mayAdminister: mayAdminister, atMs: turn.nowMs, state: sharedState)
         if store.isInCluster, keys > 0, store.isSpread(context.table) {
-            run.slot = unsafe tableSlot(of: words[3], in: context.table)
+            run.slot = unsafe tableSlot(of: words[3].unsafeBuffer, in: context.table)
         }
         return .success(run)
     }
@@ -373,7 +374,7 @@ extension Shard {
     ) -> ScriptVerdict? {
         let verdict = verdict(run)
         guard case .command(let facts) = verdict else { return verdict }
-        let words = run.machine.words
+        let words = unsafe run.machine.words
         if store.isInCluster, strongUse(facts, words, run.context) != .none {
             return .answer(RESPText.error(Self.undeclaredStrongKey))
         }
@@ -387,8 +388,8 @@ extension Shard {
 
     /// Decides how to handle the command that a script has called.
     mutating func verdict(_ run: ScriptRun) -> ScriptVerdict {
-        let words = run.machine.words
-        let facts = unsafe resp.lookup.find(words[0])
+        let words = unsafe run.machine.words
+        let facts = resp.lookup.find(words[0])
         if run.machine.asksForPermission {
             guard let facts else {
                 return .refused("Invalid command passed to redis.acl_check_cmd()")
@@ -403,7 +404,7 @@ extension Shard {
         var flags = facts.flags
         // A command with one key has no subcommands.
         if !facts.hasOneKey, words.count > 1, !CommandTable.row(facts.command).subcommands.isEmpty {
-            guard let row = unsafe facts.command.subcommand(words[1]) else {
+            guard let row = facts.command.subcommand(words[1]) else {
                 return .refused("Unknown Redis command called from script")
             }
             guard row.takes(words.count) else {
@@ -412,7 +413,7 @@ extension Shard {
             flags = row.flags
         }
         // DEBUG PROTOCOL is harmless: it only returns a sample reply of each type.
-        if facts.command == .debug, unsafe words[1].isOption("protocol") { flags.remove(.noscript) }
+        if facts.command == .debug, words[1].isOption("protocol") { flags.remove(.noscript) }
         if flags.contains(.noscript) {
             return .refused("This Redis command is not allowed from script")
         }
@@ -436,7 +437,7 @@ extension Shard {
         guard hasStorableKeys(facts, words) else {
             return .refused("a key must be 1 to 1024 bytes")
         }
-        for place in 1..<words.count where unsafe words[place].count > store.limits.valueBytesMax {
+        for place in 1..<words.count where words[place].count > store.limits.valueBytesMax {
             return .refused("an argument must be at most --max-value bytes")
         }
         guard hasShortNames(facts, words) else {
@@ -444,7 +445,9 @@ extension Shard {
         }
         if facts.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
-            switch unsafe table(selectedBy: words[1], run.context, mayCreate: run.mayWrite) {
+            switch unsafe table(
+                selectedBy: words[1].unsafeBuffer, run.context, mayCreate: run.mayWrite)
+            {
             case .refused(let why): return .answer(RESPText.error(why))
             case .table(let table): run.context.table = table
             }
@@ -464,7 +467,7 @@ extension Shard {
         _ facts: CommandFacts, of run: ScriptRun,
         _ transaction: RESPTransaction, _ number: Int
     ) -> Bool {
-        let words = run.machine.words
+        let words = unsafe run.machine.words
         var context = run.context
         context.version = run.machine.version
         if facts.flags.contains(.write) || facts.command == .publish {

@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import RedisCommands
+import Safety
 import Wire
 
 /// Scripts on the strong tables of a cluster. A script runs to its end in the draft: a scratch
@@ -31,7 +32,7 @@ extension Shard {
         case .failure(let mistake): return RESPText.error(mistake.text)
         }
         var keys: Set<[UInt8]> = []
-        for place in entry.facts.keys(words) { keys.insert(unsafe Array(words[place])) }
+        for place in entry.facts.keys(words) { keys.insert(Array(words[place])) }
         run.machine.beginSlice()
         var event = run.machine.run(run.text.bytes)
         while steps < Self.strongStepsMax || event == .ended {
@@ -69,28 +70,28 @@ extension Shard {
         _ facts: CommandFacts, of run: ScriptRun, on keys: Set<[UInt8]>, in table: TableNumber,
         _ messages: inout [DraftedMessage], _ steps: inout Int
     ) -> [UInt8] {
-        let words = run.machine.words
+        let words = unsafe run.machine.words
         var context = run.context
         context.version = run.machine.version
         switch facts.command {
-        case .publish where unsafe Self.isTopicChannel(words[1]):
+        case .publish where unsafe Self.isTopicChannel(words[1].unsafeBuffer):
             return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
         case .publish, .spublish:
-            let bytes = messages.reduce(unsafe words[2].count) {
+            let bytes = messages.reduce(words[2].count) {
                 $0 + $1.channel.count + $1.text.count + MemoryLayout<DraftedMessage>.stride
             }
             guard bytes <= Self.strongMessageBytesMax else {
                 return RESPText.error("ERR a request on a strong table may publish at most 1 MiB")
             }
             messages.append(
-                unsafe DraftedMessage(
+                DraftedMessage(
                     channel: Array(words[1]), text: Array(words[2]),
                     isSharded: facts.command == .spublish))
             return RESPText.integer(0)
         case .time, .ping, .echo: break
         default:
             guard context.table == table, strongUse(facts, words, context) == .keys,
-                facts.keys(words).allSatisfy({ keys.contains(unsafe Array(words[$0])) })
+                facts.keys(words).allSatisfy({ keys.contains(Array(words[$0])) })
             else { return RESPText.error("\(Self.undeclaredStrongKey)") }
             steps += effort(facts, words, context) / Int(ScriptLimits.sliceNs / 1000)
         }

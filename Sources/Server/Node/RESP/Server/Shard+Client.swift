@@ -11,7 +11,7 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) {
         let state = respState
-        let name = unsafe words[1]
+        let name = words[1]
         guard let row = resp.out.subcommand(of: .client, words) else { return }
         switch row.name {
         case "id": resp.out.integer(Int64(sessions[session].id))
@@ -24,10 +24,10 @@ extension Shard {
                 }
             }
         case "setname":
-            guard unsafe Self.isName(words[2]) else {
+            guard unsafe Self.isName(words[2].unsafeBuffer) else {
                 return resp.out.error(Self.badName)
             }
-            sessions[session].name = unsafe Array(words[2])
+            sessions[session].name = Array(words[2])
             resp.out.ok()
         case "setinfo": setInfo(session, words, into: &state.value.out)
         case "getredir":
@@ -36,19 +36,19 @@ extension Shard {
         case "caching": cache(session, words, into: &state.value.out)
         case "trackinginfo": trackingInfo(session, into: &state.value.out)
         case "no-evict", "no-touch":
-            let word = unsafe words[2]
-            guard unsafe word.isOption("on") || word.isOption("off") else {
+            let word = words[2]
+            guard word.isOption("on") || word.isOption("off") else {
                 return resp.out.error(RedisError.syntax)
             }
             resp.out.ok()
         case "reply":
-            let word = unsafe words[2]
-            if unsafe word.isOption("on") {
+            let word = words[2]
+            if word.isOption("on") {
                 sessions[session].replies = .on
                 resp.out.ok()
-            } else if unsafe word.isOption("off") {
+            } else if word.isOption("off") {
                 sessions[session].replies = .off
-            } else if unsafe word.isOption("skip") {
+            } else if word.isOption("skip") {
                 switch sessions[session].replies {
                 case .on: sessions[session].replies = .skip
                 case .skip: sessions[session].replies = .skipNext
@@ -64,7 +64,7 @@ extension Shard {
         case "list", "kill", "unblock":
             listOrKillClients(session, words, into: &state.value.out)
         case "help": resp.out.help(.client)
-        default: unsafe resp.out.unknownSubcommand(.client, name)
+        default: resp.out.unknownSubcommand(.client, name)
         }
     }
 
@@ -72,19 +72,19 @@ extension Shard {
         _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        guard unsafe Self.isName(words[3]) else {
-            let isName = unsafe words[2].isOption("lib-name")
+        guard unsafe Self.isName(words[3].unsafeBuffer) else {
+            let isName = words[2].isOption("lib-name")
             return out.error(
                 isName
                     ? "ERR lib-name cannot contain spaces, newlines or special characters."
                     : "ERR lib-ver cannot contain spaces, newlines or special characters.")
         }
-        if unsafe words[2].isOption("lib-name") {
-            sessions[session].libName = unsafe Array(words[3])
-        } else if unsafe words[2].isOption("lib-ver") {
-            sessions[session].libVersion = unsafe Array(words[3])
+        if words[2].isOption("lib-name") {
+            sessions[session].libName = Array(words[3])
+        } else if words[2].isOption("lib-ver") {
+            sessions[session].libVersion = Array(words[3])
         } else {
-            return unsafe out.error("ERR Unrecognized option '", word: words[2], "'")
+            return out.error("ERR Unrecognized option '", word: words[2], "'")
         }
         out.ok()
     }

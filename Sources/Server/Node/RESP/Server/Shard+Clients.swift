@@ -9,7 +9,7 @@ extension Shard {
     /// Whether a CLIENT command involves the other shards, too.
     mutating func asksForClients(_ words: RESPWords) -> Bool {
         guard words.count > 1 else { return false }
-        return unsafe words[1].isOption("list") || words[1].isOption("kill")
+        return words[1].isOption("list") || words[1].isOption("kill")
             || words[1].isOption("unblock")
     }
 

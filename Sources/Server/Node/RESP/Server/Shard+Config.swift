@@ -3,6 +3,7 @@ import Machine
 import Monitoring
 import Options
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -48,11 +49,11 @@ extension Shard {
             let found = parameters.filter { parameter in
                 (2..<words.count).contains { place in
                     if Tunables.hidden.contains(parameter.0) {
-                        return unsafe String(decoding: words[place], as: UTF8.self) == parameter.0
+                        return String(decoding: words[place]) == parameter.0
                     }
                     return
                         unsafe Array(parameter.0.utf8).withUnsafeBytes {
-                            unsafe Glob.matches(words[place], $0, ignoringCase: true)
+                            unsafe Glob.matches(words[place], $0.bytes, ignoringCase: true)
                         }
                 }
             }
@@ -72,19 +73,19 @@ extension Shard {
 
     private mutating func setParameters(_ words: RESPWords, into out: inout RESPWriter) {
         guard words.count % 2 == 0 else {
-            return unsafe out.wrongSubcommandArity(.config, words[1])
+            return out.wrongSubcommandArity(.config, words[1])
         }
         // Validate all parameters before changing any.
         var tuned: [(String, String)] = []
         var names = Set<String>()
         var logLevel: Logger.Level?
         for place in stride(from: 2, to: words.count, by: 2) {
-            let name = unsafe String(decoding: words[place], as: UTF8.self).lowercased()
+            let name = String(decoding: words[place]).lowercased()
             guard names.insert(name).inserted else {
                 return refuseParameter(name, "duplicate parameter", into: &out)
             }
             if Tunables.knows(name) {
-                let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
+                let value = String(decoding: words[place + 1])
                 switch Tunables.checked(name, value) {
                 case .success(let kept): tuned.append((name, kept))
                 case .failure(let refusal): return refuseParameter(name, refusal.text, into: &out)
@@ -92,13 +93,13 @@ extension Shard {
                 continue
             }
             if let option = SharedOption(rawValue: name) {
-                let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
+                let value = String(decoding: words[place + 1])
                 let options = nodeState.options.current
                 if value == options[option] ?? "" { continue }
                 return refuseParameter(name, optionRefusal(option, value), into: &out)
             }
             if name == "maxmemory" {
-                let text = unsafe String(decoding: words[place + 1], as: UTF8.self)
+                let text = String(decoding: words[place + 1])
                 guard let bytes = Tunables.number(text), bytes >= 0 else {
                     return refuseParameter(name, "argument must be a memory value", into: &out)
                 }
@@ -106,11 +107,11 @@ extension Shard {
                 continue
             }
             guard let known = parameters.first(where: { $0.0 == name }) else {
-                return unsafe out.error(
+                return out.error(
                     "ERR Unknown option or number of arguments for CONFIG SET - '",
                     word: words[place], "'")
             }
-            let value = unsafe String(decoding: words[place + 1], as: UTF8.self)
+            let value = String(decoding: words[place + 1])
             if name == "notify-keyspace-events" {
                 guard setNotifiedEvents(value) else {
                     return refuseParameter(

@@ -1,6 +1,7 @@
 import Keyspace
 import Monitoring
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -11,16 +12,16 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        switch unsafe String(decoding: words[1], as: UTF8.self).lowercased() {
+        switch String(decoding: words[1]).lowercased() {
         case "usage":
             if words.count > 3 {
-                guard words.count == 5, unsafe words[3].isOption("samples") else {
+                guard words.count == 5, words[3].isOption("samples") else {
                     return out.error(RedisError.syntax)
                 }
-                guard let count = unsafe out.requireInteger(words[4]) else { return }
+                guard let count = out.requireInteger(words[4]) else { return }
                 guard count >= 0 else { return out.error(RedisError.syntax) }
             }
-            switch withCall(facts, words, context, into: &out, { unsafe $0.look(words[2]) }) {
+            switch withCall(facts, words, context, into: &out, { $0.look(words[2]) }) {
             case .refused: break
             case .missing: out.null()
             case .record(let record):

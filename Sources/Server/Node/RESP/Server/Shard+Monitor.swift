@@ -132,20 +132,20 @@ extension Shard {
     /// CLIENT PAUSE and UNPAUSE.
     mutating func pauseClients(_ words: RESPWords, into out: inout RESPWriter) {
         let redisAdmin = nodeState.redisAdmin
-        guard unsafe words[1].isOption("pause") else {
+        guard words[1].isOption("pause") else {
             redisAdmin.pausedUntilMs.store(0, ordering: .relaxed)
             redisAdmin.set(.paused, false)
             nodeState.wakeAll()
             return out.ok()
         }
-        guard let ms = unsafe RESPNumber.integer(words[2]) else {
+        guard let ms = RESPNumber.integer(words[2]) else {
             return out.error("ERR timeout is not an integer or out of range")
         }
         guard ms >= 0 else { return out.error("ERR timeout is negative") }
         var pausesReads = true
         if words.count > 3 {
-            pausesReads = unsafe words[3].isOption("all")
-            guard unsafe pausesReads || words[3].isOption("write") else {
+            pausesReads = words[3].isOption("all")
+            guard pausesReads || words[3].isOption("write") else {
                 return out.error("ERR CLIENT PAUSE mode must be WRITE or ALL")
             }
         }
@@ -250,7 +250,7 @@ extension Shard {
             guard asker.mayAdminister || asker.principal == context.asker.principal else {
                 continue
             }
-            push(to: transport.line(number)) { out in unsafe out.add(words[1]) }
+            push(to: transport.line(number)) { out in out.add(words[1]) }
         }
     }
 }

@@ -52,7 +52,7 @@ extension Shard {
             return out.integer(store.durability.dumper?.metrics.lastSaveS ?? startedS)
         }
         if facts.command == .bgsave, words.count > 1,
-            unsafe words.count > 2 || !words[1].isOption("schedule")
+            words.count > 2 || !words[1].isOption("schedule")
         {
             return out.error(RedisError.syntax)
         }

@@ -31,8 +31,8 @@ extension Shard {
             out.integer(Int64(store.keyspace.position))
             out.array(0)
         case .wait:
-            guard unsafe out.requireInteger(words[1]) != nil else { return }
-            guard let timeout = unsafe RESPNumber.integer(words[2]) else {
+            guard out.requireInteger(words[1]) != nil else { return }
+            guard let timeout = RESPNumber.integer(words[2]) else {
                 return out.error("ERR timeout is not an integer or out of range")
             }
             guard timeout >= 0 else { return out.error("ERR timeout is negative") }
@@ -55,14 +55,14 @@ extension Shard {
     private mutating func replicaOf(_ words: RESPWords, into out: inout RESPWriter) {
         let facts = nodeState.facts
         let advice: String
-        if unsafe words[1].isOption("no"), unsafe words[2].isOption("one") {
+        if words[1].isOption("no"), words[2].isOption("one") {
             guard clusterNodes.count > 1 else { return out.ok() }
             advice =
                 "A running node cannot leave its cluster. Stop it, and send to another node: "
                 + "CLUSTER FORGET \(facts.nodeID)"
         } else {
-            let host = unsafe String(decoding: words[1], as: UTF8.self)
-            guard let port = unsafe UInt16(String(decoding: words[2], as: UTF8.self)) else {
+            let host = String(decoding: words[1])
+            guard let port = UInt16(String(decoding: words[2])) else {
                 return out.error("ERR Invalid master port")
             }
             guard let member = Address("\(Address(host: host, port: port))") else {
@@ -77,10 +77,10 @@ extension Shard {
     }
 
     private mutating func forget(_ words: RESPWords, into out: inout RESPWriter) {
-        let isForced = unsafe words.count == 4 && words[3].isOption("force")
+        let isForced = words.count == 4 && words[3].isOption("force")
         guard isForced || words.count == 3 else { return out.error(RedisError.syntax) }
         let nodes = clusterNodes
-        guard let node = unsafe member(named: words[2]) else {
+        guard let node = unsafe member(named: words[2].unsafeBuffer) else {
             return out.error("ERR Unknown node")
         }
         if node.isMe { return out.error("ERR I tried hard but I can't forget myself...") }
@@ -133,7 +133,7 @@ extension Shard {
             }
             beginAudit()
             out.simple("OK")
-        case "keyslot": unsafe out.integer(Int(Slot.of(words[2])))
+        case "keyslot": unsafe out.integer(Int(Slot.of(words[2].unsafeBuffer)))
         case "myid": out.bulk(id)
         case "info":
             let size = masters.count { !$0.slots.isEmpty }
@@ -148,7 +148,7 @@ extension Shard {
         case "slots": Self.writeSlots(of: masters, into: &out)
         case "shards": writeShards(of: masters, into: &out)
         case "countkeysinslot":
-            guard let slot = unsafe out.requireInteger(words[2]) else { return }
+            guard let slot = out.requireInteger(words[2]) else { return }
             guard slot >= 0, slot < Int64(Slot.count) else { return out.error("ERR Invalid slot") }
             out.error("ERR Keys are not counted by slot")
         default: out.help(.cluster)

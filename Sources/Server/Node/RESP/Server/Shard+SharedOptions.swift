@@ -3,6 +3,7 @@ import Machine
 import Options
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -13,12 +14,12 @@ extension Shard {
     /// option to a valid value.
     @inline(never)
     mutating func optionChange(_ words: RESPWords) -> (option: SharedOption, value: String)? {
-        guard words.count == 4, unsafe words[1].isOption("set"), !resp.mutes,
+        guard words.count == 4, words[1].isOption("set"), !resp.mutes,
             !isLoading
         else { return nil }
-        let name = unsafe String(decoding: words[2], as: UTF8.self).lowercased()
+        let name = String(decoding: words[2]).lowercased()
         guard let option = SharedOption(rawValue: name) else { return nil }
-        let value = unsafe String(decoding: words[3], as: UTF8.self).lowercased()
+        let value = String(decoding: words[3]).lowercased()
         if wouldEvictStrong(option, value) { return nil }
         return option.code(of: value).map { (option, option.value(ofCode: $0)) }
     }

@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import Keyspace
 import RedisCommands
+import Safety
 import Wire
 
 /// A connection's commands on spread tables that run elsewhere. The connection has a guest on each
@@ -126,7 +127,7 @@ final class PassedRequest {
 
     func add(_ words: RESPWords, from first: Int = 0) {
         if first == 0 { begin(words: words.count) }
-        for place in first..<words.count { unsafe add(word: words[place]) }
+        for place in first..<words.count { unsafe add(word: words[place].unsafeBuffer) }
     }
 }
 
@@ -144,11 +145,12 @@ struct PassedStreamRead {
     /// nil: the command names all its ids.
     init?(_ words: RESPWords) {
         let keys = StreamReadPlaces(words).keys
-        guard keys.contains(where: { unsafe Self.isOpen(words[$0 + keys.count]) }) else {
+        guard keys.contains(where: { unsafe Self.isOpen(words[$0 + keys.count].unsafeBuffer) })
+        else {
             return nil
         }
         self.keys = keys
-        self.words = (0..<words.count).map { unsafe Array(words[$0]) }
+        self.words = (0..<words.count).map { Array(words[$0]) }
     }
 
     private static func isOpen(_ id: some Collection<UInt8>) -> Bool {

@@ -61,7 +61,7 @@ extension Shard {
         case .slot(let slot): groups = GroupSet(group: slot.group)
         case .slots:
             let table = sessions[session].context.table
-            groups = GroupSet(group: unsafe store.group(of: words[1], in: table))
+            groups = GroupSet(group: unsafe store.group(of: words[1].unsafeBuffer, in: table))
         case .none, .everything, .refused: break
         }
         let refused = sessions[session].refusedGroups ?? []
@@ -78,7 +78,7 @@ extension Shard {
     private mutating func takeTalk(
         _ line: Line, _ session: RESPSessionID, _ words: RESPWords
     ) -> HookVerdict {
-        if unsafe words[1].isOption("catch-up") {
+        if words[1].isOption("catch-up") {
             guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
             let id = sessions[session].id
             catchUp { shard, hasAll in
@@ -89,7 +89,7 @@ extension Shard {
             }
             return .isAnswered
         }
-        guard let groups = unsafe UInt128(String(decoding: words[1], as: UTF8.self)) else {
+        guard let groups = UInt128(String(decoding: words[1])) else {
             sessions[session].refusedGroups = []
             return refuse(session, RESPText.ok)
         }

@@ -57,7 +57,7 @@ extension Shard {
         -> HookVerdict
     {
         if sessions[session].queue.take() != nil { sessions[session].unwatch() }
-        unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0) }
+        unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0.bytes) }
         return .isAnswered
     }
 
@@ -153,7 +153,7 @@ extension Shard {
         }
         if facts.command == .watch {
             guard mayWatch(line, session, words) else { return RESPTransaction.outOfRoom }
-            let key = unsafe Array(words[1].prefix(Key.bytesMax + 1))
+            let key = Array(words[1].extracting(first: Key.bytesMax + 1))
             sessions[session].watched.append(
                 WatchedKey(table: guest.settings.table, key: key, stamp: guest.watchMark))
         }
@@ -202,7 +202,7 @@ extension Shard {
         let isStrong = store.isStrong(settings.table)
         var bySlot: [UInt16: [Int]] = [:]
         for place in facts.keys(words) {
-            let slot = unsafe tableSlot(of: words[place], in: settings.table).slot
+            let slot = unsafe tableSlot(of: words[place].unsafeBuffer, in: settings.table).slot
             bySlot[isStrong ? slot : slot - slot % UInt16(Slot.slotsPerGroup), default: []]
                 .append(place)
         }
@@ -227,9 +227,11 @@ extension Shard {
             (request.group, request.held) = (part.group, whole.held)
             request.writes = facts.flags.contains(.write)
             request.begin(words: 1 + step * part.places.count)
-            unsafe request.add(word: words[0])
+            unsafe request.add(word: words[0].unsafeBuffer)
             for place in part.places {
-                for word in place..<place + step { unsafe request.add(word: words[word]) }
+                for word in place..<place + step {
+                    unsafe request.add(word: words[word].unsafeBuffer)
+                }
             }
             request.finish = { collect(&$0, number, $1) }
             pass(
@@ -289,8 +291,8 @@ extension Shard {
     {
         let guests = passing.guests.filter(\.hasWritten)
         guard !guests.isEmpty, passing.receiptsMax == nil,
-            let wanted = unsafe RESPNumber.integer(words[1]),
-            unsafe RESPNumber.integer(words[2]) ?? -1 >= 0, !resp.mutes
+            let wanted = RESPNumber.integer(words[1]),
+            RESPNumber.integer(words[2]) ?? -1 >= 0, !resp.mutes
         else { return nil }
         for guest in guests {
             let request = PassedRequest()

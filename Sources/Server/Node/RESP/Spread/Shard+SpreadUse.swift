@@ -49,14 +49,14 @@ extension Shard {
         guard !facts.flags.contains(.pubsub), store.isSpread(table) else { return .none }
         switch facts.command {
         case .keys, .scan, .dbsize, .randomkey, .flushdb: return .everything
-        case .debug where unsafe words[1].isOption("populate"):
+        case .debug where words[1].isOption("populate"):
             return .refused("ERR DEBUG POPULATE does not work on a spread table")
         case .object, .memory, .debug:
             let hasKey =
-                unsafe words.count > 2
+                words.count > 2
                 && (facts.command == .object || words[1].isOption("usage")
                     || words[1].isOption("object") || words[1].isOption("digest-value"))
-            return hasKey ? .slot(unsafe tableSlot(of: words[2], in: table)) : .none
+            return hasKey ? .slot(unsafe tableSlot(of: words[2].unsafeBuffer, in: table)) : .none
         case .sort, .sortRO:
             if sortsByOtherKeys(words) {
                 return .refused("ERR SORT takes no patterns in BY and GET on a spread table")
@@ -65,7 +65,7 @@ extension Shard {
         }
         var found: TableSlot?
         for place in facts.keys(words) {
-            let one = unsafe tableSlot(of: words[place], in: table)
+            let one = unsafe tableSlot(of: words[place].unsafeBuffer, in: table)
             if let found, found != one {
                 let splits = facts.acrossShards == .split && facts.command != .msetnx
                 return splits ? .slots : .refused(Self.crossSlot)
@@ -82,7 +82,9 @@ extension Shard {
         if facts.command == .exec { return spreadUse(ofTransaction: session) }
         let context = sessions[session].context
         // Only a replica knows the owner of the topic's record.
-        guard facts.command == .publish, let path = unsafe Self.topic(ofChannel: words[1]) else {
+        guard facts.command == .publish,
+            let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer)
+        else {
             return spreadUse(facts, words, context)
         }
         let table = unsafe path.table.withUnsafeBytes {

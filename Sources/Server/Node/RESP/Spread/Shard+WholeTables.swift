@@ -44,7 +44,7 @@ extension Shard {
         guard let answer = awaitPassedReply(line, pauses: true) else { return .isAnswered }
         ask(
             Survey(
-                command: facts.command, words: (0..<words.count).map { unsafe Array(words[$0]) },
+                command: facts.command, words: (0..<words.count).map { Array(words[$0]) },
                 settings: settings, passing: passing,
                 retry: Retry(at: turn.nowMs, patienceMs: Self.bouncingMsMax),
                 answer: answer))
@@ -62,7 +62,7 @@ extension Shard {
         }
         if survey.command == .scan {
             let cursor = unsafe survey.words[1].withUnsafeBytes {
-                unsafe SpreadCursor($0, primaries: primaries)
+                unsafe SpreadCursor($0.bytes, primaries: primaries)
             }
             guard let cursor else {
                 return survey.answer(&self, RESPText.error("ERR invalid cursor"))
@@ -173,7 +173,7 @@ extension Shard {
             return verdict
         }
         let hasOption =
-            unsafe words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
+            words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
         let everyKey = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey) else {

@@ -1,5 +1,6 @@
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -16,23 +17,27 @@ extension Shard {
             // A step has other words than its command, so any of them may be a key. Only a
             // transaction's steps use keys.
             for place in 1..<words.count
-            where unsafe context.ownsLocks && words[place].count <= Key.bytesMax {
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(context.table, words[place]))
+            where context.ownsLocks && words[place].count <= Key.bytesMax {
+                unsafe lockSet.keys.insert(
+                    store.keyspace.hashing.hash(context.table, words[place].unsafeBuffer))
             }
         case .flushdb, .flushall: lockSet.isAll = true
         case .object:
             if words.count == 3 {
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(context.table, words[2]))
+                unsafe lockSet.keys.insert(
+                    store.keyspace.hashing.hash(context.table, words[2].unsafeBuffer))
             }
         default:
             for place in facts.keys(words) {
                 let table =
                     facts.command == .copy && place == 2
                     ? targetTable(facts, words, context) ?? context.table : context.table
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(table, words[place]))
+                unsafe lockSet.keys.insert(
+                    store.keyspace.hashing.hash(table, words[place].unsafeBuffer))
             }
             if facts.command == .move, let table = targetTable(facts, words, context) {
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(table, words[1]))
+                unsafe lockSet.keys.insert(
+                    store.keyspace.hashing.hash(table, words[1].unsafeBuffer))
             }
         }
         return lockSet
@@ -55,7 +60,8 @@ extension Shard {
         for place in facts.keys(words) {
             let target =
                 facts.command == .copy && place == 2 ? targetTable(facts, words, context) : nil
-            guard unsafe mayLock(words[place], target ?? context.table, context.asker) else {
+            guard unsafe mayLock(words[place].unsafeBuffer, target ?? context.table, context.asker)
+            else {
                 return false
             }
         }

@@ -183,7 +183,7 @@ extension Shard {
             }
             return true
         case .object where words.count == 3:
-            unsafe addLock(words[2], context.table, transaction)
+            unsafe addLock(words[2].unsafeBuffer, context.table, transaction)
             return true
         default: break
         }
@@ -205,10 +205,10 @@ extension Shard {
             left -= 1
             let isTarget = facts.command == .copy && place == 2
             let table = isTarget ? targetTable(facts, words, context) : nil
-            unsafe addLock(words[place], table ?? context.table, transaction)
+            unsafe addLock(words[place].unsafeBuffer, table ?? context.table, transaction)
         }
         if facts.command == .move, let table = targetTable(facts, words, context) {
-            unsafe addLock(words[1], table, transaction)
+            unsafe addLock(words[1].unsafeBuffer, table, transaction)
         }
         return true
     }
@@ -370,8 +370,8 @@ extension Shard {
             let queue = transaction.queue
             let table = queue.entries[0].context.table
             let keys = queue.withWords(0) { words in
-                (1..<words.count).filter { unsafe words[$0].count <= Key.bytesMax }.map {
-                    unsafe WatchedKey(table: table, key: Array(words[$0]), stamp: 0)
+                (1..<words.count).filter { words[$0].count <= Key.bytesMax }.map {
+                    WatchedKey(table: table, key: Array(words[$0]), stamp: 0)
                 }
             }
             transaction.watched = keys

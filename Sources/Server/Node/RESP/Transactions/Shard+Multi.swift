@@ -48,12 +48,12 @@ extension Shard {
             resp.out.error("ERR Command not allowed inside a transaction")
             return true
         case .hello:
-            for place in 2..<max(2, words.count) where unsafe words[place].isOption("auth") {
+            for place in 2..<max(2, words.count) where words[place].isOption("auth") {
                 sessions[session].queue?.isBroken = true
                 resp.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
-        case .select where unsafe RESPDatabases.isName(words[1]):
+        case .select where unsafe RESPDatabases.isName(words[1].unsafeBuffer):
             sessions[session].queue?.selectsByName += 1
             if sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 sessions[session].queue?.isBroken = true
@@ -113,11 +113,13 @@ extension Shard {
             return true
         }
         var isLocal = !hasLocks
-        for place in 1..<words.count where unsafe words[place].count <= Key.bytesMax {
-            if unsafe store.shard(of: words[place], in: context.table) != number { isLocal = false }
+        for place in 1..<words.count where words[place].count <= Key.bytesMax {
+            if unsafe store.shard(of: words[place].unsafeBuffer, in: context.table) != number {
+                isLocal = false
+            }
         }
         guard isLocal else {
-            let facts = unsafe resp.lookup.find(words[0])
+            let facts = resp.lookup.find(words[0])
             guard let facts else { return true }
             var queue = CommandQueue()
             queue.append(facts, context, words)
@@ -125,13 +127,13 @@ extension Shard {
         }
         var watched: [WatchedKey] = []
         for place in 1..<words.count {
-            let key = unsafe words[place]
+            let key = words[place]
             guard key.count <= Key.bytesMax else { continue }
-            guard let stamp = unsafe store.stamp(key, context.table, for: context.asker) else {
+            guard let stamp = store.stamp(key, context.table, for: context.asker) else {
                 resp.out.error(RedisError.noPermission)
                 return true
             }
-            unsafe watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
+            watched.append(WatchedKey(table: context.table, key: Array(key), stamp: stamp))
         }
         sessions[session].watched += watched
         resp.out.ok()
@@ -145,7 +147,7 @@ extension Shard {
     ) -> Bool {
         var bytes = 0
         for place in 1..<words.count {
-            let count = unsafe words[place].count
+            let count = words[place].count
             if count <= Key.bytesMax { bytes += 2 * MemoryLayout<WatchedKey>.stride + 32 + count }
         }
         let held = sessions[session].watchedBytes ?? memory(forRedis: line)
@@ -198,7 +200,7 @@ extension Shard {
         }
         for one in watched {
             let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe store.stamp($0, one.table, for: sessions[session].context.asker)
+                unsafe store.stamp($0.bytes, one.table, for: sessions[session].context.asker)
             }
             if stamp != one.stamp {
                 resp.out.version = sessions[session].context.version
@@ -266,7 +268,9 @@ extension Shard {
         for number in queue.entries.indices {
             queue.entries[number].context = context
             guard queue.entries[number].facts.command == .select else { continue }
-            let selected = queue.withWords(number) { unsafe table(selectedBy: $0[1], context) }
+            let selected = queue.withWords(number) {
+                unsafe table(selectedBy: $0[1].unsafeBuffer, context)
+            }
             if case .table(let table) = selected { context.table = table }
         }
     }

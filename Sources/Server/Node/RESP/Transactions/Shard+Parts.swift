@@ -88,7 +88,7 @@ extension Shard {
     ) {
         var parts: [RESPTransaction.Part] = []
         for place in facts.keys(words) {
-            let shard = unsafe store.shard(of: words[place], in: context.table)
+            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
             var part = parts.firstIndex { $0.shard == shard }
             if part == nil {
                 part = parts.count
@@ -106,7 +106,7 @@ extension Shard {
     ) -> Bool {
         for part in transaction.parts.indices {
             let chosen = transaction.parts[part].words.map {
-                unsafe Array(words[$0])
+                Array(words[$0])
             }
             sendPart(transaction, part, facts, context, chosen)
         }
@@ -160,7 +160,7 @@ extension Shard {
                 }
             }
             return RESPText.array(words.count - 1) + values.joined()
-        case .debug where unsafe words[1].isOption("digest"):
+        case .debug where words[1].isOption("digest"):
             let digests = parts.map { String(decoding: RESPText.line($0.reply), as: UTF8.self) }
             return RESPText.simple(ValueDigest(sumOf: digests)?.text ?? "")
         case .mset, .flushdb, .flushall, .debug: return RESPText.ok
@@ -353,9 +353,9 @@ extension Shard {
         _ transaction: RESPTransaction, _ number: Int,
         _ facts: CommandFacts, _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        let source = unsafe Array(words[1])
+        let source = Array(words[1])
         let isMove = facts.command == .move
-        let target = unsafe isMove ? source : Array(words[2])
+        let target = isMove ? source : Array(words[2])
         // RENAME and MOVE delete the source key.
         let isRename = facts.command != .copy
         var options: CopyOptions?
@@ -365,7 +365,7 @@ extension Shard {
         guard let copying = options else { return answered(transaction, number, refusal) }
         switch transaction.step {
         case 0:
-            let shard = unsafe store.shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 1
             var stepContext = context
@@ -401,7 +401,7 @@ extension Shard {
                 return answered(transaction, number, reply)
             }
             guard let del = resp.facts(of: .del) else { return true }
-            let shard = unsafe store.shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 3
             sendPart(transaction, 0, del, context, [Array("del".utf8), source])
@@ -428,11 +428,11 @@ extension Shard {
         guard let (fromFront, toFront, _) = move else {
             return answered(transaction, number, refusal)
         }
-        let source = unsafe Array(words[1])
-        let target = unsafe Array(words[2])
+        let source = Array(words[1])
+        let target = Array(words[2])
         let shards = unsafe [
-            store.shard(of: words[1], in: context.table),
-            store.shard(of: words[2], in: context.table),
+            store.shard(of: words[1].unsafeBuffer, in: context.table),
+            store.shard(of: words[2].unsafeBuffer, in: context.table),
         ]
         guard let index = resp.facts(of: .lindex),
             let length = resp.facts(of: .llen),

@@ -1,5 +1,6 @@
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -14,15 +15,15 @@ extension Shard {
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
-        let home = unsafe store.shard(of: words[first], in: context.table)
+        let home = unsafe store.shard(of: words[first].unsafeBuffer, in: context.table)
         switch transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
             for place in keys {
-                let shard = unsafe store.shard(of: words[place], in: context.table)
+                let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
                 // A key that is named again is lent once.
-                if unsafe shard == home || !seen.insert(Array(words[place])).inserted { continue }
+                if shard == home || !seen.insert(Array(words[place])).inserted { continue }
                 if let part = parts.firstIndex(where: { $0.shard == shard }) {
                     parts[part].words.append(place)
                 } else {
@@ -34,7 +35,7 @@ extension Shard {
             var asked = context
             asked.step = .lend
             for part in parts.indices {
-                let names = parts[part].words.map { unsafe Array(words[$0]) }
+                let names = parts[part].words.map { Array(words[$0]) }
                 sendPart(transaction, part, facts, asked, [Array("lend".utf8)] + names)
             }
             return false
@@ -44,11 +45,11 @@ extension Shard {
             }
             // `LentRecords` reads this layout.
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
-            for place in 0..<words.count { unsafe all.append(Array(words[place])) }
+            for place in 0..<words.count { all.append(Array(words[place])) }
             for part in transaction.parts {
                 let blocks = RESPText.elements(part.reply)
                 for (place, block) in zip(part.words, blocks) {
-                    unsafe all.append(Array(words[place]))
+                    all.append(Array(words[place]))
                     all.append(RESPText.bulk(block) ?? [])
                 }
             }
@@ -69,12 +70,12 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
         into out: inout RESPWriter
     ) {
-        let lent = LentRecords(words)
-        scratch.lent = lent
+        let command = LentRecords.command(in: words)
+        scratch.lent = LentRecords(words)
         var whole = context
         whole.step = .whole
-        if !refusesWork(facts, lent.command, whole, into: &out) {
-            executeWhole(facts, lent.command, whole, into: &out)
+        if !refusesWork(facts, command, whole, into: &out) {
+            executeWhole(facts, command, whole, into: &out)
         }
         scratch.lent = nil
     }
@@ -84,10 +85,10 @@ extension Shard {
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext
     ) -> Bool {
         guard facts.slices == .members else { return false }
-        let lent = LentRecords(words)
-        scratch.lent = lent
+        let command = LentRecords.command(in: words)
+        scratch.lent = LentRecords(words)
         defer { scratch.lent = nil }
-        return isLong(facts, lent.command, context)
+        return isLong(facts, command, context)
     }
 
     // MARK: One key after another
@@ -111,18 +112,18 @@ extension Shard {
             }
         }
         let place = next ?? first
-        var one = [unsafe Array(words[0])]
+        var one = [Array(words[0])]
         if facts.countAt > 0 {
             // Build the command for one key, with the same arguments before and after the keys.
-            for word in 1..<Int(facts.countAt) { unsafe one.append(Array(words[word])) }
+            for word in 1..<Int(facts.countAt) { one.append(Array(words[word])) }
             one.append(Array("1".utf8))
-            unsafe one.append(Array(words[place]))
+            one.append(Array(words[place]))
             let end = keys.last + 1
-            for word in end..<max(end, words.count) { unsafe one.append(Array(words[word])) }
+            for word in end..<max(end, words.count) { one.append(Array(words[word])) }
         } else {
-            unsafe one += [Array(words[place]), Array(words[words.count - 1])]
+            one += [Array(words[place]), Array(words[words.count - 1])]
         }
-        let shard = unsafe store.shard(of: words[place], in: context.table)
+        let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
         transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
         transaction.step = step + 1
         sendPart(transaction, 0, facts, context, one)
@@ -135,10 +136,10 @@ extension Shard {
         _ transaction: RESPTransaction, _ number: Int,
         _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        let (source, target, member) = unsafe (Array(words[1]), Array(words[2]), Array(words[3]))
+        let (source, target, member) = (Array(words[1]), Array(words[2]), Array(words[3]))
         let shards = unsafe [
-            store.shard(of: words[1], in: context.table),
-            store.shard(of: words[2], in: context.table),
+            store.shard(of: words[1].unsafeBuffer, in: context.table),
+            store.shard(of: words[2].unsafeBuffer, in: context.table),
         ]
         guard let count = resp.facts(of: .scard),
             let look = resp.facts(of: .sismember),

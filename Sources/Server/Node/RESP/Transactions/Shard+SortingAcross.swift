@@ -1,5 +1,6 @@
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -8,8 +9,8 @@ extension Shard {
     /// Whether BY or GET reads keys derived from the elements. Those keys may be on any shard.
     func sortsByOtherKeys(_ words: RESPWords) -> Bool {
         for place in 2..<max(2, words.count - 1)
-        where unsafe words[place].isOption("by") || words[place].isOption("get") {
-            if unsafe words[place + 1].contains(UInt8(ascii: "*")) { return true }
+        where words[place].isOption("by") || words[place].isOption("get") {
+            if words[place + 1].contains(UInt8(ascii: "*")) { return true }
         }
         return false
     }
@@ -26,10 +27,10 @@ extension Shard {
         var asked = context
         asked.step = .lend
         let name = Array("lend".utf8)
-        let source = unsafe Array(words[1])
+        let source = Array(words[1])
         switch transaction.step {
         case 0:
-            let shard = unsafe store.shard(of: words[1], in: context.table)
+            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 1
             sendPart(transaction, 0, facts, asked, [name, source])
@@ -58,7 +59,7 @@ extension Shard {
                 return answered(transaction, number, refusal)
             }
             var all = [Array("borrow".utf8), Array("\(words.count)".utf8)]
-            for place in 0..<words.count { unsafe all.append(Array(words[place])) }
+            for place in 0..<words.count { all.append(Array(words[place])) }
             let kept = transaction.kept
             let named = namedKeys(kept, context, words) ?? []
             let replies = [kept] + transaction.parts.map(\.reply)
@@ -69,7 +70,7 @@ extension Shard {
                     all.append(RESPText.bulk(block) ?? [])
                 }
             }
-            let home = unsafe store.shard(of: words[first], in: context.table)
+            let home = unsafe store.shard(of: words[first].unsafeBuffer, in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
             transaction.step = 3
             asked.step = .borrow
@@ -95,10 +96,10 @@ extension Shard {
         else { return [] }
         var named: [(shard: Int, keys: [[UInt8]])] = []
         var budget = SortBudget(valueBytesMax: store.limits.valueBytesMax)
-        var seen = Set([unsafe Array(words[1])])
+        var seen = Set([Array(words[1])])
         for place in 2..<max(2, words.count - 1)
-        where unsafe words[place].isOption("by") || words[place].isOption("get") {
-            let pattern = unsafe SortPattern(words[place + 1])
+        where words[place].isOption("by") || words[place].isOption("get") {
+            let pattern = SortPattern(words[place + 1])
             for element in elements {
                 let key = pattern.key(for: element)
                 guard budget.spend(key?.count ?? 0) else { return nil }

@@ -1,5 +1,6 @@
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -46,11 +47,11 @@ extension Shard {
         }
         let place = keys.lowerBound + step % keys.count
         let one = (Array(0..<keys.lowerBound) + [place, place + keys.count]).map {
-            unsafe Array(words[$0])
+            Array(words[$0])
         }
         var asked = context
         if step < keys.count { asked.step = .check }
-        let shard = unsafe store.shard(of: words[place], in: context.table)
+        let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
         transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
         transaction.step = step + 1
         sendPart(transaction, 0, facts, asked, one)
@@ -74,7 +75,7 @@ extension Shard {
         // The retry must look for entries after the ids of now.
         var queue = CommandQueue()
         let sent = transaction.queue.entries[0].context
-        let resolved = (0..<keys.upperBound).map { unsafe Array(words[$0]) } + read.ids
+        let resolved = (0..<keys.upperBound).map { Array(words[$0]) } + read.ids
         PackedCommand(resolved).withWords { _ = queue.append(facts, sent, $0) }
         transaction.queue = queue
         return wait(transaction, number, facts, context, words, Array(keys), nothing)

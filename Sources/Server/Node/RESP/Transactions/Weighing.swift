@@ -85,7 +85,7 @@ extension Shard {
     ) -> Bool {
         let (facts, hashing) = (entry.facts, store.keyspace.hashing)
         // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
-        func hash(_ place: Int) -> UInt64 { unsafe hashing.hash(0, words[place]) }
+        func hash(_ place: Int) -> UInt64 { unsafe hashing.hash(0, words[place].unsafeBuffer) }
         let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
         weighing.next += 1
         weighing.target = nil
@@ -119,7 +119,7 @@ extension Shard {
             guard facts.flags.contains(.denyoom) else { return false }
             for place in facts.keys(words) {
                 let own = facts.keyStep == 2 && place + 1 < words.count
-                let size = own ? unsafe ValueSize(bytes: words[place + 1].count) : sent
+                let size = own ? ValueSize(bytes: words[place + 1].count) : sent
                 weighing.grown[hash(place), default: ValueSize()].add(size)
             }
             return false
@@ -158,7 +158,7 @@ extension Shard {
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
-            unsafe shards.insert(store.shard(of: words[place], in: context.table))
+            unsafe shards.insert(store.shard(of: words[place].unsafeBuffer, in: context.table))
         }
         for shard in shards {
             guard let ticket = takePlace(transaction, RESPTransaction.partSlot) else {
