@@ -108,7 +108,8 @@ import Wire
     private let closures: UnsafeMutablePointer<Closure>
     private var freeCount = 0
     private var untouched = 0
-    private var serial: UInt32 = 0
+    /// Always odd, because 0 marks a free slot, and a command with ticket 0 gets no reply.
+    private var serial: UInt32 = 1
 
     static func make(
         countedIn clientMemory: ClientMemory
@@ -160,7 +161,7 @@ import Wire
             place = UInt32(untouched)
             untouched += 1
         }
-        serial &+= 1
+        serial &+= 2
         unsafe (places + Int(place)).initialize(
             to: PendingReply(
                 connection: connection, next: Self.none, serial: serial, shape: shape,
