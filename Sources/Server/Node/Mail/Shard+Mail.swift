@@ -208,6 +208,10 @@ extension Shard {
     mutating func publishMailboxes() {
         let shards = nodeState.shardCount
         guard shards > 1 else { return }
+        // A published answer belongs to its reader, and one from a backlog is freed.
+        if unsafe !mail.revealingAnswers.isEmpty {
+            unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
+        }
         for target in 0..<shards where target != number {
             if !mail.backlogs[target].isEmpty { drainBacklog(to: target) }
             let writer = mailbox(to: target)
