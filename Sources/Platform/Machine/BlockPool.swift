@@ -1,4 +1,4 @@
-import Safety
+public import Safety
 /// Fixed-size blocks for outgoing bytes and for partly received requests.
 ///
 /// A connection holds blocks only while it has data in flight, so an idle one holds none. Blocks
@@ -32,7 +32,8 @@ import Safety
 
     /// One link per block: the block's content and the next block in its connection's chain.
     /// `furtherLinks` links without a block follow. The caller uses them to send from other memory.
-    public let links: UnsafeMutablePointer<Link>
+    @usableFromInline let links: UnsafeMutablePointer<Link>
+    @usableFromInline let linkCount: Int
 
     private let pages: Pages
     private let linkPages: Pages
@@ -59,9 +60,22 @@ import Safety
     ) {
         self.capacity = capacity
         unsafe links = linkPages.bound(to: Link.self)
+        linkCount = linkPages.byteCount / MemoryLayout<Link>.stride
         self.linkPages = linkPages
         self.pages = pages
         self.free = free
+    }
+
+    @inlinable
+    public subscript(link number: UInt32) -> Link {
+        @_transparent unsafeAddress {
+            checkIndex(Int(number), count: linkCount)
+            return unsafe UnsafePointer(links + Int(number))
+        }
+        @_transparent unsafeMutableAddress {
+            checkIndex(Int(number), count: linkCount)
+            return unsafe links + Int(number)
+        }
     }
 
     public func canTake(mayUseReserve: Bool) -> Bool {

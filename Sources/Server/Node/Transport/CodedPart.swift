@@ -10,44 +10,45 @@ import Wire
 /// only the uncompressed source, which is shared with other clients.
 ///
 /// Each piece is a chunk of the body (RFC 9112 7.1).
-@safe struct CodedPart: BitwiseCopyable {
-    /// A reference to a `CodedReply`.
-    private let reply: UnsafeMutableRawPointer
+final class CodedPart {
+    private let reply: CodedReply
+    private let clientMemory: ClientMemory
     private var at: Int
     private let end: Int
     private let endsReply: Bool
     /// The chunk that is being sent.
-    private(set) var chunk: UnsafeMutablePointer<UInt8>? = nil
-    private(set) var chunkBytes = 0
+    private(set) var chunk: OwnedBytes?
 
-    init(_ range: Range<Int>, of reply: CodedReply, endsReply: Bool) {
-        unsafe self.reply = Unmanaged.passRetained(reply).toOpaque()
+    init(
+        _ range: Range<Int>, of reply: CodedReply, endsReply: Bool,
+        countedIn clientMemory: ClientMemory
+    ) {
+        self.reply = reply
+        self.clientMemory = clientMemory
         at = range.lowerBound
         end = range.upperBound
         self.endsReply = endsReply
     }
 
+    deinit { dropChunk() }
+
     var isAtEnd: Bool { at >= end }
 
     /// Makes the next chunk and returns its length.
-    mutating func fill(
-        from source: UnsafeRawBufferPointer, by compressor: inout PieceCompressor,
-        countedIn clientMemory: ClientMemory
-    ) -> Int {
-        dropChunk(countedIn: clientMemory)
+    func fill(from source: SharedBytes, by compressor: inout PieceCompressor) -> Int {
+        dropChunk()
         let next = min(end, at + PieceCompressor.pieceBytesMax)
         let isLast = endsReply && next == end
         let piece = unsafe compressor.compress(
-            UnsafeRawBufferPointer(rebasing: source[at..<next]),
-            of: Unmanaged<CodedReply>.fromOpaque(reply).takeUnretainedValue(), isLast: isLast)
+            source.span.extracting(at..<next).unsafeBuffer, of: reply, isLast: isLast)
         at = next
 
         let framingBytesMax = 32
-        chunkBytes = piece.count + framingBytesMax
+        let chunkBytes = piece.count + framingBytesMax
         clientMemory.holdBuffer(chunkBytes)
-        let room = UnsafeMutablePointer<UInt8>.allocate(capacity: chunkBytes)
-        unsafe chunk = unsafe room
-        var writer = unsafe ByteWriter(room, capacity: chunkBytes)
+        let room = unsafe OwnedBytes(uninitializedCount: chunkBytes)
+        chunk = room
+        var writer = unsafe ByteWriter(room.start, capacity: chunkBytes)
         HTTPChunkWriter.head(piece.count, into: &writer)
         unsafe writer.write(piece)
         writer.writeLineEnd()
@@ -55,16 +56,9 @@ import Wire
         return writer.count
     }
 
-    mutating func release(countedIn clientMemory: ClientMemory) {
-        dropChunk(countedIn: clientMemory)
-        unsafe Unmanaged<CodedReply>.fromOpaque(reply).release()
-    }
-
-    private mutating func dropChunk(countedIn clientMemory: ClientMemory) {
-        guard let memory = unsafe chunk else { return }
-        unsafe memory.deallocate()
-        unsafe chunk = nil
-        clientMemory.releaseBuffer(chunkBytes)
+    private func dropChunk() {
+        guard let sent = chunk.take() else { return }
+        clientMemory.releaseBuffer(sent.count)
     }
 }
 
@@ -72,10 +66,9 @@ extension Shard {
     /// Whether the next bytes of a link have yet to be compressed, and this turn has compressed enough.
     mutating func mustWaitToCompress(_ link: UInt32) -> Bool {
         guard Int(link) >= transport.pool.capacity else { return false }
-        let range = unsafe transport.pool.links[Int(link)]
+        let range = transport.pool[link: link]
         guard range.start == range.end,
-            unsafe transport.longLinks.place(link - UInt32(transport.pool.capacity))
-                .pointee.coded != nil
+            transport.longLinks[transport.longLinkID(link)].coded != nil
         else { return false }
         if transport.compressionTurn != turn.number {
             transport.compressionTurn = turn.number
@@ -88,9 +81,8 @@ extension Shard {
     mutating func append(
         _ line: Line, _ text: LongText, of reply: CodedReply, endsReply: Bool
     ) -> Bool {
-        let copy = SharedBytes(text.text.count, countedIn: clientMemory) { writer in
-            unsafe text.text.withUnsafeBytes { unsafe writer.write($0) }
-        }
+        let plain = text.text
+        let copy = SharedBytes(plain.count, countedIn: clientMemory) { $0.write(plain.bytes) }
         var from = 0
         for one in text.parts {
             guard append(line, LongPart(copy, from..<one.at, of: reply)),

@@ -3,19 +3,19 @@
 ///
 /// It is valid while the slot is taken. Code that needs a connection after the call keeps its
 /// `number` and calls `Transport.line` again.
-@safe struct Line: BitwiseCopyable {
+struct Line: BitwiseCopyable {
     let number: UInt32
-    private let slot: UnsafeMutablePointer<Connection>
+    private let slot: ZeroedTable<Connection>.Entry
 
     @inline(__always)
-    init(_ slots: UnsafeMutablePointer<Connection>, _ number: UInt32) {
+    init(_ slots: ZeroedTable<Connection>, _ number: UInt32) {
         self.number = number
-        unsafe slot = unsafe slots + Int(number)
+        slot = slots.entry(Int(number))
     }
 
     /// The session, if the connection speaks RESP.
     var resp: RESPSessionID? {
-        @inline(__always) get { unsafe slot.pointee.resp }
+        @inline(__always) get { slot.value.resp }
     }
 
     /// The session, if the connection is a WebSocket.
@@ -57,108 +57,108 @@
     }
 
     /// The connection has used up its share of a turn, and will probably do so again.
-    var isGreedy: Bool { @inline(__always) get { unsafe slot.pointee.isGreedy } }
+    var isGreedy: Bool { @inline(__always) get { slot.value.isGreedy } }
 
     /// A send waits for the client, or for the link.
     var isSending: Bool { !flags.isDisjoint(with: [.sendInFlight, .awaitsBandwidth]) }
 
     /// Resets the slot for a new connection with these flags.
     func open(_ flags: Connection.Flags) {
-        unsafe slot.initialize(to: Connection())
+        slot.value = Connection()
         self.flags = flags
     }
 
     var state: Connection.State {
-        @inline(__always) get { unsafe slot.pointee.state }
-        @inline(__always) nonmutating set { unsafe slot.pointee.state = newValue }
+        @inline(__always) get { slot.value.state }
+        @inline(__always) nonmutating set { slot.value.state = newValue }
     }
     var phase: Connection.Phase {
-        @inline(__always) get { unsafe slot.pointee.phase }
-        @inline(__always) nonmutating set { unsafe slot.pointee.phase = newValue }
+        @inline(__always) get { slot.value.phase }
+        @inline(__always) nonmutating set { slot.value.phase = newValue }
     }
     var session: Connection.Session {
-        @inline(__always) get { unsafe slot.pointee.session }
-        @inline(__always) nonmutating set { unsafe slot.pointee.session = newValue }
+        @inline(__always) get { slot.value.session }
+        @inline(__always) nonmutating set { slot.value.session = newValue }
     }
     var deadlineMeaning: Connection.Deadline {
-        @inline(__always) get { unsafe slot.pointee.deadlineMeaning }
-        @inline(__always) nonmutating set { unsafe slot.pointee.deadlineMeaning = newValue }
+        @inline(__always) get { slot.value.deadlineMeaning }
+        @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
     }
     var layer: UnsafeMutablePointer<Layer>? {
-        @inline(__always) get { unsafe slot.pointee.layer }
-        @inline(__always) nonmutating set { unsafe slot.pointee.layer = unsafe newValue }
+        @inline(__always) get { slot.value.layer }
+        @inline(__always) nonmutating set { slot.value.layer = unsafe newValue }
     }
     var flags: Connection.Flags {
-        @inline(__always) get { unsafe slot.pointee.flags }
-        @inline(__always) nonmutating set { unsafe slot.pointee.flags = newValue }
+        @inline(__always) get { slot.value.flags }
+        @inline(__always) nonmutating set { slot.value.flags = newValue }
     }
     var deadlineMs: UInt64 {
-        @inline(__always) get { unsafe slot.pointee.deadlineMs }
-        @inline(__always) nonmutating set { unsafe slot.pointee.deadlineMs = newValue }
+        @inline(__always) get { slot.value.deadlineMs }
+        @inline(__always) nonmutating set { slot.value.deadlineMs = newValue }
     }
     var timerMs: UInt64 {
-        @inline(__always) get { unsafe slot.pointee.timerMs }
-        @inline(__always) nonmutating set { unsafe slot.pointee.timerMs = newValue }
+        @inline(__always) get { slot.value.timerMs }
+        @inline(__always) nonmutating set { slot.value.timerMs = newValue }
     }
     var input: Input {
-        @inline(__always) get { unsafe slot.pointee.input }
-        @inline(__always) nonmutating set { unsafe slot.pointee.input = newValue }
+        @inline(__always) get { slot.value.input }
+        @inline(__always) nonmutating set { slot.value.input = newValue }
     }
     var arriving: UnsafeMutablePointer<ArrivingRequest>? {
-        @inline(__always) get { unsafe slot.pointee.arriving }
-        @inline(__always) nonmutating set { unsafe slot.pointee.arriving = unsafe newValue }
+        @inline(__always) get { slot.value.arriving }
+        @inline(__always) nonmutating set { slot.value.arriving = unsafe newValue }
     }
     var firstBlock: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.firstBlock }
-        @inline(__always) nonmutating set { unsafe slot.pointee.firstBlock = newValue }
+        @inline(__always) get { slot.value.firstBlock }
+        @inline(__always) nonmutating set { slot.value.firstBlock = newValue }
     }
     var lastBlock: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.lastBlock }
-        @inline(__always) nonmutating set { unsafe slot.pointee.lastBlock = newValue }
+        @inline(__always) get { slot.value.lastBlock }
+        @inline(__always) nonmutating set { slot.value.lastBlock = newValue }
     }
     var blockCount: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.blockCount }
-        @inline(__always) nonmutating set { unsafe slot.pointee.blockCount = newValue }
+        @inline(__always) get { slot.value.blockCount }
+        @inline(__always) nonmutating set { slot.value.blockCount = newValue }
     }
     var sendCount: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.sendCount }
-        @inline(__always) nonmutating set { unsafe slot.pointee.sendCount = newValue }
+        @inline(__always) get { slot.value.sendCount }
+        @inline(__always) nonmutating set { slot.value.sendCount = newValue }
     }
     var firstPending: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.firstPending }
-        @inline(__always) nonmutating set { unsafe slot.pointee.firstPending = newValue }
+        @inline(__always) get { slot.value.firstPending }
+        @inline(__always) nonmutating set { slot.value.firstPending = newValue }
     }
     var lastPending: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.lastPending }
-        @inline(__always) nonmutating set { unsafe slot.pointee.lastPending = newValue }
+        @inline(__always) get { slot.value.lastPending }
+        @inline(__always) nonmutating set { slot.value.lastPending = newValue }
     }
     var pendingCount: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.pendingCount }
-        @inline(__always) nonmutating set { unsafe slot.pointee.pendingCount = newValue }
+        @inline(__always) get { slot.value.pendingCount }
+        @inline(__always) nonmutating set { slot.value.pendingCount = newValue }
     }
     var deferredBytes: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.deferredBytes }
-        @inline(__always) nonmutating set { unsafe slot.pointee.deferredBytes = newValue }
+        @inline(__always) get { slot.value.deferredBytes }
+        @inline(__always) nonmutating set { slot.value.deferredBytes = newValue }
     }
     var stream: AnswerStream {
-        @inline(__always) get { unsafe slot.pointee.stream }
-        @inline(__always) nonmutating set { unsafe slot.pointee.stream = newValue }
+        @inline(__always) get { slot.value.stream }
+        @inline(__always) nonmutating set { slot.value.stream = newValue }
     }
     var turnRequests: Int32 {
-        @inline(__always) get { unsafe slot.pointee.turnRequests }
-        @inline(__always) nonmutating set { unsafe slot.pointee.turnRequests = newValue }
+        @inline(__always) get { slot.value.turnRequests }
+        @inline(__always) nonmutating set { slot.value.turnRequests = newValue }
     }
     var turnBytes: Int32 {
-        @inline(__always) get { unsafe slot.pointee.turnBytes }
-        @inline(__always) nonmutating set { unsafe slot.pointee.turnBytes = newValue }
+        @inline(__always) get { slot.value.turnBytes }
+        @inline(__always) nonmutating set { slot.value.turnBytes = newValue }
     }
     var turn: UInt16 {
-        @inline(__always) get { unsafe slot.pointee.turn }
-        @inline(__always) nonmutating set { unsafe slot.pointee.turn = newValue }
+        @inline(__always) get { slot.value.turn }
+        @inline(__always) nonmutating set { slot.value.turn = newValue }
     }
     var revealedTurn: UInt32 {
-        @inline(__always) get { unsafe slot.pointee.revealedTurn }
-        @inline(__always) nonmutating set { unsafe slot.pointee.revealedTurn = newValue }
+        @inline(__always) get { slot.value.revealedTurn }
+        @inline(__always) nonmutating set { slot.value.revealedTurn = newValue }
     }
 }
 

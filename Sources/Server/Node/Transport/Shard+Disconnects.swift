@@ -269,11 +269,11 @@ extension Shard {
         var block = line.firstBlock
         while block != Connection.noBlock {
             if Int(block) >= transport.pool.capacity {
-                let long = unsafe transport.longLinks.place(block - UInt32(transport.pool.capacity))
-                count.add(unsafe SharedBytes.at(long.pointee.bytes), to: line.number)
-                own += unsafe long.pointee.ownBytes
+                let long = transport.longLinks[transport.longLinkID(block)]
+                count.add(long.bytes, to: line.number)
+                own += long.piece?.count ?? 0
             }
-            block = unsafe transport.pool.links[Int(block)].next
+            block = unsafe transport.pool[link: block].next
         }
         var place = line.firstPending
         while place != PendingReplies.none {

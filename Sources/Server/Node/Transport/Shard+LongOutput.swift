@@ -8,19 +8,23 @@ import Wire
 
 /// A part of a reply that is sent from shared memory. Like a block, it has a link in its
 /// connection's chain.
-@safe struct LongLink: BitwiseCopyable {
-    /// A reference to `SharedBytes`.
-    let bytes: UnsafeMutableRawPointer
+struct LongLink {
+    let bytes: SharedBytes
     /// How many blocks this part counts as in its connection's output.
     let weight: UInt32
-    /// The elements that are still to be sent; see `ElementsText`.
-    var elements = ElementsText()
+    /// Set if the bytes are the elements of a list.
+    var elements: ElementsText?
     /// Set if the part is compressed.
-    var coded: CodedPart? = nil
+    var coded: CodedPart?
 
-    /// The memory for the text that is being sent.
-    var ownBytes: Int {
-        (coded?.chunkBytes ?? 0) + (unsafe elements.window == nil ? 0 : ElementsText.windowBytes)
+    /// The text that is being sent, if it is made from `bytes` piece by piece.
+    var piece: OwnedBytes? { elements?.window ?? coded?.chunk }
+}
+
+extension Transport {
+    /// The links of long parts are numbered after those of the blocks.
+    func longLinkID(_ link: UInt32) -> SlotID<LongLink> {
+        SlotID(rawValue: link - UInt32(pool.capacity))
     }
 }
 
@@ -48,28 +52,24 @@ extension Shard {
         let weight = min(
             max(UInt32(truncatingIfNeeded: size / BlockPool.blockBytes), 1),
             ShardSettings.outputBlocksMax)
-        let reference = unsafe part.bytes.retained
-        var link = unsafe LongLink(bytes: reference, weight: weight)
+        var link = LongLink(bytes: part.bytes, weight: weight)
         var start = BlockPool.blockBytes + part.range.lowerBound
         var end = BlockPool.blockBytes + part.range.upperBound
         if part.bytes.form == .elements {
-            link.elements = ElementsText(part.range)
+            link.elements = ElementsText(part.range, countedIn: clientMemory)
             start = BlockPool.blockBytes
             end = start
         }
         if let coded = part.coded {
-            link.coded = CodedPart(part.range, of: coded, endsReply: part.endsReply)
+            link.coded = CodedPart(
+                part.range, of: coded, endsReply: part.endsReply, countedIn: clientMemory)
             start = BlockPool.blockBytes
             end = start
         }
-        guard let place = transport.longLinks.take(link) else {
-            link.coded?.release(countedIn: clientMemory)
-            _ = unsafe SharedBytes.taken(reference)
-            return false
-        }
+        guard let id = transport.longLinks.insert(link) else { return false }
         // The part ends beyond the size of a block, so no text is ever added behind it.
-        let number = UInt32(transport.pool.capacity) + place
-        unsafe transport.pool.links[Int(number)] = BlockPool.Link(
+        let number = UInt32(transport.pool.capacity) + id.rawValue
+        transport.pool[link: number] = BlockPool.Link(
             next: Connection.noBlock, start: UInt32(start), end: UInt32(end))
         chain(line, number, weight: weight)
         makeDirty(line)
@@ -135,38 +135,36 @@ extension Shard {
     /// The next bytes of a long part, and how many to send now.
     @unsafe
     mutating func nextBytes(ofLong number: UInt32) -> (UnsafePointer<UInt8>, UInt32) {
-        let link = unsafe transport.pool.links + Int(number)
-        let long = unsafe transport.longLinks.place(number - UInt32(transport.pool.capacity))
-        let shared = unsafe SharedBytes.at(long.pointee.bytes)
-        if shared.form == .elements, unsafe link.pointee.start == link.pointee.end {
-            let count = unsafe long.pointee.elements.fill(
-                from: shared.bytes, countedIn: clientMemory)
-            unsafe link.pointee.start = UInt32(BlockPool.blockBytes)
-            unsafe link.pointee.end = UInt32(BlockPool.blockBytes + count)
+        let long = transport.longLinks[transport.longLinkID(number)]
+        var link = transport.pool[link: number]
+        if link.start == link.end {
+            link.start = UInt32(BlockPool.blockBytes)
+            link.end = link.start + UInt32(makePiece(of: long))
+            transport.pool[link: number] = link
         }
-        if unsafe long.pointee.coded != nil, unsafe link.pointee.start == link.pointee.end {
-            let count = unsafe long.pointee.coded!.fill(
-                from: shared.bytes, by: &transport.compressor, countedIn: clientMemory)
-            transport.compressedBytes += PieceCompressor.pieceBytesMax
-            unsafe link.pointee.start = UInt32(BlockPool.blockBytes)
-            unsafe link.pointee.end = UInt32(BlockPool.blockBytes + count)
-        }
-        let base =
-            unsafe long.pointee.elements.window ?? long.pointee.coded?.chunk
-            ?? UnsafeMutablePointer(
-                mutating: shared.bytes.baseAddress.unsafelyUnwrapped
-                    .assumingMemoryBound(to: UInt8.self))
-        let start = unsafe base + (Int(link.pointee.start) - BlockPool.blockBytes)
-        return unsafe (
-            UnsafePointer(start), min(link.pointee.end - link.pointee.start, Self.sendBytesMax)
-        )
+        // The link keeps these bytes until they are sent.
+        let text =
+            unsafe long.piece.map { unsafe UnsafeRawBufferPointer($0.memory) } ?? long.bytes.bytes
+        invariant(
+            Int(link.end) - BlockPool.blockBytes <= text.count, "a link reaches past its text")
+        let start = unsafe text.baseAddress! + (Int(link.start) - BlockPool.blockBytes)
+        let count = min(link.end - link.start, Self.sendBytesMax)
+        return unsafe (start.assumingMemoryBound(to: UInt8.self), count)
+    }
+
+    /// Generates the next text of a long part, and returns its length.
+    private mutating func makePiece(of long: LongLink) -> Int {
+        if let elements = long.elements { return elements.fill(from: long.bytes) }
+        guard let coded = long.coded else { invariantBroken("a long part has nothing to send") }
+        transport.compressedBytes += PieceCompressor.pieceBytesMax
+        return coded.fill(from: long.bytes, by: &transport.compressor)
     }
 
     /// Whether a long part has more text to generate. Called when all text generated so far is
     /// sent.
     mutating func continues(_ number: UInt32) -> Bool {
-        let long = unsafe transport.longLinks.place(number - UInt32(transport.pool.capacity))
-        return unsafe !(long.pointee.coded?.isAtEnd ?? long.pointee.elements.isAtEnd)
+        let long = transport.longLinks[transport.longLinkID(number)]
+        return long.coded?.isAtEnd == false || long.elements?.isAtEnd == false
     }
 
     /// Releases a link of the output chain: a block or a long part. Returns how many blocks it
@@ -180,14 +178,9 @@ extension Shard {
         return dropLong(number)
     }
 
+    @inline(never)
     private mutating func dropLong(_ number: UInt32) -> UInt32 {
-        let place = number - UInt32(transport.pool.capacity)
-        var long = unsafe transport.longLinks.place(place).pointee
-        long.elements.release(countedIn: clientMemory)
-        long.coded?.release(countedIn: clientMemory)
-        transport.longLinks.give(place)
-        _ = unsafe SharedBytes.taken(long.bytes)
-        return long.weight
+        transport.longLinks.remove(transport.longLinkID(number)).weight
     }
 
     // MARK: Texts of records
@@ -218,36 +211,41 @@ extension Outcome {
 
 /// Elements of a list that are converted to RESP while the client reads them. So a long list costs
 /// one copy and no more: the whole text never exists at once, and no turn has to write it.
-@safe struct ElementsText: BitwiseCopyable {
+final class ElementsText {
     static let windowBytes = 64 * 1024
 
     /// The text that is being sent.
-    private(set) var window: UnsafeMutablePointer<UInt8>? = nil
-    private var at = 0
-    private var end = 0
+    private(set) var window: OwnedBytes?
+    private let clientMemory: ClientMemory
+    private var at: Int
+    private let end: Int
     /// How many bytes of the element at `at` were already converted.
     private var written = 0
 
-    init() {}
-
-    init(_ range: Range<Int>) {
+    init(_ range: Range<Int>, countedIn clientMemory: ClientMemory) {
+        self.clientMemory = clientMemory
         at = range.lowerBound
         end = range.upperBound
+    }
+
+    deinit {
+        if window != nil { clientMemory.releaseBuffer(Self.windowBytes) }
     }
 
     var isAtEnd: Bool { at >= end }
 
     /// Makes the next text and returns its length.
-    mutating func fill(
-        from elements: UnsafeRawBufferPointer, countedIn clientMemory: ClientMemory
-    ) -> Int {
-        if unsafe window == nil {
+    func fill(from elements: SharedBytes) -> Int {
+        if window == nil {
             clientMemory.holdBuffer(Self.windowBytes)
-            unsafe window = .allocate(capacity: Self.windowBytes)
+            window = unsafe OwnedBytes(uninitializedCount: Self.windowBytes)
         }
-        let list = unsafe ListForm(elements: elements)
-        var writer = unsafe ByteWriter(window.unsafelyUnwrapped, capacity: Self.windowBytes)
+        let list = unsafe ListForm(elements: elements.bytes)
+        var writer = unsafe ByteWriter(window!.start, capacity: Self.windowBytes)
         let headBytesMax = 32
+        // Each use of a property would cost an exclusivity check.
+        var at = self.at
+        var written = self.written
         while at < end, writer.hasRoom(headBytesMax) {
             let (bytes, next) = unsafe list.element(at: at)
             if written == 0 {
@@ -264,13 +262,9 @@ extension Outcome {
             written = 0
             at = next
         }
+        self.at = at
+        self.written = written
         return writer.count
     }
 
-    mutating func release(countedIn clientMemory: ClientMemory) {
-        guard let memory = unsafe window else { return }
-        unsafe memory.deallocate()
-        unsafe window = nil
-        clientMemory.releaseBuffer(Self.windowBytes)
-    }
 }

@@ -40,8 +40,8 @@ extension Shard {
         _ line: Line, for bytes: Int = ShardSettings.replyRoomBytes
     ) -> Bool {
         let last = line.lastBlock
-        return unsafe last != Connection.noBlock
-            && BlockPool.blockBytes - Int(transport.pool.links[Int(last)].end) >= bytes
+        return last != Connection.noBlock
+            && BlockPool.blockBytes - Int(transport.pool[link: last].end) >= bytes
     }
 
     private mutating func addBlock(_ line: Line) -> Bool {
@@ -49,7 +49,7 @@ extension Shard {
             return false
         }
         let start = BlockPool.firstByte(of: block)
-        unsafe transport.pool.links[Int(block)] = BlockPool.Link(
+        transport.pool[link: block] = BlockPool.Link(
             next: Connection.noBlock, start: start, end: start)
         chain(line, block, weight: 1)
         return true
@@ -61,7 +61,7 @@ extension Shard {
         if line.lastBlock == Connection.noBlock {
             line.firstBlock = link
         } else {
-            unsafe transport.pool.links[Int(line.lastBlock)].next = link
+            transport.pool[link: line.lastBlock].next = link
         }
         line.lastBlock = link
         line.blockCount &+= weight
@@ -86,7 +86,7 @@ extension Shard {
     @inline(always)
     mutating func restOfLastBlock(_ line: Line) -> ByteWriter {
         let last = line.lastBlock
-        let end = unsafe Int(transport.pool.links[Int(last)].end)
+        let end = Int(transport.pool[link: last].end)
         return unsafe ByteWriter(
             transport.pool.bytes(of: last) + end, capacity: BlockPool.blockBytes - end)
     }
@@ -120,8 +120,7 @@ extension Shard {
 
     @inline(always)
     mutating func commitToLastBlock(_ line: Line, _ writer: ByteWriter) {
-        let link = unsafe transport.pool.links + Int(line.lastBlock)
-        unsafe link.pointee.end &+= UInt32(truncatingIfNeeded: writer.count)
+        transport.pool[link: line.lastBlock].end &+= UInt32(truncatingIfNeeded: writer.count)
         makeDirty(line)
     }
 
@@ -210,7 +209,7 @@ extension Shard {
         let block = line.firstBlock
         let hasLeft: Bool
         if Int(block) < transport.pool.capacity {
-            let link = unsafe transport.pool.links[Int(block)]
+            let link = transport.pool[link: block]
             let count = link.end &- link.start
             guard admitSend(line, count: count) else { return false }
             hasLeft = unsafe transport.sendBytes(
@@ -269,13 +268,13 @@ extension Shard {
 
     mutating func dropSent(_ line: Line) {
         let block = line.firstBlock
-        let link = unsafe transport.pool.links + Int(block)
-        unsafe link.pointee.start &+= line.sendCount
+        transport.pool[link: block].start &+= line.sendCount
+        let link = transport.pool[link: block]
         metrics.counters.sentBytes &+= UInt64(line.sendCount)
-        if unsafe link.pointee.start < link.pointee.end { return }
+        if link.start < link.end { return }
         if Int(block) >= transport.pool.capacity, continues(block) { return }
-        line.firstBlock = unsafe link.pointee.next
-        if unsafe link.pointee.next == Connection.noBlock {
+        line.firstBlock = link.next
+        if link.next == Connection.noBlock {
             line.lastBlock = Connection.noBlock
         }
         line.blockCount &-= drop(block)
@@ -284,7 +283,7 @@ extension Shard {
     mutating func releaseOutput(_ line: Line) {
         var block = line.firstBlock
         while block != Connection.noBlock {
-            let next = unsafe transport.pool.links[Int(block)].next
+            let next = transport.pool[link: block].next
             _ = drop(block)
             block = next
         }
@@ -302,7 +301,7 @@ extension Shard {
             !line.flags.contains(.sendInFlight),
             line.blockCount == 1
         else { return false }
-        let link = unsafe transport.pool.links[Int(line.firstBlock)]
+        let link = transport.pool[link: line.firstBlock]
         return link.end &- link.start <= ShardSettings.corkedBytesMax
     }
 

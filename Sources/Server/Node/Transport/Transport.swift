@@ -14,12 +14,10 @@ import Synchronization
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver
-    let connections: UnsafeMutablePointer<Connection>
+    let connections: ZeroedTable<Connection>
     let slotCount: Int
-    let connectionPages: Pages
     /// Numbers of slots that were used and are free again. Slots from `untouchedSlots` on were never used.
-    let freeSlots: UnsafeMutablePointer<UInt32>
-    let freePages: Pages
+    let freeSlots: ZeroedTable<UInt32>
     var freeCount = 0
     var untouchedSlots = 0
     /// Unused slots below `untouchedSlots`, which are set aside for HTTP/2 streams.
@@ -76,7 +74,7 @@ import Synchronization
     var handshakes = HandshakeQueues()
 
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
-    let listenerFDs: UnsafeMutablePointer<Int32>
+    var listenerFDs = [Int32](repeating: -1, count: Self.listenersMax)
     var acceptRetryMs: UInt64? = nil
     var isAccepting = true
     var restart = Restart()
@@ -99,21 +97,21 @@ import Synchronization
         let pool = try BlockPool.make(
             byteCountMax: blockPoolBytes, furtherLinks: Shard.longLinksMax)
         let timers = try TimerWheel(capacity: slotCount, nowMs: nowMs)
-        let connectionPages = try Pages(byteCount: slotCount * MemoryLayout<Connection>.stride)
-        let freePages = try Pages(byteCount: slotCount * 4)
+        let connections = try unsafe ZeroedTable<Connection>(count: slotCount)
+        let freeSlots = try unsafe ZeroedTable<UInt32>(count: slotCount)
         let runnable = try IndexQueue(capacity: slotCount)
         let dirty = try IndexQueue(capacity: slotCount)
         let corked = try IndexQueue(capacity: slotCount)
         let carriers = try IndexQueue(capacity: slotCount)
         return Transport(
             driver: driver, slotCount: slotCount, pool: pool, timers: timers,
-            connectionPages: connectionPages, freePages: freePages, runnable: runnable,
+            connections: connections, freeSlots: freeSlots, runnable: runnable,
             dirty: dirty, corked: corked, carriers: carriers, certificates: certificates)
     }
 
     private init(
         driver: Driver, slotCount: Int, pool: consuming BlockPool, timers: consuming TimerWheel,
-        connectionPages: consuming Pages, freePages: consuming Pages,
+        connections: ZeroedTable<Connection>, freeSlots: ZeroedTable<UInt32>,
         runnable: consuming IndexQueue, dirty: consuming IndexQueue, corked: consuming IndexQueue,
         carriers: consuming IndexQueue, certificates: Certificates?
     ) {
@@ -121,10 +119,8 @@ import Synchronization
         self.slotCount = slotCount
         self.pool = pool
         self.timers = timers
-        unsafe connections = unsafe connectionPages.bound(to: Connection.self)
-        self.connectionPages = connectionPages
-        unsafe freeSlots = unsafe freePages.bound(to: UInt32.self)
-        self.freePages = freePages
+        self.connections = connections
+        self.freeSlots = freeSlots
         self.runnable = runnable
         self.dirty = dirty
         self.corked = corked
@@ -132,8 +128,6 @@ import Synchronization
         self.certificates = certificates
         unsafe plainRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
         unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
-        unsafe listenerFDs = .allocate(capacity: Self.listenersMax)
-        unsafe listenerFDs.initialize(repeating: -1, count: Self.listenersMax)
         unsafe streamLayer.initialize(to: Layer(.stream))
     }
 
@@ -157,10 +151,12 @@ import Synchronization
     }
 
     mutating func giveSlot(_ line: Line) {
+        invariant(freeCount < untouchedSlots, "a connection's slot is freed twice")
         unsafe freeSlots[freeCount] = line.number
         freeCount += 1
     }
 
-    /// Every slot that was ever taken: lines that are open, and free ones between them.
+    /// Every slot that was ever taken: lines that are open, and free ones between them. Check a
+    /// line's `state` first: a slot of `streamRun` is all zeros, which reads as a RESP session.
     var lineNumbers: Range<UInt32> { 0..<UInt32(untouchedSlots) }
 }
