@@ -10,7 +10,9 @@ import Wire
 ///
 /// While a connection has such slots, every reply to it goes into one of them. So pipelined
 /// requests are answered in order, whichever shards they went to.
-@safe struct PendingReply {
+///
+/// It is safe because it cannot be copied, and only this file can change its buffer.
+@safe struct PendingReply: ~Copyable {
     /// The connection that gets the reply; `Connection.noBlock` if it is gone.
     var connection: UInt32
     var next: UInt32
@@ -30,11 +32,11 @@ import Wire
     var waitsOn: UInt8 = 0
     /// The complete reply, while it waits for its turn. In a slot that is not ready: replies of this
     /// shard that come just before the awaited one.
-    var bytes: UnsafeMutablePointer<UInt8>?
-    var count: Int
-    var capacity: Int
-    /// Parts that follow those bytes and are sent from shared memory.
-    var parts: UnsafeMutablePointer<[LongPart]>? = nil
+    fileprivate var buffer: UnsafeMutablePointer<UInt8>?
+    fileprivate(set) var count: Int
+    fileprivate var capacity: Int
+    /// Parts follow those bytes, and are sent from shared memory.
+    fileprivate(set) var hasParts = false
     /// How much this reply adds to `deferredBytes` of its connection.
     var weight: UInt32 = 0
     /// The reply was charged to `ClientMemory` when the request was sent, with the size of the
@@ -42,6 +44,18 @@ import Wire
     var isCounted = false
     /// The Redis command that has failed if the reply is an error.
     var command: RESPCommand? = nil
+
+    /// Valid until the slot gets more bytes or is freed.
+    @inline(always)
+    var buffered: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(start: buffer, count: count)
+    }
+
+    @inline(always)
+    mutating func removeBuffered() {
+        count = 0
+        weight = 0
+    }
 }
 
 /// The receiver of an answer.
@@ -61,6 +75,8 @@ import Wire
 }
 
 /// The answer to work on a key. Its body is valid only during the call that it is passed to.
+///
+/// It is safe because only code marked `unsafe` can read the bytes that it borrows.
 @safe struct Answer {
     let status: HTTPStatus
     let tag: (version: UInt64, stamp: Stamp)?
@@ -70,12 +86,12 @@ import Wire
     /// For an error: what the body says.
     var sentence: UnsafeRawBufferPointer? = nil
 
-    var error: ErrorText? { unsafe sentence.map { unsafe ErrorText(copying: $0) } }
+    @unsafe var error: ErrorText? { unsafe sentence.map { unsafe ErrorText(copying: $0) } }
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a
 /// connection's next request waits.
-@safe struct PendingReplies: ~Copyable {
+struct PendingReplies: ~Copyable {
     /// The most requests of one shard that can be in flight on others.
     static let capacity = 16 * 1024
     /// Requests that may wait for seconds leave a quarter of the slots free.
@@ -100,12 +116,11 @@ import Wire
     private struct Closure { let run: (inout Shard, Answer) -> Void }
 
     private let clientMemory: ClientMemory
-    private let pages: Pages
-    private let freePages: Pages
-    let places: UnsafeMutablePointer<PendingReply>
-    private let free: UnsafeMutablePointer<UInt32>
-    /// Initialized where a slot's recipient is `.closure`. Kept apart, so that slots are plain data.
-    private let closures: UnsafeMutablePointer<Closure>
+    let places: ZeroedTable<PendingReply>
+    private let free: ZeroedTable<UInt32>
+    /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
+    private let closures: ZeroedTable<Closure?>
+    private let longParts: ZeroedTable<[LongPart]?>
     private var freeCount = 0
     private var untouched = 0
     /// Always odd, because 0 marks a free slot, and a command with ticket 0 gets no reply.
@@ -114,21 +129,31 @@ import Wire
     static func make(
         countedIn clientMemory: ClientMemory
     ) throws(SystemError) -> PendingReplies {
-        let pages = try Pages(byteCount: capacity * MemoryLayout<PendingReply>.stride)
-        let freePages = try Pages(byteCount: capacity * 4)
-        return PendingReplies(pages: pages, freePages: freePages, clientMemory: clientMemory)
+        try unsafe PendingReplies(
+            places: .init(count: capacity), free: .init(count: capacity),
+            closures: .init(count: capacity), longParts: .init(count: capacity),
+            clientMemory: clientMemory)
     }
 
     private init(
-        pages: consuming Pages, freePages: consuming Pages, clientMemory: ClientMemory
+        places: ZeroedTable<PendingReply>, free: ZeroedTable<UInt32>,
+        closures: ZeroedTable<Closure?>,
+        longParts: ZeroedTable<[LongPart]?>, clientMemory: ClientMemory
     ) {
         self.clientMemory = clientMemory
-        unsafe places = unsafe pages.bound(to: PendingReply.self)
-        unsafe free = unsafe freePages.bound(to: UInt32.self)
-        unsafe closures = .allocate(capacity: Self.capacity)
-        self.pages = pages
-        self.freePages = freePages
+        self.places = places
+        self.free = free
+        self.closures = closures
+        self.longParts = longParts
     }
+
+    subscript(place: UInt32) -> PendingReply {
+        @_transparent _read { yield places[Int(place)] }
+        @_transparent nonmutating _modify { yield &places[Int(place)] }
+    }
+
+    @inline(always)
+    func entry(_ place: UInt32) -> ZeroedTable<PendingReply>.Entry { places.entry(Int(place)) }
 
     /// The slots in use.
     var count: Int { untouched - freeCount }
@@ -150,65 +175,62 @@ import Wire
     mutating func take(for connection: UInt32, _ shape: ReplyShape) -> UInt32 {
         invariant(hasFree, "no free slot for a reply")
         let place: UInt32
-        var kept: UnsafeMutablePointer<UInt8>? = nil
-        var capacity = 0
         if freeCount > 0 {
             freeCount -= 1
-            place = unsafe free[freeCount]
-            unsafe kept = unsafe places[Int(place)].bytes
-            capacity = unsafe places[Int(place)].capacity
+            place = free[freeCount]
         } else {
             place = UInt32(untouched)
             untouched += 1
         }
         serial &+= 2
-        unsafe (places + Int(place)).initialize(
-            to: PendingReply(
-                connection: connection, next: Self.none, serial: serial, shape: shape,
-                isReady: false, isRemote: true, bytes: kept, count: 0, capacity: capacity))
+        let entry = entry(place)
+        entry.value = unsafe PendingReply(
+            connection: connection, next: Self.none, serial: serial, shape: shape,
+            isReady: false, isRemote: true, buffer: entry.value.buffer, count: 0,
+            capacity: entry.value.capacity)
         return place
     }
 
     @inline(always)
     mutating func give(_ place: UInt32) {
-        let entry = unsafe places + Int(place)
-        if unsafe entry.pointee.isCounted || entry.pointee.parts != nil
-            || entry.pointee.capacity > Self.keptBytesMax
+        let entry = entry(place)
+        invariant(entry.value.serial != 0, "the slot of a reply is freed twice")
+        if entry.value.isCounted || entry.value.hasParts
+            || entry.value.capacity > Self.keptBytesMax
         {
             releaseMemory(place)
         }
-        unsafe entry.pointee.count = 0
-        unsafe entry.pointee.serial = 0
-        unsafe free[freeCount] = place
+        entry.value.count = 0
+        entry.value.serial = 0
+        free[freeCount] = place
         freeCount &+= 1
     }
 
     @inline(never)
     private mutating func releaseMemory(_ place: UInt32) {
-        let entry = unsafe places + Int(place)
-        if unsafe entry.pointee.isCounted {
-            unsafe entry.pointee.isCounted = false
+        let entry = entry(place)
+        if entry.value.isCounted {
+            entry.value.isCounted = false
             clientMemory.releaseBuffer(ReplyMemory.inlineBytesMax)
         }
-        if let parts = unsafe entry.pointee.parts {
-            unsafe parts.deinitialize(count: 1)
-            unsafe parts.deallocate()
-            unsafe entry.pointee.parts = nil
+        if entry.value.hasParts {
+            entry.value.hasParts = false
+            longParts[Int(place)] = nil
         }
         // The memory of a short reply stays for the next one.
-        if unsafe entry.pointee.capacity > Self.keptBytesMax {
-            unsafe entry.pointee.bytes?.deallocate()
-            unsafe entry.pointee.bytes = nil
-            unsafe entry.pointee.capacity = 0
+        if entry.value.capacity > Self.keptBytesMax {
+            unsafe entry.value.buffer?.deallocate()
+            unsafe entry.value.buffer = nil
+            entry.value.capacity = 0
         }
     }
 
-    func recipient(_ place: UInt32) -> Recipient { unsafe places[Int(place)].recipient }
+    func recipient(_ place: UInt32) -> Recipient { places[Int(place)].recipient }
 
     /// Takes a slot that is in no connection's reply order, and returns its ticket.
     mutating func ticket(for recipient: Recipient) -> UInt64 {
         let place = take(for: Connection.noBlock, [])
-        unsafe places[Int(place)].recipient = recipient
+        places[Int(place)].recipient = recipient
         return ticket(place)
     }
 
@@ -219,44 +241,45 @@ import Wire
     /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
     mutating func ticket(then: @escaping (inout Shard, Answer) -> Void) -> UInt64 {
         let ticket = ticket(for: .closure)
-        unsafe (closures + Int(UInt32(truncatingIfNeeded: ticket))).initialize(
-            to: Closure(run: then))
+        closures[Int(UInt32(truncatingIfNeeded: ticket))] = Closure(run: then)
         return ticket
     }
 
     /// Frees a slot of `ticket(then:)`, and returns its closure.
     mutating func takeClosure(_ place: UInt32) -> (inout Shard, Answer) -> Void {
         give(place)
-        return unsafe (closures + Int(place)).move().run
+        guard let closure = closures[Int(place)].take() else {
+            invariantBroken("a slot has lost its closure")
+        }
+        return closure.run
     }
 
     /// The ticket of a slot, which the answer must bring back.
     func ticket(_ place: UInt32) -> UInt64 {
-        unsafe UInt64(places[Int(place)].serial) << 32 | UInt64(place)
+        UInt64(places[Int(place)].serial) << 32 | UInt64(place)
     }
 
     /// The slot of a ticket, if it still waits for its answer.
     func place(of ticket: UInt64) -> UInt32? {
         let place = UInt32(truncatingIfNeeded: ticket)
-        guard Int(place) < untouched, unsafe places[Int(place)].serial == UInt32(ticket >> 32)
+        guard Int(place) < untouched, places[Int(place)].serial == UInt32(ticket >> 32)
         else { return nil }
         return place
     }
 
     /// Adds a part that is sent from shared memory.
     func append(_ place: UInt32, _ part: LongPart) {
-        let entry = unsafe places + Int(place)
-        guard let parts = unsafe entry.pointee.parts else {
-            let parts = UnsafeMutablePointer<[LongPart]>.allocate(capacity: 1)
-            unsafe parts.initialize(to: [part])
-            unsafe entry.pointee.parts = unsafe parts
-            return
-        }
-        unsafe parts.pointee.append(part)
+        var parts = longParts[Int(place)].take() ?? []
+        parts.append(part)
+        longParts[Int(place)] = parts
+        self[place].hasParts = true
     }
+
+    func parts(of place: UInt32) -> [LongPart] { longParts[Int(place)] ?? [] }
 
     /// Adds bytes to a reply that waits for its turn.
     mutating func append(_ place: UInt32, _ bytes: RawSpan) {
+        invariant(!self[place].hasParts, "bytes would overtake the long parts of their reply")
         guard let start = unsafe bytes.unsafeBuffer.baseAddress, bytes.count > 0 else { return }
         unsafe extend(place, by: bytes.count, room: bytes.count)
             .copyMemory(from: start, byteCount: bytes.count)
@@ -265,25 +288,25 @@ import Wire
     /// Adds `count` bytes to a slot, and returns their place. The caller may touch `room` bytes there.
     @inline(always)
     mutating func extend(_ place: UInt32, by count: Int, room: Int) -> UnsafeMutableRawPointer {
-        let entry = unsafe places + Int(place)
-        let used = unsafe entry.pointee.count
-        if unsafe used &+ room > entry.pointee.capacity { grow(place, to: used &+ room) }
-        unsafe entry.pointee.count = used &+ count
-        return unsafe UnsafeMutableRawPointer(entry.pointee.bytes.unsafelyUnwrapped + used)
+        let entry = entry(place)
+        let used = entry.value.count
+        if used &+ room > entry.value.capacity { grow(place, to: used &+ room) }
+        entry.value.count = used &+ count
+        return unsafe UnsafeMutableRawPointer(entry.value.buffer.unsafelyUnwrapped + used)
     }
 
     @inline(never)
     private mutating func grow(_ place: UInt32, to needed: Int) {
-        let entry = unsafe places + Int(place)
+        let entry = entry(place)
         // The buffers that stay have two sizes, so that they soon stop growing.
         let least = needed <= Self.keptBytesMin ? Self.keptBytesMin : Self.keptBytesMax
-        let capacity = unsafe max(needed, 2 * entry.pointee.capacity, least)
+        let capacity = max(needed, 2 * entry.value.capacity, least)
         let larger = UnsafeMutablePointer<UInt8>.allocate(capacity: capacity)
-        if let old = unsafe entry.pointee.bytes {
-            unsafe larger.update(from: old, count: entry.pointee.count)
+        if let old = unsafe entry.value.buffer {
+            unsafe larger.update(from: old, count: entry.value.count)
             unsafe old.deallocate()
         }
-        unsafe entry.pointee.bytes = unsafe larger
-        unsafe entry.pointee.capacity = capacity
+        unsafe entry.value.buffer = unsafe larger
+        entry.value.capacity = capacity
     }
 }

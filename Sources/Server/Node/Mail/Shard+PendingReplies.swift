@@ -28,16 +28,17 @@ extension Shard {
     /// could otherwise overtake the request, or miss its effect.
     mutating func pause(_ line: Line, until ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        unsafe mail.pending.places[Int(place)].pausesLine = true
+        mail.pending[place].pausesLine = true
         line.flags.insert(.awaitsReply)
     }
 
     /// Pauses the connection for a request that must follow the earlier ones. False: they have run.
     mutating func pauseForEarlier(_ line: Line) -> Bool {
-        var (place, last) = (line.firstPending, PendingReplies.none)
+        var place = line.firstPending
+        var last = PendingReplies.none
         while place != PendingReplies.none {
-            if unsafe !mail.pending.places[Int(place)].isReady { last = place }
-            place = unsafe mail.pending.places[Int(place)].next
+            if !mail.pending[place].isReady { last = place }
+            place = mail.pending[place].next
         }
         guard last != PendingReplies.none else { return false }
         pause(line, until: mail.pending.ticket(last))
@@ -48,14 +49,14 @@ extension Shard {
     @inline(never)
     mutating func endPause(_ ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        unsafe mail.pending.places[Int(place)].pausesLine = false
+        mail.pending[place].pausesLine = false
         line(of: ticket)?.flags.subtract([.awaitsReply, .waiting])
     }
 
     /// The connection that a pending reply is for, if it still exists.
     mutating func line(of ticket: UInt64) -> Line? {
         guard let place = mail.pending.place(of: ticket) else { return nil }
-        let index = unsafe mail.pending.places[Int(place)].connection
+        let index = mail.pending[place].connection
         return index == Connection.noBlock ? nil : transport.line(index)
     }
 
@@ -81,23 +82,23 @@ extension Shard {
         _ ticket: UInt64, _ render: (inout Shard, Line, ReplyShape) -> Void
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        let entry = unsafe mail.pending.places + Int(place)
-        let index = unsafe entry.pointee.connection
+        let entry = mail.pending.entry(place)
+        let index = entry.value.connection
         guard index != Connection.noBlock else { return mail.pending.give(place) }
         let line = transport.line(index)
-        if unsafe entry.pointee.pausesLine { endPause(ticket) }
-        unsafe entry.pointee.isReady = true
+        if entry.value.pausesLine { endPause(ticket) }
+        entry.value.isReady = true
         let isFirst = line.firstPending == place
-        guard isFirst, unsafe entry.pointee.count == 0, maySendReady(line) else {
+        guard isFirst, entry.value.count == 0, maySendReady(line) else {
             mail.deferringPlace = place
-            unsafe render(&self, line, entry.pointee.shape)
+            render(&self, line, entry.value.shape)
             mail.deferringPlace = PendingReplies.none
             // The reply is next in order, but the output is full. It is sent when there is room.
             if isFirst { makeRunnable(line) }
             return
         }
 
-        let shape = unsafe entry.pointee.shape
+        let shape = entry.value.shape
         removeFirstPlace(line, place)
         line.flags.remove(.defersReplies)
         render(&self, line, shape)
@@ -120,11 +121,11 @@ extension Shard {
     @inline(always)
     mutating func deliver(_ ticket: UInt64, whole reply: RawSpan) {
         guard let place = mail.pending.place(of: ticket) else { return }
-        let entry = unsafe mail.pending.places + Int(place)
-        let index = unsafe entry.pointee.connection
+        let entry = mail.pending.entry(place)
+        let index = entry.value.connection
         guard index != Connection.noBlock, case let line = transport.line(index),
-            line.firstPending == place, unsafe entry.pointee.count == 0,
-            unsafe !entry.pointee.pausesLine, copyToLastBlock(line, reply)
+            line.firstPending == place, entry.value.count == 0,
+            !entry.value.pausesLine, copyToLastBlock(line, reply)
         else { return deliverByAppending(ticket, reply) }
         removeFirstPlace(line, place)
         sendFollowing(line)
@@ -142,15 +143,14 @@ extension Shard {
     @inline(always)
     private mutating func sendFollowing(_ line: Line) {
         while case let place = line.firstPending, place != PendingReplies.none {
-            let entry = unsafe mail.pending.places + Int(place)
-            guard unsafe entry.pointee.count > 0 || entry.pointee.isReady else { return }
-            let bytes = unsafe UnsafeRawBufferPointer(
-                start: entry.pointee.bytes, count: entry.pointee.count)
-            guard unsafe entry.pointee.parts == nil, unsafe copyToLastBlock(line, bytes.bytes)
+            let entry = mail.pending.entry(place)
+            guard entry.value.count > 0 || entry.value.isReady else { return }
+            let bytes = unsafe entry.value.buffered
+            guard !entry.value.hasParts, unsafe copyToLastBlock(line, bytes.bytes)
             else {
                 return sendReady(line)
             }
-            guard unsafe entry.pointee.isReady else { return emptyFirstPlace(line, place) }
+            guard entry.value.isReady else { return emptyFirstPlace(line, place) }
             removeFirstPlace(line, place)
         }
         line.flags.remove(.defersReplies)
@@ -169,8 +169,8 @@ extension Shard {
             line.firstPending != PendingReplies.none
         {
             let place = line.firstPending
-            let isReady = unsafe mail.pending.places[Int(place)].isReady
-            guard unsafe isReady || mail.pending.places[Int(place)].count > 0 else { return }
+            let isReady = mail.pending[place].isReady
+            guard isReady || mail.pending[place].count > 0 else { return }
             guard maySendReady(line) else {
                 // This is called again when the connection's output has been sent. If it has none,
                 // the next turn has to continue.
@@ -192,7 +192,7 @@ extension Shard {
     @inline(never)
     mutating func deferReply(_ line: Line, _ bytes: RawSpan) {
         let place = deferredPlace(line)
-        if unsafe mail.pending.places[Int(place)].parts == nil {
+        if !mail.pending[place].hasParts {
             mail.pending.append(place, bytes)
         } else {
             let copy = SharedBytes(bytes.count, countedIn: clientMemory) { $0.write(bytes) }
@@ -225,8 +225,8 @@ extension Shard {
     @inline(always)
     private mutating func weigh(_ line: Line, _ place: UInt32, _ bytes: Int) {
         let weight = UInt32(truncatingIfNeeded: bytes)
-        let places = unsafe mail.pending.places
-        unsafe places[Int(place)].weight &+= weight
+        let entry = mail.pending.entry(place)
+        entry.value.weight &+= weight
         line.deferredBytes &+= weight
     }
 
@@ -235,9 +235,10 @@ extension Shard {
         var place = mail.deferringPlace
         if place == PendingReplies.none {
             place = line.lastPending
+            invariant(place != PendingReplies.none, "a reply is deferred behind no other")
             // Replies made on this shard follow each other, so they share a slot.
-            if unsafe mail.pending.places[Int(place)].isReady == false
-                || mail.pending.places[Int(place)].isRemote
+            if mail.pending[place].isReady == false
+                || mail.pending[place].isRemote
             {
                 place = appendLocalPlace(line)
             }
@@ -250,17 +251,18 @@ extension Shard {
     mutating func abandonPending(_ line: Line) {
         var place = line.firstPending
         while place != PendingReplies.none {
-            let entry = unsafe mail.pending.places + Int(place)
-            let next = unsafe entry.pointee.next
-            if unsafe entry.pointee.isReady {
+            let entry = mail.pending.entry(place)
+            invariant(entry.value.connection == line.number, "a reply waits on another connection")
+            let next = entry.value.next
+            if entry.value.isReady {
                 mail.pending.give(place)
-            } else if case .login = unsafe entry.pointee.recipient {
+            } else if case .login = entry.value.recipient {
                 // A forgotten login gets no answer. If one is already on its way, its ticket will
                 // no longer match the slot.
                 forgetLogin(mail.pending.ticket(place))
                 mail.pending.give(place)
             } else {
-                unsafe entry.pointee.connection = Connection.noBlock
+                entry.value.connection = Connection.noBlock
                 if line.flags.contains(.waiting) { forgetWaiting(place) }
             }
             place = next
@@ -275,7 +277,7 @@ extension Shard {
     /// The connection that a pending reply is for, if it still exists.
     mutating func connection(of ticket: UInt64) -> UInt32? {
         guard let place = mail.pending.place(of: ticket) else { return nil }
-        let index = unsafe mail.pending.places[Int(place)].connection
+        let index = mail.pending[place].connection
         return index == Connection.noBlock ? nil : index
     }
 
@@ -293,19 +295,19 @@ extension Shard {
         guard place != PendingReplies.none,
             hasOnlyLocalBytes(place, atMost: PendingReplies.keptBytesMax)
         else { return nil }
-        let entry = unsafe mail.pending.places + Int(place)
-        unsafe entry.pointee.shape = shape
-        unsafe entry.pointee.isReady = false
-        unsafe entry.pointee.isRemote = true
+        let entry = mail.pending.entry(place)
+        entry.value.shape = shape
+        entry.value.isReady = false
+        entry.value.isRemote = true
         line.flags.insert(.defersReplies)
         return place
     }
 
     @inline(always)
     private mutating func hasOnlyLocalBytes(_ place: UInt32, atMost count: Int) -> Bool {
-        let entry = unsafe mail.pending.places + Int(place)
-        return unsafe !entry.pointee.isRemote && entry.pointee.parts == nil
-            && entry.pointee.count <= count
+        let entry = mail.pending.entry(place)
+        return !entry.value.isRemote && !entry.value.hasParts
+            && entry.value.count <= count
     }
 
     @inline(always)
@@ -316,9 +318,9 @@ extension Shard {
     @inline(always)
     private mutating func appendLocalPlace(_ line: Line) -> UInt32 {
         let place = appendPlace(line, [])
-        let entry = unsafe mail.pending.places + Int(place)
-        unsafe entry.pointee.isReady = true
-        unsafe entry.pointee.isRemote = false
+        let entry = mail.pending.entry(place)
+        entry.value.isReady = true
+        entry.value.isRemote = false
         return place
     }
 
@@ -327,12 +329,12 @@ extension Shard {
         let place = mail.pending.take(for: line.number, shape)
         if line.pendingCount >= ShardSettings.uncountedAnswers {
             clientMemory.holdBuffer(ReplyMemory.inlineBytesMax)
-            unsafe mail.pending.places[Int(place)].isCounted = true
+            mail.pending[place].isCounted = true
         }
         if line.lastPending == PendingReplies.none {
             line.firstPending = place
         } else {
-            unsafe mail.pending.places[Int(line.lastPending)].next = place
+            mail.pending[line.lastPending].next = place
         }
         line.lastPending = place
         line.pendingCount &+= 1
@@ -343,31 +345,31 @@ extension Shard {
     /// The replies that came before the first slot's answer have moved to the output.
     @inline(always)
     private mutating func emptyFirstPlace(_ line: Line, _ place: UInt32) {
-        let entry = unsafe mail.pending.places + Int(place)
-        unsafe line.deferredBytes &-= entry.pointee.weight
-        unsafe entry.pointee.weight = 0
-        unsafe entry.pointee.count = 0
+        let entry = mail.pending.entry(place)
+        line.deferredBytes &-= entry.value.weight
+        entry.value.removeBuffered()
     }
 
     @inline(always)
     private mutating func removeFirstPlace(_ line: Line, _ place: UInt32) {
-        let entry = unsafe mail.pending.places + Int(place)
-        line.firstPending = unsafe entry.pointee.next
-        if unsafe entry.pointee.next == PendingReplies.none {
+        let entry = mail.pending.entry(place)
+        line.firstPending = entry.value.next
+        if entry.value.next == PendingReplies.none {
             line.lastPending = PendingReplies.none
         }
         line.pendingCount &-= 1
-        unsafe line.deferredBytes &-= entry.pointee.weight
+        line.deferredBytes &-= entry.value.weight
         mail.pending.give(place)
     }
 
     private mutating func sendDeferred(_ line: Line, _ place: UInt32) -> Bool {
-        let entry = unsafe mail.pending.places + Int(place)
-        let bytes = unsafe UnsafeRawBufferPointer(
-            start: entry.pointee.bytes, count: entry.pointee.count)
+        let entry = mail.pending.entry(place)
+        let bytes = unsafe entry.value.buffered
+        // Deferring the bytes again could move them while they are read.
+        invariant(!line.flags.contains(.defersReplies), "a reply is sent before its turn")
         guard unsafe append(line, bytes.bytes) else { return false }
-        guard let parts = unsafe entry.pointee.parts?.pointee else { return true }
-        for part in parts where !append(line, part) { return false }
+        guard entry.value.hasParts else { return true }
+        for part in mail.pending.parts(of: place) where !append(line, part) { return false }
         return true
     }
 }

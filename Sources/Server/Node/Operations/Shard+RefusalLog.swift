@@ -51,7 +51,7 @@ extension Shard {
         metrics.notes.isOpen = false
         let place = line.lastPending
         guard place != PendingReplies.none, var note = metrics.notes.byLine[line.number]?.popLast(),
-            unsafe !mail.pending.places[Int(place)].isReady
+            unsafe !mail.pending[place].isReady
         else { return }
         note.ticket = mail.pending.ticket(place)
         // The slot is an earlier request's if this one has written nothing yet.

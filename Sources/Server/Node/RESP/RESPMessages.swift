@@ -49,9 +49,9 @@ extension Shard {
     @inline(__always)
     mutating func awaitCommandReply(_ line: Line, pauses: Bool = false) -> UInt64 {
         let ticket = awaitAnswer(line, [], pauses: pauses)
-        unsafe mail.pending.places[Int(line.lastPending)].command = lastCommand(of: line)
+        mail.pending[line.lastPending].command = lastCommand(of: line)
         if resp.mutes {
-            unsafe mail.pending.places[Int(line.lastPending)].isMuted = true
+            mail.pending[line.lastPending].isMuted = true
         }
         return ticket
     }
@@ -84,7 +84,7 @@ extension Shard {
         let blocks = facts.flags.contains(.blocking)
         let ticket = awaitCommandReply(line, pauses: blocks)
         if blocks {
-            unsafe mail.pending.places[Int(line.lastPending)].waitsOn = UInt8(target + 1)
+            mail.pending[line.lastPending].waitsOn = UInt8(target + 1)
             line.flags.insert(.waiting)
         }
         post(facts, words, context, to: target, ticket: ticket)
@@ -319,12 +319,12 @@ extension Shard {
         }
         // Replies that have only waited for the disk name no command, and are counted already.
         if unsafe bytes.first == UInt8(ascii: "-"),
-            let command = unsafe mail.pending.places[Int(place)].command,
+            let command = mail.pending[place].command,
             let line = line(of: ticket)
         {
             countError(unsafe Array(bytes), of: command, line)
         }
-        let isMuted = unsafe mail.pending.places[Int(place)].isMuted
+        let isMuted = mail.pending[place].isMuted
         if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
             return unsafe deliver(ticket, whole: bytes.bytes)
         }

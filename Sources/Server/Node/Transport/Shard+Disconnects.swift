@@ -273,14 +273,13 @@ extension Shard {
                 count.add(long.bytes, to: line.number)
                 own += long.piece?.count ?? 0
             }
-            block = unsafe transport.pool[link: block].next
+            block = transport.pool[link: block].next
         }
         var place = line.firstPending
         while place != PendingReplies.none {
-            let reply = unsafe mail.pending.places[Int(place)]
-            if reply.isCounted { own += ReplyMemory.inlineBytesMax }
-            for part in unsafe reply.parts?.pointee ?? [] { count.add(part.bytes, to: line.number) }
-            place = reply.next
+            if mail.pending[place].isCounted { own += ReplyMemory.inlineBytesMax }
+            for part in mail.pending.parts(of: place) { count.add(part.bytes, to: line.number) }
+            place = mail.pending[place].next
         }
         count.add(ownBytes: own, to: line.number)
         if case .events(let number) = line.stream {

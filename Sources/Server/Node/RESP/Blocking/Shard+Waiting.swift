@@ -458,7 +458,7 @@ extension Shard {
         {
             return true
         }
-        let target = unsafe mail.pending.places[Int(line.lastPending)].waitsOn
+        let target = unsafe mail.pending[line.lastPending].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)
         if target > 0 {
             sendWaitNotice(
@@ -486,7 +486,7 @@ extension Shard {
     /// Cancels the wait of a blocked connection. Such a connection is closed when its client
     /// leaves.
     mutating func forgetWaiting(_ place: UInt32) {
-        let target = unsafe mail.pending.places[Int(place)].waitsOn
+        let target = unsafe mail.pending[place].waitsOn
         let ticket = mail.pending.ticket(place)
         if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
         endParked(ticket)
