@@ -98,7 +98,7 @@ extension Shard {
         form: LoginForm = .token
     ) -> Bool {
         if let place = mail.pending.place(of: ticket) {
-            unsafe mail.pending[place].recipient = .login
+            mail.pending[place].recipient = .login
         }
         if unsafe accounts.service != nil {
             login(

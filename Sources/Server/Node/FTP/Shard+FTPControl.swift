@@ -189,9 +189,9 @@ extension Shard {
         guard line.firstBlock == Connection.noBlock else { return 0 }
         session.expectsHandshake = false
         if unsafe bytes[0] == 0x16, addTLS(to: line, for: .ftpControl),
-            let layer = unsafe line.layer
+            let layer = line.layer
         {
-            unsafe receivedSecured(line, layer, bytes)
+            unsafe receivedSecured(line, layer, bytes.bytes)
         } else {
             close(line)
         }

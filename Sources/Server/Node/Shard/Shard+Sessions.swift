@@ -1,6 +1,7 @@
 import Buffers
 import HTTP2
 import HTTPAPI
+import Safety
 import Wire
 
 /// Detects a connection's protocol and dispatches to it. This is the only place that knows all
@@ -10,7 +11,8 @@ extension Shard {
     ///
     /// A request is parsed only when there is room for its reply and the connection has not used up
     /// its share of the turn. So pipelined requests are answered in order, bounded, and fairly.
-    mutating func serve(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Int {
+    mutating func serve(_ line: Line, _ input: RawSpan) -> Int {
+        let count = input.count
         if line.turn != UInt16(truncatingIfNeeded: turn.number) {
             // A connection that used its whole share last turn gets a smaller one now. Short turns
             // for everyone matter more than throughput for one greedy client.
@@ -21,8 +23,7 @@ extension Shard {
             line.turnBytes = max(1, settings.turnBytesMax / part)
         }
         if case .unknown = line.session, count > 0 {
-            let raw = unsafe UnsafeRawBufferPointer(start: bytes, count: count)
-            if let used = unsafe beginSession(line, raw) { return used }
+            if let used = beginSession(line, input) { return used }
         }
         if turn.isRestricted, mustWaitAfterSlowTurn(line) { return 0 }
         replyMemory.payer = payer(of: line)
@@ -43,23 +44,21 @@ extension Shard {
                 makeRunnable(line)
                 break
             }
+            let rest =
+                unsafe input.unsafeBuffer.baseAddress!.assumingMemoryBound(to: UInt8.self) + used
             let step: Int
             switch line.session {
             case .http, .unknown:
-                step = unsafe HTTPConversation.receive(
-                    line, bytes + used, count: count - used, in: &self)
+                step = unsafe HTTPConversation.receive(line, rest, count: count - used, in: &self)
             case .resp:
-                step = unsafe RESPConversation.receive(
-                    line, bytes + used, count: count - used, in: &self)
+                step = unsafe RESPConversation.receive(line, rest, count: count - used, in: &self)
             case .webSocket:
                 step = unsafe WebSocketConversation.receive(
-                    line, bytes + used, count: count - used, in: &self)
+                    line, rest, count: count - used, in: &self)
             case .http2:
-                step = unsafe HTTP2Conversation.receive(
-                    line, bytes + used, count: count - used, in: &self)
+                step = unsafe HTTP2Conversation.receive(line, rest, count: count - used, in: &self)
             case .ftp:
-                step = unsafe FTPConversation.receive(
-                    line, bytes + used, count: count - used, in: &self)
+                step = unsafe FTPConversation.receive(line, rest, count: count - used, in: &self)
             }
             // Once a turn has worked on a long value, the clock is read after every request.
             if replyMemory.bytesMade > 0 { watchShare(line) }
@@ -73,17 +72,17 @@ extension Shard {
     /// The first bytes choose the protocol. Returns nil when it is chosen. Otherwise more bytes are
     /// needed or the client is refused, and the result is how many bytes were used.
     @inline(never)
-    private mutating func beginSession(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Int? {
+    private mutating func beginSession(_ line: Line, _ bytes: RawSpan) -> Int? {
         // 0x16 is the first byte of a TLS handshake, and of nothing else.
-        if unsafe bytes[0] == 0x16, unsafe line.layer == nil, transport.hasTLS {
-            if unsafe !beginTLS(line, bytes) { close(line) }
+        if bytes[0] == 0x16, line.layer == nil, transport.hasTLS {
+            if !beginTLS(line, bytes) { close(line) }
             return bytes.count
         }
-        if unsafe line.layer == nil, transport.certificates?.isRequired == true {
+        if line.layer == nil, transport.certificates?.isRequired == true {
             line.flags.insert(.needsTLS)
         }
         let speaksRESP = line.flags.contains(.respListener)
-        let text = unsafe speaksRESP ? .inlineRESP : FirstLine(bytes.bytes, resp.lookup)
+        let text = speaksRESP ? .inlineRESP : FirstLine(bytes, resp.lookup)
         switch text {
         case .undecided: return 0
         case .http: line.session = .http

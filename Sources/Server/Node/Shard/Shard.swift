@@ -140,7 +140,7 @@ import Wire
     // MARK: The loop
 
     mutating func startAccepting(_ fd: Int32, listener: UInt32) {
-        unsafe transport.listenerFDs[Int(listener)] = fd
+        transport.listenerFDs[Int(listener)] = fd
         transport.driver.accept(listener: listener, fd: fd)
     }
 
@@ -270,7 +270,7 @@ import Wire
         if let retry = transport.acceptRetryMs, retry <= turn.nowMs {
             transport.acceptRetryMs = nil
             for listener in 0..<Transport.listenersMax where transport.isAccepting {
-                let fd = unsafe transport.listenerFDs[listener]
+                let fd = transport.listenerFDs[listener]
                 if fd >= 0 { transport.driver.accept(listener: UInt32(listener), fd: fd) }
             }
         }
@@ -302,8 +302,8 @@ import Wire
                 count: Int(completion.result))
         case .sent:
             let line = transport.line(completion.index)
-            if let layer = unsafe line.layer {
-                unsafe completeSecureSend(line, layer, result: completion.result)
+            if let layer = line.layer {
+                completeSecureSend(line, layer, result: completion.result)
             } else {
                 sent(line, result: completion.result)
             }
@@ -413,7 +413,7 @@ import Wire
             for listener in 0..<Transport.listenersMax { closeListener(UInt32(listener)) }
         } else {
             for listener in 0..<Transport.listenersMax
-            where unsafe transport.listenerFDs[listener] >= 0 {
+            where transport.listenerFDs[listener] >= 0 {
                 transport.driver.stopAccepting(listener: UInt32(listener))
             }
         }

@@ -136,7 +136,7 @@ internal import Wire
     var timerMs: UInt64 = 0
 
     /// The TLS session or HTTP/2 stream under the connection; nil for a plain socket.
-    var layer: UnsafeMutablePointer<Layer>? = nil
+    var layer: LayerID? = nil
 
     /// Bytes that were received and not yet parsed.
     var input = Input()
@@ -191,6 +191,11 @@ internal import Wire
     var block = Connection.noBlock
 
     var count: Int { Int(end &- start) }
+
+    /// Valid until the connection's input changes.
+    @inline(__always) var unread: UnsafeRawBufferPointer {
+        unsafe UnsafeRawBufferPointer(start: base?.advanced(by: Int(start)), count: count)
+    }
 }
 
 /// A request whose head is parsed and whose body is still arriving.

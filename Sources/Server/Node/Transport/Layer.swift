@@ -1,12 +1,13 @@
 import HTTP2
 import Machine
+import Safety
 import TLS
 
 /// The layer between a line and its socket: a TLS session, an HTTP/2 stream or a flow.
 ///
 /// The rest of the node sends, pauses and closes every line in the same way, and gets the same
 /// results. Plain lines have no layer, and pay one test for it.
-@safe struct Layer {
+struct Layer {
     enum Kind {
         case secure(TLSSession)
         /// One stream of the HTTP/2 connection on another line. All streams of a shard share one
@@ -36,12 +37,14 @@ import TLS
     init(_ kind: Kind) { self.kind = kind }
 }
 
+typealias LayerID = SlotID<Layer>
+
 /// The driver's operations, for lines with or without a layer.
 extension Transport {
     /// Sends bytes, which must stay valid until the send completes. True: it completed at once.
     @inline(__always)
     mutating func sendBytes(_ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int) -> Bool {
-        guard let layer = unsafe line.layer else {
+        guard let layer = line.layer else {
             return unsafe driver.send(line.number, bytes, count: count)
         }
         return unsafe sendBytes(line, bytes, count: count, through: layer)
@@ -50,18 +53,18 @@ extension Transport {
     @inline(never)
     private mutating func sendBytes(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int,
-        through layer: UnsafeMutablePointer<Layer>
+        through layer: LayerID
     ) -> Bool {
-        switch unsafe layer.pointee.kind {
+        switch layers[layer].kind {
         case .secure(let session):
             // A failed TLS session accepts no bytes, and its connection is about to close.
             guard unsafe session.write(UnsafeRawBufferPointer(start: bytes, count: count)) else {
                 return true
             }
-            unsafe layer.pointee.sendWaits = true
-            return unsafe flushEncrypted(line, layer)
+            layers[layer].sendWaits = true
+            return flushEncrypted(line, layer)
         case .stream:
-            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
+            let stream = streams[Int(line.number)]!
             unsafe stream.send(bytes, count: count)
             awaitFrames(of: stream.carrier)
             return false
@@ -75,15 +78,15 @@ extension Transport {
 
     /// Ends the sending direction, after everything that was sent.
     mutating func finishSending(_ line: Line) {
-        guard let layer = unsafe line.layer else { return driver.finishSending(line.number) }
-        switch unsafe layer.pointee.kind {
+        guard let layer = line.layer else { return driver.finishSending(line.number) }
+        switch layers[layer].kind {
         case .secure(let session):
             // TLS `close_notify` must be sent before the socket's sending direction is shut down.
             session.finish()
-            unsafe layer.pointee.finishes = true
-            _ = unsafe flushEncrypted(line, layer)
+            layers[layer].finishes = true
+            _ = flushEncrypted(line, layer)
         case .stream:
-            let stream = unsafe streams[Int(line.number)].unsafelyUnwrapped
+            let stream = streams[Int(line.number)]!
             stream.finishSending()
             awaitFrames(of: stream.carrier)
         case .guest: awaitFrames(of: line.number)
@@ -122,14 +125,20 @@ extension Transport {
         driver.close(line.number)
     }
 
+    mutating func addLayer(_ kind: Layer.Kind, to line: Line) {
+        guard let layer = layers.insert(Layer(kind)) else {
+            invariantBroken("more layers than connections")
+        }
+        line.layer = layer
+    }
+
     /// Frees the layer of a closed line.
     mutating func dropLayer(_ line: Line) {
-        guard let layer = unsafe line.layer else { return }
-        unsafe line.layer = nil
-        if unsafe layer == streamLayer { return streams[Int(line.number)] = nil }
-        if case .secure(let session) = unsafe layer.pointee.kind { session.free() }
-        unsafe layer.deinitialize(count: 1)
-        unsafe layer.deallocate()
+        guard let layer = line.layer else { return }
+        line.layer = nil
+        if layer == streamLayer { return streams[Int(line.number)] = nil }
+        if case .secure(let session) = layers[layer].kind { session.free() }
+        layers.remove(layer)
     }
 
     /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
@@ -141,15 +150,15 @@ extension Transport {
 
     /// Whether a line has a socket to itself.
     func hasSocket(_ line: Line) -> Bool {
-        guard let layer = unsafe line.layer else { return true }
-        if case .secure = unsafe layer.pointee.kind { return true }
+        guard let layer = line.layer else { return true }
+        if case .secure = layers[layer].kind { return true }
         return false
     }
 
     /// The flow of a guest; nil for other lines.
     @inline(__always)
     func flow(of line: Line) -> Flow? {
-        guard let layer = unsafe line.layer, case .guest(let flow) = unsafe layer.pointee.kind
+        guard let layer = line.layer, case .guest(let flow) = layers[layer].kind
         else { return nil }
         return flow
     }
@@ -161,12 +170,12 @@ extension Transport {
 
     /// Sends the buffered encrypted bytes, unless a send is in flight. True: this completed the
     /// line's own send.
-    mutating func flushEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
-        guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
+    mutating func flushEncrypted(_ line: Line, _ layer: LayerID) -> Bool {
+        guard case .secure(let session) = layers[layer].kind else { return false }
         var hasLeft = false
-        while unsafe !layer.pointee.isSending, let bytes = unsafe session.takeOutput() {
-            let isLast = unsafe layer.pointee.sendWaits
-            unsafe layer.pointee.sendWaits = false
+        while !layers[layer].isSending, let bytes = unsafe session.takeOutput() {
+            let isLast = layers[layer].sendWaits
+            layers[layer].sendWaits = false
             let start = unsafe bytes.baseAddress.unsafelyUnwrapped.assumingMemoryBound(
                 to: UInt8.self)
             if line.flags.contains(.paced) { pacer.countSend(bytes.count) }
@@ -174,25 +183,25 @@ extension Transport {
                 session.outputSent()
                 if isLast { hasLeft = true }
             } else {
-                unsafe layer.pointee.isSending = true
-                unsafe layer.pointee.coversSend = isLast
+                layers[layer].isSending = true
+                layers[layer].coversSend = isLast
             }
         }
-        if unsafe layer.pointee.finishes, unsafe !layer.pointee.isSending {
-            unsafe layer.pointee.finishes = false
+        if layers[layer].finishes, !layers[layer].isSending {
+            layers[layer].finishes = false
             driver.finishSending(line.number)
         }
         return hasLeft
     }
 
     /// Called when the driver has sent encrypted bytes. True: this completed the line's own send.
-    mutating func releaseEncrypted(_ line: Line, _ layer: UnsafeMutablePointer<Layer>) -> Bool {
-        guard case .secure(let session) = unsafe layer.pointee.kind else { return false }
+    mutating func releaseEncrypted(_ line: Line, _ layer: LayerID) -> Bool {
+        guard case .secure(let session) = layers[layer].kind else { return false }
         session.outputSent()
-        unsafe layer.pointee.isSending = false
-        let hasLeft = unsafe layer.pointee.coversSend
-        unsafe layer.pointee.coversSend = false
-        return unsafe flushEncrypted(line, layer) || hasLeft
+        layers[layer].isSending = false
+        let hasLeft = layers[layer].coversSend
+        layers[layer].coversSend = false
+        return flushEncrypted(line, layer) || hasLeft
     }
 
     // MARK: HTTP/2
@@ -200,14 +209,14 @@ extension Transport {
     mutating func attach(_ stream: HTTP2Stream, to line: Line) {
         while streams.count <= line.number { streams.append(nil) }
         streams[Int(line.number)] = stream
-        unsafe line.layer = unsafe streamLayer
+        line.layer = streamLayer
         stream.line = line.number
     }
 
     /// The HTTP/2 stream of a line; nil for other lines.
     @inline(__always)
     func stream(of line: Line) -> HTTP2Stream? {
-        guard unsafe line.layer == streamLayer else { return nil }
+        guard line.layer == streamLayer else { return nil }
         return streams[Int(line.number)]
     }
 
@@ -229,13 +238,13 @@ extension Transport {
 
     /// The state of the line's own TLS session; nil if it has none.
     func tlsPhase(of line: Line) -> TLSSession.Phase? {
-        guard let layer = unsafe line.layer, case .secure(let session) = unsafe layer.pointee.kind
+        guard let layer = line.layer, case .secure(let session) = layers[layer].kind
         else { return nil }
         return session.phase
     }
 
     /// Whether the line's bytes travel in TLS.
     func isSecure(_ line: Line) -> Bool {
-        unsafe (carrier(of: line) ?? line).layer != nil
+        (carrier(of: line) ?? line).layer != nil
     }
 }

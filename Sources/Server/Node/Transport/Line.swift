@@ -84,9 +84,9 @@ struct Line: BitwiseCopyable {
         @inline(__always) get { slot.value.deadlineMeaning }
         @inline(__always) nonmutating set { slot.value.deadlineMeaning = newValue }
     }
-    var layer: UnsafeMutablePointer<Layer>? {
+    var layer: LayerID? {
         @inline(__always) get { slot.value.layer }
-        @inline(__always) nonmutating set { slot.value.layer = unsafe newValue }
+        @inline(__always) nonmutating set { slot.value.layer = newValue }
     }
     var flags: Connection.Flags {
         @inline(__always) get { slot.value.flags }
@@ -105,8 +105,8 @@ struct Line: BitwiseCopyable {
         @inline(__always) nonmutating set { slot.value.input = newValue }
     }
     var arriving: UnsafeMutablePointer<ArrivingRequest>? {
-        @inline(__always) get { slot.value.arriving }
-        @inline(__always) nonmutating set { slot.value.arriving = unsafe newValue }
+        @inline(__always) get { unsafe slot.value.arriving }
+        @inline(__always) nonmutating set { unsafe slot.value.arriving = unsafe newValue }
     }
     var firstBlock: UInt32 {
         @inline(__always) get { slot.value.firstBlock }
@@ -164,5 +164,5 @@ struct Line: BitwiseCopyable {
 
 extension Transport {
     @inline(__always)
-    func line(_ number: UInt32) -> Line { unsafe Line(connections, number) }
+    func line(_ number: UInt32) -> Line { Line(connections, number) }
 }

@@ -53,9 +53,7 @@ extension Shard {
                     stream.close()
                     continue
                 }
-                let start = unsafe UnsafeMutableRawPointer(
-                    mutating: bytes.baseAddress.unsafelyUnwrapped)
-                unsafe received(line, start.assumingMemoryBound(to: UInt8.self), count: bytes.count)
+                unsafe received(line, bytes.bytes)
             case .ended(let stream):
                 if let number = stream.line { peerEnded(transport.line(number), result: 0) }
             case .sent(let stream):
@@ -115,14 +113,15 @@ extension Shard {
         while line.state == .open, line.blockCount < ShardSettings.frameBlocksMax, idleCalls < 2,
             session.hasOutput
         {
-            let count = unsafe session.write(into: transport.frameRoom)
+            let count = unsafe session.write(into: transport.frameRoom.memory)
             takeStreamEvents(line, session)
             guard count > 0 else {
                 idleCalls += 1
                 continue
             }
             idleCalls = 0
-            let frames = unsafe UnsafeRawBufferPointer(rebasing: transport.frameRoom[..<count])
+            let frames = unsafe UnsafeRawBufferPointer(
+                rebasing: transport.frameRoom.memory[..<count])
             guard unsafe append(line, frames.bytes) else { return close(line) }
         }
         guard line.state == .open, !session.hasOutput else { return }

@@ -117,10 +117,10 @@ extension Shard {
 
     /// This refuses all clients in the kernel's queue, unless systemd has a copy of the listener.
     mutating func closeListener(_ listener: UInt32) {
-        guard unsafe transport.listenerFDs[Int(listener)] >= 0 else { return }
-        unsafe Glibc.close(transport.listenerFDs[Int(listener)])
-        unsafe transport.listenerFDs[Int(listener)] = -1
-        for other in 0..<Transport.listenersMax where unsafe transport.listenerFDs[other] >= 0 {
+        guard transport.listenerFDs[Int(listener)] >= 0 else { return }
+        Glibc.close(transport.listenerFDs[Int(listener)])
+        transport.listenerFDs[Int(listener)] = -1
+        for other in 0..<Transport.listenersMax where transport.listenerFDs[other] >= 0 {
             return
         }
         // The other shards may end now, because nobody gives them a socket any more.

@@ -10,9 +10,7 @@ extension Shard {
         guard !acceptsNoMoreRequests else { return nil }
         nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: -1) else { return nil }
-        let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
-        unsafe layer.initialize(to: Layer(.guest(flow)))
-        unsafe line.layer = unsafe layer
+        transport.addLayer(.guest(flow), to: line)
         guard !line.flags.contains(.refused) else {
             close(line)
             return nil
@@ -32,10 +30,7 @@ extension Shard {
     }
 
     mutating func feed(guest line: Line, _ bytes: [UInt8]) {
-        unsafe bytes.withUnsafeBufferPointer { buffer in
-            guard let start = buffer.baseAddress, buffer.count > 0 else { return }
-            unsafe received(line, UnsafeMutablePointer(mutating: start), count: buffer.count)
-        }
+        if !bytes.isEmpty { received(line, bytes.bytes) }
     }
 
     /// Keeps a stopping node from ending, as an open connection does.

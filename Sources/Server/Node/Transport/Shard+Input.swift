@@ -1,6 +1,7 @@
 import Buffers
 import Machine
 import Pools
+import Safety
 import Wire
 
 /// Passes bytes from the driver to the protocol, and keeps what is not parsed yet.
@@ -10,30 +11,32 @@ import Wire
 /// connection's own.
 extension Shard {
     mutating func received(_ line: Line, buffer: UInt16, count: Int) {
-        let bytes = unsafe transport.driver.bytes(ofBuffer: buffer)
-        if let layer = unsafe line.layer {
-            unsafe receivedSecured(line, layer, UnsafeRawBufferPointer(start: bytes, count: count))
+        let start = unsafe transport.driver.bytes(ofBuffer: buffer)
+        let bytes = unsafe UnsafeRawBufferPointer(start: start, count: count).bytes
+        if let layer = line.layer {
+            receivedSecured(line, layer, bytes)
         } else {
-            unsafe received(line, bytes, count: count)
+            received(line, bytes)
         }
         transport.driver.recycle(buffer)
     }
 
     /// Passes bytes from the socket, TLS or HTTP/2 to the protocol.
     @inline(__always)
-    mutating func received(_ line: Line, _ bytes: UnsafeMutablePointer<UInt8>, count: Int) {
+    mutating func received(_ line: Line, _ bytes: RawSpan) {
+        let count = bytes.count
         switch line.state {
         case .open:
             if line.isEventStream {
                 // A stream takes no requests, so what its client sends is discarded.
                 discard(count, of: line)
             } else if line.input.count == 0, mayServe(line) {
-                let used = unsafe serve(line, UnsafePointer(bytes), count: count)
+                let used = serve(line, bytes)
                 if used == count, isOnlySending(line) { return }
-                if used < count { unsafe keep(line, bytes + used, count: count - used) }
+                if used < count { keep(line, bytes.extracting(droppingFirst: used)) }
                 settle(line)
             } else {
-                unsafe keep(line, bytes, count: count)
+                keep(line, bytes)
                 advance(line)
             }
         case .lingering: discard(count, of: line)
@@ -72,11 +75,7 @@ extension Shard {
     /// Continues with input that has already arrived.
     mutating func advance(_ line: Line) {
         if line.input.count > 0, mayServe(line) {
-            let start =
-                unsafe line.input.base.unsafelyUnwrapped
-                + Int(line.input.start)
-            let used = unsafe serve(
-                line, UnsafePointer(start), count: line.input.count)
+            let used = unsafe serve(line, line.input.unread.bytes)
             line.input.start &+= UInt32(truncatingIfNeeded: used)
             if line.input.count == 0 { endInput(line) }
         }
@@ -123,17 +122,20 @@ extension Shard {
     /// `inputPauseBytes`. After that, only what was already in its buffers can arrive: one batch at
     /// most.
     private mutating func keep(
-        _ line: Line, _ bytes: UnsafeMutablePointer<UInt8>, count: Int
+        _ line: Line, _ bytes: RawSpan
     ) {
+        let count = bytes.count
         // Nothing is served after the last reply, so nothing has to be kept.
         if line.flags.contains(.closeAfterReply) { return }
-        if line.state != .open { return }
+        if line.state != .open || bytes.isEmpty { return }
         guard makeRoom(line, for: count) else {
             reportDisconnection(of: line, in: .clientMemory)
             return close(line)
         }
         let input = line.input
-        unsafe (input.base.unsafelyUnwrapped + Int(input.end)).update(from: bytes, count: count)
+        var writer = unsafe ByteWriter(
+            input.base!, capacity: Int(input.capacity), count: Int(input.end))
+        writer.write(bytes)
         line.input.end = input.end &+ UInt32(truncatingIfNeeded: count)
     }
 

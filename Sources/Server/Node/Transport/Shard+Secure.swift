@@ -1,5 +1,7 @@
+import Buffers
 import Machine
 import Monitoring
+import Safety
 import TLS
 
 /// Receives and decrypts TLS input.
@@ -13,9 +15,9 @@ extension Shard {
     private static let heldBytesMax = 64 * 1024
 
     /// The first byte of a connection announces TLS. False: this node has no certificate, or no memory.
-    mutating func beginTLS(_ line: Line, _ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard addTLS(to: line, for: .node), let layer = unsafe line.layer else { return false }
-        unsafe receivedSecured(line, layer, bytes)
+    mutating func beginTLS(_ line: Line, _ bytes: RawSpan) -> Bool {
+        guard addTLS(to: line, for: .node), let layer = line.layer else { return false }
+        receivedSecured(line, layer, bytes)
         return true
     }
 
@@ -25,45 +27,41 @@ extension Shard {
             mayBeginSession(line, bytes: MemoryCheck.Allowance.tlsSession),
             let session = TLSSession(context, for: purpose)
         else { return false }
-        let layer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
-        unsafe layer.initialize(to: Layer(.secure(session)))
-        unsafe line.layer = unsafe layer
+        transport.addLayer(.secure(session), to: line)
         metrics.counters.tlsConnections &+= 1
         metrics.counters.sessionBytes &+= UInt64(MemoryCheck.Allowance.tlsSession)
         return true
     }
 
     mutating func receivedSecured(
-        _ line: Line, _ layer: UnsafeMutablePointer<Layer>, _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ layer: LayerID, _ bytes: RawSpan
     ) {
-        guard line.state == .open, case .secure(let session) = unsafe layer.pointee.kind else {
+        guard line.state == .open, case .secure(let session) = transport.layers[layer].kind
+        else {
             // This input is no longer needed. It counts toward the bytes that a lingering
             // connection may discard.
-            let start = unsafe UnsafeMutableRawPointer(
-                mutating: bytes.baseAddress.unsafelyUnwrapped)
-            return unsafe received(
-                line, start.assumingMemoryBound(to: UInt8.self), count: bytes.count)
+            return received(line, bytes)
         }
         guard session.phase == .handshake else {
-            return unsafe decrypt(line, layer, session, bytes)
+            return decrypt(line, layer, session, bytes)
         }
         let isBackend = nodeState.backendAddresses.contains(payer(of: line))
         let hasTime = transport.handshakes[isBackend: isBackend].hasTime(inTurn: turn.number)
-        if unsafe !hasTime || !layer.pointee.held.isEmpty {
-            if unsafe layer.pointee.held.isEmpty {
+        if !hasTime || !transport.layers[layer].held.isEmpty {
+            if transport.layers[layer].held.isEmpty {
                 transport.handshakes[isBackend: isBackend].waiting.append(line.number)
             }
-            unsafe layer.pointee.held += bytes
-            let held = unsafe layer.pointee.held
+            transport.layers[layer].held.append(bytes: bytes)
+            let held = transport.layers[layer].held
             guard held.count > Self.heldBytesMax else { return }
             // So much input means that a long request follows the handshake. Decrypt it now.
-            unsafe layer.pointee.held = []
-            unsafe held.withUnsafeBytes { unsafe decrypt(line, layer, session, $0) }
+            transport.layers[layer].held = []
+            decrypt(line, layer, session, held.bytes)
             if line.state == .open, session.phase == .handshake { close(line) }
             return
         }
         let startNs = Clock.monotonicNs()
-        unsafe decrypt(line, layer, session, bytes)
+        decrypt(line, layer, session, bytes)
         transport.handshakes[isBackend: isBackend].use(
             ns: Clock.monotonicNs() - startNs, inTurn: turn.number)
         // After the handshake the line waits for a request, which may take longer.
@@ -82,40 +80,39 @@ extension Shard {
             let number = transport.handshakes[isBackend: isBackend].waiting.popFirst()
         {
             let line = transport.line(number)
-            guard let layer = unsafe line.layer, unsafe !layer.pointee.held.isEmpty else {
+            guard let layer = line.layer, !transport.layers[layer].held.isEmpty else {
                 continue
             }
-            let held = unsafe layer.pointee.held
-            unsafe layer.pointee.held = []
-            unsafe held.withUnsafeBytes { unsafe receivedSecured(line, layer, $0) }
+            let held = transport.layers[layer].held
+            transport.layers[layer].held = []
+            receivedSecured(line, layer, held.bytes)
         }
     }
 
     private mutating func decrypt(
-        _ line: Line, _ layer: UnsafeMutablePointer<Layer>, _ session: TLSSession,
-        _ bytes: UnsafeRawBufferPointer
+        _ line: Line, _ layer: LayerID, _ session: TLSSession,
+        _ bytes: RawSpan
     ) {
-        unsafe session.receive(bytes)
-        let room = unsafe transport.plainRoom
+        unsafe session.receive(bytes.unsafeBuffer)
+        let room = unsafe transport.plainRoom.memory
         while line.state == .open {
             let count = unsafe session.read(into: room)
             if count == 0 { break }
-            let start = unsafe room.baseAddress.unsafelyUnwrapped
-            unsafe received(line, start.assumingMemoryBound(to: UInt8.self), count: count)
+            unsafe received(line, UnsafeRawBufferPointer(room).bytes.extracting(0..<count))
         }
         // The line may have closed before all input was consumed. Detach the buffer, which returns
         // to the driver.
         unsafe session.receive(UnsafeRawBufferPointer(start: nil, count: 0))
         guard line.state == .open else { return }
-        if unsafe transport.flushEncrypted(line, layer) { sent(line, result: 0) }
+        if transport.flushEncrypted(line, layer) { sent(line, result: 0) }
         switch session.phase {
         case .handshake, .open: break
         case .ended: socketEnded(line, result: 0)
         case .failed:
             metrics.counters.tlsFailures &+= 1
             // Let the TLS alert reach the client before closing: it explains the error.
-            if unsafe layer.pointee.isSending {
-                unsafe layer.pointee.closes = true
+            if transport.layers[layer].isSending {
+                transport.layers[layer].closes = true
             } else {
                 close(line)
             }
@@ -124,11 +121,13 @@ extension Shard {
 
     /// Called when the driver has completed a send of encrypted bytes.
     mutating func completeSecureSend(
-        _ line: Line, _ layer: UnsafeMutablePointer<Layer>, result: Int32
+        _ line: Line, _ layer: LayerID, result: Int32
     ) {
         if result < 0 { return close(line) }
-        let hasLeft = unsafe transport.releaseEncrypted(line, layer)
-        if unsafe layer.pointee.closes, unsafe !layer.pointee.isSending { return close(line) }
+        let hasLeft = transport.releaseEncrypted(line, layer)
+        if transport.layers[layer].closes, !transport.layers[layer].isSending {
+            return close(line)
+        }
         if hasLeft { sent(line, result: result) }
     }
 

@@ -10,7 +10,7 @@ import Synchronization
 /// input that no protocol has consumed yet, and output that has not been sent yet.
 ///
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
-@safe struct Transport: ~Copyable {
+struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver
@@ -63,14 +63,15 @@ import Synchronization
     var streams: [HTTP2Stream?] = []
     /// The `extraBytes` of the HTTP/2 connections that have any.
     var carrierMemory: [UInt32: HeldBytes] = [:]
-    let streamLayer = UnsafeMutablePointer<Layer>.allocate(capacity: 1)
+    var layers: Slab<Layer>
+    let streamLayer: LayerID
     let frameBuffer = HTTP2FrameBuffer()
     /// The certificate, if there is one.
     let certificates: Certificates?
     /// Scratch buffers for decrypted input and for outgoing frames. Their contents are valid within
     /// one call only.
-    let plainRoom: UnsafeMutableRawBufferPointer
-    let frameRoom: UnsafeMutableRawBufferPointer
+    let plainRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
+    let frameRoom = unsafe OwnedBytes(uninitializedCount: BlockPool.blockBytes)
     var handshakes = HandshakeQueues()
 
     /// The listening sockets of the shard that accepts: the main one, and the further ones.
@@ -126,9 +127,9 @@ import Synchronization
         self.corked = corked
         self.carriers = carriers
         self.certificates = certificates
-        unsafe plainRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
-        unsafe frameRoom = .allocate(byteCount: BlockPool.blockBytes, alignment: 16)
-        unsafe streamLayer.initialize(to: Layer(.stream))
+        var layers = Slab<Layer>(countMax: slotCount + 1)
+        streamLayer = layers.insert(Layer(.stream))!
+        self.layers = layers
     }
 
     // MARK: Slots
@@ -137,7 +138,7 @@ import Synchronization
     mutating func takeSlot(isStream: Bool) -> Line? {
         if freeCount > 0 {
             freeCount -= 1
-            return unsafe line(freeSlots[freeCount])
+            return line(freeSlots[freeCount])
         }
         if isStream, streamRun.isEmpty {
             streamRun = untouchedSlots..<min(slotCount, untouchedSlots + Self.streamRunSlots)
@@ -152,7 +153,7 @@ import Synchronization
 
     mutating func giveSlot(_ line: Line) {
         invariant(freeCount < untouchedSlots, "a connection's slot is freed twice")
-        unsafe freeSlots[freeCount] = line.number
+        freeSlots[freeCount] = line.number
         freeCount += 1
     }
 
