@@ -113,6 +113,8 @@ public enum LoginForm: UInt8 {
 /// durable. One worker thread makes the password hashes. The first login that needs a hash starts
 /// it. A single thread also bounds the memory: one hash at a time takes 32 MiB, which are freed
 /// after it.
+///
+/// It is safe because it frees its job only after the worker has returned it, or has stopped.
 @safe public struct AccountService: ~Copyable {
     let settings: AccountSettings
     private let log: Logger
@@ -138,19 +140,19 @@ public enum LoginForm: UInt8 {
         self.settings = settings
         self.log = log
         invariant(settings.jwtKey.count >= Token.keyBytesMin, "a signing key that is too short")
-        signer = unsafe TokenSigner(key: settings.jwtKey.span.bytes)!
+        signer = TokenSigner(key: settings.jwtKey.bytes)!
         inbox = CompletionInbox(argument: UInt(waker.descriptor)) {
             Waker(descriptor: Int32($0)).wake()
         }
         var admin: SharedSecret?
         if let password = settings.adminPassword,
-            let secret = unsafe Identity.Secret(password.span.bytes)
+            let secret = Identity.Secret(password.bytes)
         {
             admin = SharedSecret(secret)
         }
-        logins = unsafe Logins(
+        logins = Logins(
             settings.logins, admin: admin,
-            random: Randomness.bytes(Logins.randomBytes).span.bytes)
+            random: Randomness.bytes(Logins.randomBytes).bytes)
     }
 
     deinit {
@@ -183,13 +185,13 @@ public enum LoginForm: UInt8 {
         newSecret: RawSpan? = nil, email: EMailAddress? = nil,
         form: LoginForm = .token, nowMs: UInt64, monotonicNs: UInt64
     ) -> LoginAnswer? {
-        var known = unsafe UserName(name)
-        if unsafe name.isEmpty, let email { known = logins.name(of: email) }
+        var known = UserName(name)
+        if name.isEmpty, let email { known = logins.name(of: email) }
         guard let name = known else { return .badName }
-        guard let secret = unsafe Identity.Secret(secret) else { return .badSecret }
+        guard let secret = Identity.Secret(secret) else { return .badSecret }
         var changed: SharedSecret?
-        if let newSecret = unsafe newSecret {
-            guard let given = unsafe Identity.Secret(newSecret) else { return .badSecret }
+        if let newSecret = newSecret {
+            guard let given = Identity.Secret(newSecret) else { return .badSecret }
             changed = SharedSecret(given)
         }
         let verdict = logins.ask(
@@ -396,7 +398,8 @@ public enum LoginForm: UInt8 {
     }
 
     private mutating func end(_ place: LoginJob.Place, nowMs: UInt64, nowNs: UInt64) {
-        let (hashing, outcome) = unsafe (place.pointee.hashing, place.pointee.outcome)
+        let hashing = unsafe place.pointee.hashing
+        let outcome = unsafe place.pointee.outcome
         unsafe LoginJob.free(place)
         switch hashing.work {
         case .compare:

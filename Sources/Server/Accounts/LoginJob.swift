@@ -5,7 +5,7 @@ import Synchronization
 
 /// A job that computes one password hash on the worker thread. The worker pool has a pointer to the
 /// job, so the job must not move.
-@safe struct LoginJob: WorkerJob, ~Copyable {
+struct LoginJob: WorkerJob, ~Copyable {
     enum Outcome {
         /// There was no memory for the hash, or there is no worker.
         case failed
@@ -53,7 +53,7 @@ import Synchronization
                 let salt = Randomness.bytes(PasswordHash.saltBytes)
                 return .derived(
                     try PasswordHash.derive(
-                        hashing.secret.secret, salt: unsafe salt.span.bytes, cost: cost))
+                        hashing.secret.secret, salt: unsafe salt.bytes, cost: cost))
             case .compare(let password):
                 return .compared(try password.matches(hashing.secret.secret))
             }

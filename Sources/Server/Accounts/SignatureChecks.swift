@@ -8,12 +8,12 @@ import Safety
 ///
 /// A request with an uncached token waits in its connection's input. The worker's result is kept
 /// until the request is retried. Then `TokenCache` caches the token's identity.
-@safe public struct SignatureChecks: ~Copyable {
+public struct SignatureChecks: ~Copyable {
     /// The most checks that this shard has in flight. Requests with further tokens wait.
     static let inFlightMax = 64
 
     private let pool: WorkerPool
-    @usableFromInline let inbox: CompletionInbox
+    private let inbox: CompletionInbox
     private var inFlight = 0
     /// Connections that wait because `inFlightMax` checks are in flight.
     private var waiting: [UInt32] = []
@@ -30,7 +30,8 @@ import Safety
         _ token: RawSpan, by keys: PublicKeys, keysSeen: Int, for line: UInt32
     ) {
         guard inFlight < Self.inFlightMax else { return waiting.append(line) }
-        let place = unsafe SignatureJob.make(inbox: inbox, token, keys, keysSeen, line)
+        let check = SignatureCheck(token: Array(token), keysSeen: keysSeen, line: line)
+        let place = unsafe SignatureJob.make(inbox: inbox, check, by: keys)
         guard unsafe pool.submit(SignatureJob.asJob(place)) else {
             unsafe SignatureJob.free(place)
             return waiting.append(line)
@@ -38,43 +39,55 @@ import Safety
         inFlight += 1
     }
 
-    /// The finished checks, each with its token and the connection that waits for it.
-    @inlinable @inline(__always)
-    public mutating func drain() -> UnsafeMutablePointer<Job>? { unsafe inbox.drain() }
+    public var hasFinished: Bool { !inbox.isEmpty }
 
-    public mutating func end(_ count: Int) -> [UInt32] {
-        invariant(count <= inFlight, "more signature checks ended than were in flight")
-        inFlight -= count
+    public mutating func takeFinished() -> [SignatureCheck] {
+        var finished: [SignatureCheck] = []
+        var next = unsafe inbox.drain()
+        while let job = unsafe next {
+            unsafe next = job.pointee.next
+            finished.append(unsafe SignatureJob.of(job).pointee.check)
+            unsafe SignatureJob.free(SignatureJob.of(job))
+        }
+        invariant(finished.count <= inFlight, "more signature checks ended than were in flight")
+        inFlight -= finished.count
+        return finished
+    }
+
+    /// The connections whose check has not begun. They must ask again.
+    public mutating func takeWaiting() -> [UInt32] {
         defer { waiting = [] }
         return waiting
     }
 }
 
-/// One token on its way to the worker and back.
-@safe public struct SignatureJob: WorkerJob {
-    public var job: Job
+/// A token, and the connection that waits for the result.
+public struct SignatureCheck {
     public let token: [UInt8]
-    public let keys: PublicKeys
     public let keysSeen: Int
     public let line: UInt32
     public var isSigned = false
+}
 
-    static func make(
-        inbox: CompletionInbox, _ token: RawSpan, _ keys: PublicKeys, _ keysSeen: Int,
-        _ line: UInt32
-    ) -> Place {
+/// One token on its way to the worker and back.
+struct SignatureJob: WorkerJob {
+    var job: Job
+    var check: SignatureCheck
+    let keys: PublicKeys
+
+    static func make(inbox: CompletionInbox, _ check: SignatureCheck, by keys: PublicKeys) -> Place
+    {
+        let job = unsafe Job(inbox: inbox) {
+            unsafe $0.assumingMemoryBound(to: SignatureJob.self).pointee.run()
+        }
         let place = Place.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: SignatureJob(
-                job: Job(inbox: inbox) { memory in
-                    let place = unsafe memory.assumingMemoryBound(to: SignatureJob.self)
-                    unsafe place.pointee.isSigned = ApplicationVerifier.isSigned(
-                        place.pointee.token.span.bytes, by: place.pointee.keys)
-                },
-                token: unsafe token.withUnsafeBytes { unsafe Array($0) }, keys: keys,
-                keysSeen: keysSeen,
-                line: line))
+        unsafe place.initialize(to: SignatureJob(job: job, check: check, keys: keys))
         return unsafe place
+    }
+
+    private mutating func run() {
+        let token = check.token
+        check.isSigned = ApplicationVerifier.isSigned(token.bytes, by: keys)
     }
 }
 
@@ -88,10 +101,10 @@ struct SignatureVerdicts {
 
     /// Whether the token's signature is valid. nil: it was not checked, or the result was dropped.
     func find(_ token: RawSpan) -> Bool? {
-        verdicts.first { verdict in
-            unsafe verdict.token.count == token.byteCount
-                && token.withUnsafeBytes { unsafe $0.elementsEqual(verdict.token) }
-        }?.isSigned
+        for (known, isSigned) in verdicts {
+            if token.equals(known.bytes) { return isSigned }
+        }
+        return nil
     }
 
     mutating func add(_ token: [UInt8], _ isSigned: Bool) {

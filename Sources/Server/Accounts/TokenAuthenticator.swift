@@ -104,9 +104,9 @@ public struct TokenAuthenticator: ~Copyable {
         self.isLocalMode = isLocalMode
         self.shared = shared
         invariant(key.count >= Token.keyBytesMin, "a signing key that is too short")
-        verifier = unsafe TokenVerifier(key: key.span.bytes, formerKey: formerKey)!
+        verifier = unsafe TokenVerifier(key: key.bytes, formerKey: formerKey)!
         application = unsafe ApplicationVerifier(
-            secret: key.span.bytes, formerSecret: formerKey, keys: keys?.current(),
+            secret: key.bytes, formerSecret: formerKey, keys: keys?.current(),
             expectations: expectations)!
         cache = TokenCache(capacity: Self.cachedTokensMax, seed: Randomness.sipKey())
         longTokens = TokenCache(

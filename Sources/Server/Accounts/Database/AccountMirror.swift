@@ -60,7 +60,7 @@ public struct AccountMirror {
         for row in rows {
             let (table, id, json) = (row[0], row[1], Array(row[2].utf8))
             if table == "accounts" {
-                if let account = unsafe Account(encoded: json.span.bytes) {
+                if let account = unsafe Account(encoded: json.bytes) {
                     owners.name(account)
                     accounts.append(account)
                     continue
@@ -90,6 +90,6 @@ public struct AccountMirror {
 
     private static func identifier(_ text: String) -> Identifier? {
         let bytes = Array(text.utf8)
-        return unsafe Identifier(bytes.span.bytes)
+        return unsafe Identifier(bytes.bytes)
     }
 }

@@ -4,6 +4,8 @@ public import Options
 import Safety
 
 /// One connection to PostgreSQL. Its calls block, so no shard makes them.
+///
+/// It is safe because it owns its handle, and copies every result.
 @safe public final class Postgres {
     /// What a database is for, and the variable that names it. Each has migrations of its own.
     public enum Purpose: String, Sendable {

@@ -100,7 +100,7 @@ extension Shard {
         if let place = mail.pending.place(of: ticket) {
             mail.pending[place].recipient = .login
         }
-        if unsafe accounts.service != nil {
+        if accounts.service != nil {
             login(
                 name, secret, from: address, asker: LoginAsker(shard: number, ticket: ticket),
                 onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email,
@@ -114,7 +114,7 @@ extension Shard {
 
     /// Cancels the login of a closed connection, so that its password need not be hashed.
     mutating func forgetLogin(_ ticket: UInt64) {
-        if unsafe accounts.service != nil {
+        if accounts.service != nil {
             return forgetLogin(LoginAsker(shard: number, ticket: ticket))
         }
         let message = Message.ForgetLogin(ticket: ticket)
@@ -122,13 +122,13 @@ extension Shard {
     }
 
     mutating func forgetLogin(_ asker: LoginAsker) {
-        guard let service = unsafe accounts.service else { return }
-        unsafe service.pointee.forget(asker: asker.number)
+        guard let service = accounts.service else { return }
+        service.value.forget(asker: asker.number)
     }
 
     mutating func order(_ order: AccountOrder, _ line: Line, _ shape: ReplyShape) {
         let ticket = awaitAnswer(line, shape)
-        if unsafe accounts.service != nil {
+        if accounts.service != nil {
             return runOrder(order, for: LoginAsker(shard: number, ticket: ticket))
         }
         let message = Message.Order(ticket: ticket, order: order)
@@ -141,8 +141,8 @@ extension Shard {
     }
 
     private mutating func runOrder(_ order: AccountOrder, for asker: LoginAsker) {
-        guard let service = unsafe accounts.service else { return }
-        let answer = unsafe service.pointee.carryOut(
+        guard let service = accounts.service else { return }
+        let answer = service.value.carryOut(
             order, asker: asker.number, nowMs: UInt64(turn.wallMs))
         if let answer { deliver(answer, to: asker) }
         storeAccounts()
@@ -155,8 +155,8 @@ extension Shard {
         asker: LoginAsker, onlyKnown: Bool, isLocal: Bool, newSecret: RawSpan?,
         email: EMailAddress?, form: LoginForm
     ) {
-        guard let service = unsafe accounts.service else { return }
-        let answer = unsafe service.pointee.login(
+        guard let service = accounts.service else { return }
+        let answer = service.value.login(
             name: name, secret: secret, from: address, asker: asker.number,
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
             nowMs: UInt64(turn.wallMs),
@@ -168,10 +168,10 @@ extension Shard {
     /// Sends the answers that are ready. Their number is bounded, because each costs a signature
     /// and a crowd of clients may have waited for one hash.
     mutating func readLogins() {
-        guard let service = unsafe accounts.service, unsafe service.pointee.hasWork else { return }
+        guard let service = accounts.service, service.value.hasWork else { return }
         var left = Self.loginsAnsweredMax
         while left > 0,
-            let (asker, answer) = unsafe service.pointee.nextAnswer(
+            let (asker, answer) = service.value.nextAnswer(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
             deliver(answer, to: LoginAsker(number: asker))
@@ -184,8 +184,8 @@ extension Shard {
     /// Sends new accounts to the shards that store them. `AccountService` gets a reply when an account
     /// is durable.
     mutating func storeAccounts() {
-        guard let service = unsafe accounts.service else { return }
-        while let record = unsafe service.pointee.nextToStore() {
+        guard let service = accounts.service else { return }
+        while let record = service.value.nextToStore() {
             if storeInDatabase(record) { continue }
             if store.isInCluster, record.table == ReservedTable.accounts {
                 storeShared(record)
@@ -208,12 +208,12 @@ extension Shard {
 
     /// The store has written an account or refused it.
     mutating func accountStored(_ serial: UInt64, _ status: HTTPStatus) {
-        guard let service = unsafe accounts.service else { return }
+        guard let service = accounts.service else { return }
         if accounts.storedAsLeader.remove(serial) != nil { unpinLease() }
-        let needless = unsafe service.pointee.needless.removeValue(forKey: serial) ?? []
+        let needless = service.value.needless.removeValue(forKey: serial) ?? []
         if status == .created { accounts.needlessLogins += needless }
         removeNeedlessLogins()
-        let account = unsafe service.pointee.storeEnded(
+        let account = service.value.storeEnded(
             serial, isStored: status == .created, nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
         if let account { announce(account) }

@@ -28,10 +28,10 @@ extension Shard {
             let service = unsafe accounts.service
         else { return false }
         let encoded = record.value
-        guard let account = unsafe Account(encoded: encoded.span.bytes) else {
+        guard let account = unsafe Account(encoded: encoded.bytes) else {
             fatalError("the service has made an account that can't be read")
         }
-        let former = unsafe service.pointee.logins.account(named: account.name)
+        let former = unsafe service.value.logins.account(named: account.name)
         let request = DatabaseExchange.Request(
             work: .store(account, former: former), user: account.id, shard: number,
             ticket: record.serial)
@@ -74,11 +74,11 @@ extension Shard {
         // Apply the accounts that were loaded at start first, because these changes are newer.
         if isLoading { takeLoaded() }
         for account in changed {
-            let former = unsafe service.pointee.logins.account(named: account.name)
-            unsafe service.pointee.adopt(account)
+            let former = unsafe service.value.logins.account(named: account.name)
+            unsafe service.value.adopt(account)
             announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            unsafe service.pointee.end(
+            unsafe service.value.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 asker: LoginAnswer.nobody)
         }

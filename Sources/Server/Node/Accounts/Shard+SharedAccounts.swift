@@ -11,14 +11,14 @@ extension Shard {
     /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
     mutating func storeShared(_ record: AccountRecord) {
         guard let service = unsafe accounts.service,
-            let account = unsafe Account(encoded: record.value.span.bytes)
+            let account = unsafe Account(encoded: record.value.bytes)
         else { return accountStored(record.serial, .serviceUnavailable) }
-        let before = unsafe service.pointee.logins.account(named: account.name)
+        let before = unsafe service.value.logins.account(named: account.name)
         withMajority { shard, hasMajority in
             let owner = account.email.flatMap {
-                unsafe service.pointee.logins.account(named: service.pointee.logins.name(of: $0))
+                unsafe service.value.logins.account(named: service.value.logins.name(of: $0))
             }
-            guard hasMajority, unsafe service.pointee.logins.account(named: account.name) == before,
+            guard hasMajority, unsafe service.value.logins.account(named: account.name) == before,
                 owner == nil || owner?.id == account.id
             else {
                 shard.accounts.lacksMajority = !hasMajority

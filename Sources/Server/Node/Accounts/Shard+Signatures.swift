@@ -2,11 +2,12 @@ import Accounts
 import HTTPAPI
 import Identity
 import Machine
+import Safety
 import Wire
 
 extension Shard {
     /// Whether a connection has to wait until a worker has checked this token's signature.
-    mutating func awaitsSignature(_ line: Line, ofToken raw: UnsafeRawBufferPointer) -> Bool {
+    mutating func awaitsSignature(_ line: Line, ofToken token: RawSpan) -> Bool {
         // More input has arrived, but the check is still in flight.
         if line.flags.contains(.awaitsSignature) { return true }
         // The request has already waited for the worker. If the worker's result was lost, the shard
@@ -15,36 +16,25 @@ extension Shard {
             line.flags.remove(.signatureChecked)
             return false
         }
-        guard raw.count > 0, let checks = unsafe accounts.signatures else { return false }
-        let token = unsafe raw.bytes
+        guard !token.isEmpty, let checks = accounts.signatures else { return false }
         guard
             let (keys, seen) = accounts.authenticator.keysToCheck(
                 token, nowS: turn.wallMs / 1000)
         else { return false }
         line.flags.insert(.awaitsSignature)
-        unsafe checks.pointee.check(token, by: keys, keysSeen: seen, for: line.number)
+        checks.value.check(token, by: keys, keysSeen: seen, for: line.number)
         return true
     }
 
     /// Collects the worker's results and resumes the requests that waited for them.
     mutating func takeCheckedSignatures() {
-        guard let checks = unsafe accounts.signatures, var next = unsafe checks.pointee.drain()
-        else { return }
-        var count = 0
-        while true {
-            let following = unsafe next.pointee.next
-            let place = unsafe UnsafeMutableRawPointer(next).assumingMemoryBound(
-                to: SignatureJob.self)
+        guard let checks = accounts.signatures, checks.value.hasFinished else { return }
+        for check in checks.value.takeFinished() {
             accounts.authenticator.add(
-                unsafe place.pointee.token, isSigned: unsafe place.pointee.isSigned,
-                keysSeen: unsafe place.pointee.keysSeen)
-            resumeAfterSignature(unsafe place.pointee.line, isChecked: true)
-            unsafe SignatureJob.free(place)
-            count += 1
-            guard let one = unsafe following else { break }
-            unsafe next = unsafe one
+                check.token, isSigned: check.isSigned, keysSeen: check.keysSeen)
+            resumeAfterSignature(check.line, isChecked: true)
         }
-        for line in unsafe checks.pointee.end(count) {
+        for line in checks.value.takeWaiting() {
             resumeAfterSignature(line, isChecked: false)
         }
     }

@@ -5,7 +5,7 @@ import Safety
 import Storage
 
 /// Identifies who sends a request, and limits how many requests they may send.
-@safe struct ShardAccounts: ~Copyable {
+struct ShardAccounts: ~Copyable {
     var authenticator: TokenAuthenticator
     let keyRing: KeyRing
     let grants: GrantRegistry
@@ -19,9 +19,9 @@ import Storage
     /// Counts requests against `--rate`.
     let rates: ServedRates
     /// Handles logins. Only shard 0 has it.
-    let service: UnsafeMutablePointer<AccountService>?
+    let service: Immortal<AccountService>?
     /// Checks public-key signatures of tokens. nil without `--token-keys`.
-    let signatures: UnsafeMutablePointer<SignatureChecks>?
+    let signatures: Immortal<SignatureChecks>?
     /// In a cluster: the serials of accounts that are being stored. Until they are stored, this
     /// node stays the write leader.
     var storedAsLeader: Set<UInt64> = []
@@ -38,28 +38,20 @@ import Storage
         database = start.database
         trustedProxies = start.accounts.trustedProxies
         rates = start.rates
-        if let keys = start.accounts.keys {
-            unsafe signatures = .allocate(capacity: 1)
-            unsafe signatures?.initialize(
-                to: SignatureChecks(
-                    pool: keys.worker, waker: start.state.value.wakers[start.number]))
+        let waker = start.state.value.wakers[start.number]
+        signatures = start.accounts.keys.map {
+            Immortal(SignatureChecks(pool: $0.worker, waker: waker))
+        }
+        if start.number == 0 {
+            service = Immortal(AccountService(start.accounts, waker: waker, log: start.log))
         } else {
-            unsafe signatures = nil
+            service = nil
         }
-        guard start.number == 0 else {
-            unsafe service = nil
-            return
-        }
-        let place = UnsafeMutablePointer<AccountService>.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: AccountService(start.accounts, waker: start.state.value.wakers[0], log: start.log)
-        )
-        unsafe service = unsafe place
     }
 
     /// When usage is next saved, or failed logins are summed up.
     @inline(__always)
     var nextDueMs: UInt64? {
-        mutating get { unsafe earlier(usageDueMs, service?.pointee.summaryDueMs) }
+        mutating get { earlier(usageDueMs, service?.value.summaryDueMs) }
     }
 }

@@ -401,8 +401,8 @@ extension Shard {
     private mutating func adopt(_ accounts: [[UInt8]]) {
         guard let service = unsafe self.accounts.service else { return }
         for encoded in accounts {
-            guard let account = unsafe Account(encoded: encoded.span.bytes) else { continue }
-            unsafe service.pointee.adopt(account)
+            guard let account = unsafe Account(encoded: encoded.bytes) else { continue }
+            unsafe service.value.adopt(account)
             announce(account)
         }
     }

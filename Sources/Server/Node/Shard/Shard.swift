@@ -173,7 +173,7 @@ import Wire
             if !transport.room.waiters.isEmpty { resumeRoomWaiters() }
             continueCommands()
             expireTimers()
-            accounts.service?.pointee.summarize(nowMs: turn.nowMs)
+            accounts.service?.value.summarize(nowMs: turn.nowMs)
             saveUsage()
             if store.tend() { measureKeyspace() }
             tendCluster()

@@ -21,7 +21,7 @@ extension Shard {
         let loaded = unsafe place.move()
         unsafe place.deallocate()
         if let service = unsafe accounts.service {
-            for account in loaded.accounts { unsafe service.pointee.adopt(account) }
+            for account in loaded.accounts { unsafe service.value.adopt(account) }
         }
         store.open(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],
