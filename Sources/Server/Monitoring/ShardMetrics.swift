@@ -1,3 +1,4 @@
+public import Safety
 public import Synchronization
 public import Wire
 
@@ -8,16 +9,16 @@ public import Wire
 /// but not all from the same turn. Only the owner writes, so even adding is a load and a store,
 /// never a locked instruction. The owner writes once a turn, so a reader costs it at most one cache
 /// miss a turn.
-@safe public struct ShardMetrics: @unchecked Sendable {
-    /// Processors fetch cache lines in pairs. With this alignment, two shards never write to the
-    /// same pair.
-    private static let alignment = 128
+public struct ShardMetrics: @unchecked Sendable {
+    /// Processors fetch cache lines in pairs. With this many unused words at each end, two shards
+    /// never write to the same pair.
+    @inlinable static var padding: Int { 16 }
 
     /// In this order: the counters; histograms of the durations of turns, requests, snapshot slices
     /// and event deliveries; the calls, rejections and failures of each row of the RESP command
     /// table; all error replies; the peak of the records' memory.
-    @usableFromInline let words: UnsafeMutablePointer<Atomic<UInt64>>
-    @inlinable static var turnsAt: Int { ShardCounters.words }
+    @usableFromInline let words: ImmortalArray<Atomic<UInt64>>
+    @inlinable static var turnsAt: Int { padding + ShardCounters.words }
     @inlinable static var requestsAt: Int { turnsAt + DurationBuckets.count }
     @inlinable static var slicesAt: Int { requestsAt + DurationBuckets.count }
     @inlinable static var pushesAt: Int { slicesAt + DurationBuckets.count }
@@ -30,14 +31,8 @@ public import Wire
 
     /// The memory is never freed.
     public static func make() -> ShardMetrics {
-        let bytes = (count * MemoryLayout<Atomic<UInt64>>.stride + alignment - 1) & -alignment
-        let memory = UnsafeMutableRawPointer.allocate(byteCount: bytes, alignment: alignment)
-        let words = unsafe memory.bindMemory(to: Atomic<UInt64>.self, capacity: count)
-        for word in 0..<count { unsafe (words + word).initialize(to: Atomic(0)) }
-        return unsafe ShardMetrics(words: words)
+        ShardMetrics(words: ImmortalArray(count: count + padding) { _ in Atomic(0) })
     }
-
-    private init(words: UnsafeMutablePointer<Atomic<UInt64>>) { unsafe self.words = unsafe words }
 
     // MARK: The owner's side
 
@@ -45,8 +40,10 @@ public import Wire
     @inlinable @inline(__always)
     public func publish(_ counters: inout ShardCounters) {
         unsafe withUnsafeMutableBytes(of: &counters) { bytes in
+            // Lets the compiler drop the check of each index.
+            checkIndex(Self.turnsAt, count: words.count)
             for word in 0..<ShardCounters.words {
-                unsafe words[word].store(
+                unsafe words[Self.padding &+ word].store(
                     bytes.load(fromByteOffset: word &* 8, as: UInt64.self), ordering: .relaxed)
             }
         }
@@ -87,13 +84,13 @@ public import Wire
 
     /// Called with the memory of the records before it falls.
     public func notePeak(bytes: UInt64) {
-        if bytes > peakBytes { unsafe words[Self.peakAt].store(bytes, ordering: .relaxed) }
+        if bytes > peakBytes { words[Self.peakAt].store(bytes, ordering: .relaxed) }
     }
 
     @inlinable @inline(__always)
     func add(_ amount: UInt64, to word: Int) {
-        let before = unsafe words[word].load(ordering: .relaxed)
-        unsafe words[word].store(before &+ amount, ordering: .relaxed)
+        let before = words[word].load(ordering: .relaxed)
+        words[word].store(before &+ amount, ordering: .relaxed)
     }
 
     // MARK: The readers' side
@@ -103,7 +100,7 @@ public import Wire
         unsafe withUnsafeMutableBytes(of: &counters) { bytes in
             for word in 0..<ShardCounters.words {
                 unsafe bytes.storeBytes(
-                    of: words[word].load(ordering: .relaxed), toByteOffset: word * 8,
+                    of: words[Self.padding + word].load(ordering: .relaxed), toByteOffset: word * 8,
                     as: UInt64.self)
             }
         }
@@ -120,13 +117,13 @@ public import Wire
     func addRejections(to counts: inout [UInt64]) { add(Self.rejectionsAt, to: &counts) }
     func addFailures(to counts: inout [UInt64]) { add(Self.failuresAt, to: &counts) }
 
-    var errorReplies: UInt64 { unsafe words[Self.errorsAt].load(ordering: .relaxed) }
+    var errorReplies: UInt64 { words[Self.errorsAt].load(ordering: .relaxed) }
     /// The present memory of the records may be higher.
-    var peakBytes: UInt64 { unsafe words[Self.peakAt].load(ordering: .relaxed) }
+    var peakBytes: UInt64 { words[Self.peakAt].load(ordering: .relaxed) }
 
     private func add(_ start: Int, to counts: inout [UInt64]) {
         for place in counts.indices {
-            unsafe counts[place] &+= words[start + place].load(ordering: .relaxed)
+            counts[place] &+= words[start + place].load(ordering: .relaxed)
         }
     }
 }
