@@ -1,5 +1,6 @@
 import HTTPAPI
 import Pusher
+import Safety
 import Wire
 
 /// One shard's HTTP buffers and caches, allocated once and reused for every request.
@@ -26,6 +27,10 @@ import Wire
     /// connection slot.
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
+    var listings = Slab<Listing>(countMax: slotsMax)
+    var sockets = Slab<WebSocketSession>(countMax: slotsMax)
+    /// Operations on `/ws` whose answers are pending.
+    var socketQuestions = Slab<SocketQuestion>(countMax: slotsMax)
     /// The members of the presence channels that Pusher's sockets have joined.
     let rosters = Rosters()
     /// Requests that wait for a snapshot, and how many snapshots had ended when they asked.
@@ -33,6 +38,8 @@ import Wire
     var snapshotsEnded: UInt64 = 0
 
     static let scratchBytes = HTTPLimits.headBytesCeiling
+    /// Each value in a slab belongs to a connection or to a pending reply, and those have limits.
+    private static let slotsMax = Int(Int32.max)
 
     init(healthBody: UnsafeRawBufferPointer, date: HTTPDate) {
         unsafe self.healthBody = unsafe healthBody
@@ -43,5 +50,13 @@ import Wire
         unsafe aheadHashes = .allocate(capacity: Shard.fetchedAheadMax)
         okHead = ReplyTemplate(.ok, date: date)
         createdHead = ReplyTemplate(.created, date: date)
+    }
+}
+
+extension Slab where Element: ~Copyable {
+    /// Inserts into a slab that another limit keeps from filling up.
+    mutating func insertWithinLimit(_ element: consuming Element) -> ID {
+        guard let id = insert(element) else { invariantBroken("a slab is full") }
+        return id
     }
 }

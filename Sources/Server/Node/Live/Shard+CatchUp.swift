@@ -194,7 +194,7 @@ extension Shard {
             if head.isLast { unsafe stream.pointee.pending -= 1 }
         }
         if head.isRefused, case .webSocket(let session) = line.session,
-            unsafe session.pointee.purpose == .events
+            unsafe http.sockets[session].purpose == .events
         {
             let reason: StaticString = "Only its owner may read this"
             recordEnding(line, because: "\(reason)")

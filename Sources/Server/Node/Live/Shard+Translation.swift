@@ -41,7 +41,8 @@ extension Shard {
     mutating func translator(of number: UInt32) -> (any StreamTranslator)? {
         let stream = unsafe live.subscribers.slots.place(number)
         guard unsafe stream.pointee.isTranslated else { return nil }
-        return unsafe transport.line(stream.pointee.connection).webSocket?.pointee.translator
+        guard let socket = transport.line(stream.pointee.connection).webSocket else { return nil }
+        return http.sockets[socket].translator
     }
 
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has

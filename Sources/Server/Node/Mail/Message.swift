@@ -10,7 +10,6 @@ enum Message {
         case work
         case answer
         case list
-        case page
         case login
         case forgetLogin
         case order
@@ -109,13 +108,5 @@ enum Message {
         var payer: Payer
         var prefixCount: UInt32
         var afterCount: UInt32
-    }
-
-    struct Page: MessageHead {
-        static var kind: Kind { .page }
-        let kind = Self.kind
-        var connection: UInt32
-        var serial: UInt32
-        var page: ListingPage
     }
 }

@@ -65,7 +65,7 @@ import Wire
     /// Like `line`, but for a login, which is cancelled if its client disconnects.
     case login
     /// An operation on `/ws`, whose answers come in any order.
-    case question(UnsafeMutablePointer<SocketQuestion>)
+    case question(SlotID<SocketQuestion>)
     /// A request about many keys, of which this is one part.
     case manyKeys(UnsafeMutablePointer<ManyKeysRequest>, slot: UInt32)
     /// A transaction over several shards, of which this is one part.

@@ -343,7 +343,6 @@ extension Shard {
             }
         case .answer: receiveAnswer(message)
         case .list: receiveList(message, from: shard)
-        case .page: receivePage(message, from: shard)
         case .login: receiveLogin(message, from: shard)
         case .forgetLogin:
             forgetLogin(

@@ -62,7 +62,7 @@ extension Shard {
         guard let place = mail.pending.place(of: ticket) else { return }
         var line = line(of: ticket)
         if case .question(let question) = mail.pending.recipient(place) {
-            line = unsafe transport.line(question.pointee.connection)
+            line = unsafe transport.line(http.socketQuestions[question].connection)
         }
         guard let line, line.state == .open else { return }
         expectRefusal(of: asker, topic: topic, on: line)
@@ -115,7 +115,7 @@ extension Shard {
             return session.forEachStream { recordEnding(transport.line($1), because: reason) }
         }
         if let socket = unsafe line.webSocket {
-            guard unsafe socket.pointee.ending.stage == .open else { return }
+            guard unsafe http.sockets[socket].ending.stage == .open else { return }
         } else if case .events(let number) = line.stream {
             guard !live.subscribers[number].flags.contains(.ended) else { return }
         } else {
@@ -154,7 +154,7 @@ extension Shard {
     mutating func describe(_ line: Line) -> ActivityEvent {
         var event: ActivityEvent
         if let socket = unsafe line.webSocket {
-            event = unsafe ActivityEvent(from: socket.pointee.address)
+            event = unsafe ActivityEvent(from: http.sockets[socket].address)
         } else if case .events(let number) = line.stream {
             event = ActivityEvent(network: live.subscribers[number].network)
         } else {
@@ -188,7 +188,7 @@ extension Shard {
 
     /// nil: each request on the line brings its own.
     mutating func credential(of line: Line) -> Credential? {
-        if let socket = unsafe line.webSocket { return unsafe socket.pointee.credential }
+        if let socket = unsafe line.webSocket { return unsafe http.sockets[socket].credential }
         if case .events(let number) = line.stream { return live.subscribers[number].credential }
         if let session = line.resp {
             return Credential(asker: sessions[session].context.asker)
@@ -198,7 +198,7 @@ extension Shard {
 
     /// Who has signed in on the line, even if the token has expired since.
     mutating func userName(of line: Line) -> String? {
-        if let id = line.pusherClient?.userID {
+        if let id = pusherConnection(of: line)?.client.userID {
             return "pusher:" + String(decoding: id, as: UTF8.self)
         }
         guard let credential = credential(of: line), credential.hasSignedIn else { return nil }

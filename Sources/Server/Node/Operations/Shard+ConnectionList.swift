@@ -139,7 +139,7 @@ extension Line {
         case .ftp: ftp?.control == number ? "ftp" : "ftp-data"
         case .resp: "resp"
         case .webSocket(let session):
-            unsafe session.pointee.purpose == .pusher ? "pusher" : "websocket"
+            unsafe http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
         }
     }
 }

@@ -78,11 +78,12 @@ extension Shard {
     /// `request` is nil for a message that is no operation.
     @inline(never)
     mutating func note(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ id: UnsafeRawBufferPointer, _ request: SocketRequest?
     ) {
         var note = RequestNote(method: "ws", id: unsafe Array(id))
-        note.principal = unsafe principalName(session.pointee.credential.asker(atMs: turn.wallMs))
+        note.principal = unsafe principalName(
+            http.sockets[session].credential.asker(atMs: turn.wallMs))
         if let request {
             note.method = "ws:\(request.operation.name)"
         }
@@ -92,7 +93,7 @@ extension Shard {
         }
         // Answers come in any order, and a page of keys leaves its note behind.
         var all = metrics.notes.byLine.removeValue(forKey: line.number) ?? []
-        if unsafe session.pointee.pendingCount == 0 { all = [] }
+        if unsafe http.sockets[session].pendingCount == 0 { all = [] }
         if all.count >= Int(settings.pipelineDepthMax) { all.removeFirst() }
         all.append(note)
         metrics.notes.byLine[line.number] = all

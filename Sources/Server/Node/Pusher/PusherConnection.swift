@@ -60,12 +60,11 @@ final class PusherConnection: StreamTranslator {
     func miss(in shard: inout Shard) { shard.stepClient(self) { _ in [.close(.missedEvents)] } }
 }
 
-extension Line {
-    var pusherConnection: PusherConnection? {
-        unsafe webSocket?.pointee.translator as? PusherConnection
+extension Shard {
+    func pusherConnection(of line: Line) -> PusherConnection? {
+        guard let session = line.webSocket else { return nil }
+        return http.sockets[session].translator as? PusherConnection
     }
-
-    var pusherClient: PusherClient? { pusherConnection?.client }
 }
 
 extension WebSocketCode {

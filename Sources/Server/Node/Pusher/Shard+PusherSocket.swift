@@ -29,17 +29,17 @@ extension Shard {
             return isKnown
         }
         guard upgrade(line, request, shape, key: key, .pusher, Credential()),
-            let session = unsafe line.webSocket, unsafe session.pointee.ending.stage == .open
+            let session = unsafe line.webSocket, unsafe http.sockets[session].ending.stage == .open
         else { return true }
         // 0 stands for no socket.
         let client = PusherClient(
             app, socket: SocketID(rawValue: max(1, Randomness.word())),
-            network: unsafe session.pointee.address.network, rosters: http.rosters)
+            network: unsafe http.sockets[session].address.network, rosters: http.rosters)
         let connection = PusherConnection(line, client)
-        unsafe session.pointee.translator = connection
+        unsafe http.sockets[session].translator = connection
         var listener = Listener()
         listener.credential = Credential(asker: .node(.pusher))
-        listener.network = unsafe session.pointee.address.network
+        listener.network = unsafe http.sockets[session].address.network
         guard !isLoading, openTranslatedStream(line, listener) else {
             if !isLoading { recordRefusal(line, .serviceUnavailable, .noRoomForStream) }
             unsafe end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
@@ -66,13 +66,13 @@ extension Shard {
     @inline(never)
     mutating func hasUnreadAnswers(_ line: Line) -> Bool {
         holdsEvents(line)
-            && line.pusherConnection?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
+            && pusherConnection(of: line)?.unsentBytes ?? 0 >= PusherConnection.unsentBytesMax
     }
 
     mutating func receivePusherMessage(
-        _ line: Line, _ message: UnsafeRawBufferPointer, from address: IPAddress
+        _ line: Line, _ message: RawSpan, from address: IPAddress
     ) {
-        guard let connection = line.pusherConnection else { return }
+        guard let connection = pusherConnection(of: line) else { return }
         let (start, nowMs) = (Clock.ticks(), turn.nowMs)
         stepClient(connection) { unsafe $0.receive(Array(message), at: nowMs) }
         if tookLong(since: start) {
@@ -109,8 +109,9 @@ extension Shard {
     private func stream(of connection: PusherConnection) -> UInt32? {
         let line = connection.line
         guard !connection.isClosing, line.state == .open, let session = unsafe line.webSocket,
-            unsafe session.pointee.translator === connection,
-            unsafe session.pointee.ending.stage == .open, case .events(let number) = line.stream
+            unsafe http.sockets[session].translator === connection,
+            unsafe http.sockets[session].ending.stage == .open,
+            case .events(let number) = line.stream
         else { return nil }
         return number
     }
@@ -183,7 +184,7 @@ extension Shard {
         if let frame = why.frame { _ = sendTranslated(frame, to: stream) }
         runLater(on: number) { shard in
             let line = connection.line
-            guard line.state == .open, line.pusherConnection === connection,
+            guard line.state == .open, shard.pusherConnection(of: line) === connection,
                 let session = unsafe line.webSocket
             else { return }
             unsafe shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)

@@ -32,7 +32,7 @@ internal import Wire
         case unknown
         case http
         case resp(RESPSessionID)
-        case webSocket(UnsafeMutablePointer<WebSocketSession>)
+        case webSocket(WebSocketID)
         /// An HTTP/2 connection. Each of its streams has a `Line` of its own.
         case http2(HTTP2Session)
         /// One of the sockets of an FTP session. Each holds a reference.
@@ -171,7 +171,7 @@ internal import Wire
     case none
     /// Test only: this many bytes of filler, in chunks.
     case filler(UInt64)
-    case listing(UnsafeMutablePointer<Listing>)
+    case listing(ListingID)
     case backup
     case file(Unmanaged<FileExchange>)
     /// Another node makes the reply: see `PassedLogRequest`.

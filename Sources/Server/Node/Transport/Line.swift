@@ -19,15 +19,9 @@ struct Line: BitwiseCopyable {
     }
 
     /// The session, if the connection is a WebSocket.
-    var webSocket: UnsafeMutablePointer<WebSocketSession>? {
+    var webSocket: WebSocketID? {
         guard case .webSocket(let session) = session else { return nil }
         return unsafe session
-    }
-
-    /// The listing in progress on the connection.
-    var listing: UnsafeMutablePointer<Listing>? {
-        if case .listing(let listing) = stream { return unsafe listing }
-        return unsafe webSocket?.pointee.listing
     }
 
     /// The session, if the socket belongs to one of FTP.

@@ -265,7 +265,7 @@ extension Shard {
     private mutating func addBuffers(of line: Line, to count: inout BufferCount) {
         var own = transport.hasSocket(line) ? 0 : ConnectionLimit.streamBytes
         if line.input.block == Connection.noBlock { own += Int(line.input.capacity) }
-        if let listing = unsafe line.listing { own += unsafe listing.pointee.bufferBytes }
+        if let listing = unsafe listing(of: line) { own += unsafe listing.bufferBytes }
         var block = line.firstBlock
         while block != Connection.noBlock {
             if Int(block) >= transport.pool.capacity {

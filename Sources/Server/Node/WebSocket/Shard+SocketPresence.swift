@@ -8,15 +8,15 @@ import Wire
 /// that.
 extension Shard {
     mutating func beginPresence(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
+        _ line: Line, _ session: WebSocketID, _ request: SocketRequest
     ) {
         var listener = Listener()
-        listener.network = unsafe session.pointee.address.network
-        listener.credential = unsafe session.pointee.credential
+        listener.network = unsafe http.sockets[session].address.network
+        listener.credential = unsafe http.sockets[session].credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
             return unsafe sendError(
-                line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
+                line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal)
         }
         let wanted: StreamPresence
         do throws(RequestRefusal) {

@@ -19,7 +19,7 @@ extension Shard {
         guard
             upgrade(line, request, shape, key: key, .events, listener.credential),
             case .webSocket(let session) = line.session,
-            unsafe session.pointee.ending.stage == .open
+            unsafe http.sockets[session].ending.stage == .open
         else { return }
         // The keys' shards know the owners of the records. If the client may not read one, the
         // connection is ended later.
@@ -35,17 +35,17 @@ extension Shard {
     // MARK: Operations
 
     mutating func subscribe(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
-        let network = unsafe session.pointee.address.network
+        let network = unsafe http.sockets[session].address.network
         guard let table = unsafe awaitedTable(request.table, for: payer(of: line)) else {
             return unsafe sendError(
                 line, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
-        listener.credential = unsafe session.pointee.credential
+        listener.credential = unsafe http.sockets[session].credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
         listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)

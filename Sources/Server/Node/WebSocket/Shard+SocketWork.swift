@@ -14,12 +14,13 @@ import Wire
 extension Shard {
     /// Handles a complete message.
     mutating func messageReceived(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, isText: Bool,
-        _ message: UnsafeRawBufferPointer
+        _ line: Line, _ session: WebSocketID, isText: Bool,
+        _ message: RawSpan
     ) {
-        switch unsafe session.pointee.purpose {
+        switch unsafe http.sockets[session].purpose {
         case .events: break
-        case .pusher: unsafe receivePusherMessage(line, message, from: session.pointee.address)
+        case .pusher:
+            unsafe receivePusherMessage(line, message, from: http.sockets[session].address)
         case .echo:
             guard unsafe sendMessage(line, isText ? .text : .bytes, message) else {
                 return close(line)
@@ -29,8 +30,8 @@ extension Shard {
                 return unsafe fail(
                     line, session, .unsupportedData, "Operations must be text frames, not binary")
             }
-            let asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
-            let (address, start) = (unsafe session.pointee.address, Clock.ticks())
+            let asker = unsafe http.sockets[session].credential.asker(atMs: turn.wallMs)
+            let (address, start) = (unsafe http.sockets[session].address, Clock.ticks())
             var operation: StaticString = "-"
             beginServing(line)
             defer {
@@ -63,7 +64,7 @@ extension Shard {
     /// The answer has overwritten the decoded request, so it is parsed again.
     @inline(never)
     private mutating func recordPendingRefusal(
-        _ line: Line, operation message: UnsafeRawBufferPointer
+        _ line: Line, operation message: RawSpan
     ) {
         var event = describe(line)
         defer { recordPendingRefusal(of: event) }
@@ -86,7 +87,7 @@ extension Shard {
 
     /// Sends one message in one frame. False: there is no memory for it.
     mutating func sendMessage(
-        _ line: Line, _ kind: WebSocketFrame.Kind, _ message: UnsafeRawBufferPointer
+        _ line: Line, _ kind: WebSocketFrame.Kind, _ message: RawSpan
     ) -> Bool {
         guard hasReplyRoom(line) else { return false }
         var writer = writer(line)
@@ -103,7 +104,7 @@ extension Shard {
     // MARK: Operations
 
     private mutating func runSocketRequest(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest, _ asker: Asker
     ) {
         if turn.isRestricted, refusesForMemory(asker),
@@ -126,7 +127,7 @@ extension Shard {
         case .put, .delete, .publish, .append:
             if !asker.isSignedIn {
                 return unsafe sendError(
-                    line, id: request.id, .unauthorized, session.pointee.tokenRefusal)
+                    line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
             if request.operation == .append { work.kind = .append }
@@ -185,7 +186,7 @@ extension Shard {
     /// Confirms with the cluster that a table does not exist: with `--consistency strong`, another
     /// node may just have created it. True: this function answers the operation, now or later.
     private mutating func confirmsAbsence(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>, _ request: SocketRequest
+        _ line: Line, _ session: WebSocketID, _ request: SocketRequest
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
         guard mayWaitForCluster else {
@@ -209,7 +210,7 @@ extension Shard {
     }
 
     private mutating func list(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest, _ work: TableWork
     ) {
         let table = unsafe store.table(request.table, adding: false)
@@ -227,18 +228,18 @@ extension Shard {
         query.limit = request.limit
         unsafe query.after = unsafe request.after
         let question = unsafe SocketQuestion(
-            connection: line.number, session: session.pointee.serial, id: request.id)
-        var credential = unsafe session.pointee.credential
+            connection: line.number, session: http.sockets[session].serial, id: Array(request.id))
+        var credential = unsafe http.sockets[session].credential
         if credential.endsAtMs <= turn.wallMs { credential = Credential() }
         unsafe beginListing(
-            line, [], table, path: UnsafeRawBufferPointer(start: nil, count: 0),
+            line, [], table, path: [],
             withRecords: false, credential, query, for: question, name: name)
     }
 
     /// Replaces the connection's token, before or after the old one expires. From now on the client
     /// gets only events that the new token may read.
     private mutating func renew(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
         let caller = unsafe caller(token: request.token.bytes)
@@ -247,9 +248,9 @@ extension Shard {
                 token: request.token.bytes, nowS: turn.wallMs / 1000)
             return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
         }
-        var credential = unsafe session.pointee.credential
+        var credential = unsafe http.sockets[session].credential
         credential.renew(with: self.credential(of: caller))
-        unsafe session.pointee.credential = credential
+        unsafe http.sockets[session].credential = credential
         setPayer(Payer(caller.asker), of: line)
         if case .events(let number) = line.stream {
             let stream = unsafe live.subscribers.slots.place(number)
@@ -263,11 +264,11 @@ extension Shard {
 
     /// Sends the error for a topic that the client may not read.
     mutating func sendRefusal(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ id: UnsafeRawBufferPointer, _ topic: Wanted, _ asker: Asker
     ) {
         guard asker.isSignedIn else {
-            return unsafe sendError(line, id: id, .unauthorized, session.pointee.tokenRefusal)
+            return unsafe sendError(line, id: id, .unauthorized, http.sockets[session].tokenRefusal)
         }
         unsafe sendError(
             line, id: id, .forbidden,
@@ -278,29 +279,31 @@ extension Shard {
 
     /// Reserves a pending-reply slot for an operation that is answered later. Returns its ticket.
     mutating func ask(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ id: UnsafeRawBufferPointer
     ) -> UInt64 {
-        let question = UnsafeMutablePointer<SocketQuestion>.allocate(capacity: 1)
-        unsafe question.initialize(
-            to: SocketQuestion(connection: line.number, session: session.pointee.serial, id: id))
-        unsafe session.pointee.pendingCount += 1
-        return unsafe mail.pending.ticket(for: .question(question))
+        let question = SocketQuestion(
+            connection: line.number, session: http.sockets[session].serial, id: Array(id))
+        unsafe http.sockets[session].pendingCount += 1
+        return unsafe mail.pending.ticket(
+            for: .question(http.socketQuestions.insertWithinLimit(question)))
     }
 
     /// Sends the answer of a pending operation to its client, if that is still connected.
     mutating func questionAnswered(
-        _ memory: UnsafeMutablePointer<SocketQuestion>, _ answer: Answer, _ long: SharedBytes?
+        _ id: SlotID<SocketQuestion>, _ answer: Answer, _ long: SharedBytes?
     ) {
-        let question = unsafe memory.move()
-        unsafe memory.deallocate()
+        let question = http.socketQuestions.remove(id)
         let line = transport.line(question.connection)
-        guard let session = unsafe line.webSocket, unsafe session.pointee.serial == question.session
+        guard let session = unsafe line.webSocket,
+            unsafe http.sockets[session].serial == question.session
         else { return }
-        unsafe session.pointee.pendingCount -= 1
-        guard line.state == .open, unsafe session.pointee.ending.stage == .open else { return }
+        unsafe http.sockets[session].pendingCount -= 1
+        guard line.state == .open, unsafe http.sockets[session].ending.stage == .open else {
+            return
+        }
         if hasReplyRoom(line) {
-            unsafe question.withID { id in
+            question.id.withUnsafeBytes { id in
                 let shown = unsafe SocketAnswer(
                     id: id, status: answer.status, body: answer.body, isRecord: answer.tag != nil)
                 sendSocketAnswer(line, shown, answer.error, long)
@@ -398,49 +401,41 @@ extension Shard {
 
     /// A page of keys: `{"id":1,"status":200,"keys":["a"],"cursor":"…"}`; false: there is no room.
     mutating func sendKeys(
-        _ question: SocketQuestion, _ keys: UnsafeRawBufferPointer, last: UnsafeRawBufferPointer?
+        _ question: SocketQuestion, _ keys: [UInt8], last: [UInt8]?
     ) -> Bool {
-        let index = question.connection
-        guard hasReplyRoom(transport.line(index)) else { return false }
-        return unsafe question.withID { id in
-            let opening: StaticString = "{\"id\":"
-            let middle: StaticString = ",\"status\":200,\"keys\":"
-            let cursorName: StaticString = ",\"cursor\":\""
-            let cursorCount = unsafe last.map {
-                unsafe cursorName.utf8CodeUnitCount + Cursor.byteCount($0) + 1
-            }
-            var writer = writer(transport.line(index))
-            let head = opening.utf8CodeUnitCount + id.count + middle.utf8CodeUnitCount
-            WebSocketFrame.head(.text, head + keys.count + (cursorCount ?? 0) + 1, into: &writer)
-            writer.write(opening)
-            unsafe writer.write(id)
-            writer.write(middle)
-            commit(transport.line(index), writer)
-            guard unsafe append(transport.line(index), keys.bytes),
-                hasReplyRoom(transport.line(index))
-            else { return false }
-            writer = self.writer(transport.line(index))
-            if let last = unsafe last {
-                writer.write(cursorName)
-                unsafe Cursor.write(last, into: &writer)
-                writer.write(byte: 0x22)
-            }
-            writer.write(SocketAnswer.tail)
-            commit(transport.line(index), writer)
-            return true
+        let line = transport.line(question.connection)
+        guard hasReplyRoom(line) else { return false }
+        let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
+        let cursorName: StaticString = ",\"cursor\":\""
+        var count = head.count + keys.count + 1
+        if let last { count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1 }
+        var writer = writer(line)
+        WebSocketFrame.head(.text, count, into: &writer)
+        writer.write(head.bytes)
+        commit(line, writer)
+        guard append(line, keys.bytes),
+                hasReplyRoom(line) else { return false }
+        writer = self.writer(line)
+        if let last {
+            writer.write(cursorName)
+            Cursor.write(last.bytes, into: &writer)
+            writer.write(byte: UInt8(ascii: "\""))
         }
+        writer.write(SocketAnswer.tail)
+        commit(line, writer)
+        return true
     }
 
     /// Counts an operation on `/ws`. False: it exceeds the rate.
     @inline(never)
-    mutating func mayAsk(_ session: UnsafeMutablePointer<WebSocketSession>) -> Bool {
+    mutating func mayAsk(_ session: WebSocketID) -> Bool {
         guard accounts.rates.countsAll else { return true }
-        let asker = unsafe session.pointee.credential.asker(atMs: turn.wallMs)
+        let asker = unsafe http.sockets[session].credential.asker(atMs: turn.wallMs)
         if asker.hasNoUserLimits { return true }
         let subject: RateSubject =
             asker.isSignedIn
             ? .user(store.owners.identifier(of: asker.principal.rawValue))
-            : unsafe .address(session.pointee.address)
+            : unsafe .address(http.sockets[session].address)
         if accounts.rates.buckets.take(subject, nowNs: turn.startNs).allowed { return true }
         store.countRefusal(at: .rate, of: asker.principal)
         return false

@@ -90,11 +90,10 @@ extension Shard {
         commit(line, writer)
 
         http.socketSerial &+= 1
-        let session = UnsafeMutablePointer<WebSocketSession>.allocate(capacity: 1)
-        unsafe session.initialize(
-            to: WebSocketSession(
-                purpose, serial: http.socketSerial, credential: credential, address: address,
-                beatMs: firstBeatMs(line)))
+        let opened = WebSocketSession(
+            purpose, serial: http.socketSerial, credential: credential, address: address,
+            beatMs: firstBeatMs(line))
+        let session = http.sockets.insertWithinLimit(opened)
         line.session = unsafe .webSocket(session)
         // `Connection: close` applied only to HTTP.
         line.flags.remove(.closeAfterReply)
@@ -129,48 +128,48 @@ extension Shard {
 
     /// Takes the client's next frame and returns how many bytes that was; 0 if more are needed.
     mutating func takeFrame(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        if unsafe session.pointee.pendingCount >= WebSocketSession.pendingMax
-            || session.pointee.listing != nil
+        if unsafe http.sockets[session].pendingCount >= WebSocketSession.pendingMax
+            || http.sockets[session].listing != nil
         {
             return 0
         }
-        if unsafe session.pointee.purpose == .pusher, hasUnreadAnswers(line) { return 0 }
+        if unsafe http.sockets[session].purpose == .pusher, hasUnreadAnswers(line) { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
         let all = unsafe UnsafeMutableRawBufferPointer(
             start: UnsafeMutableRawPointer(mutating: bytes), count: count)
         let bytesMax =
-            unsafe session.pointee.purpose == .pusher
+            unsafe http.sockets[session].purpose == .pusher
             ? PusherLimits.messageBytes : Int(clamping: settings.limits.bodyBytesMax)
-        let step = unsafe session.pointee.reader.read(all, messageBytesMax: bytesMax)
+        let step = unsafe http.sockets[session].reader.read(all, messageBytesMax: bytesMax)
         guard step != .needMore else {
             unsafe noteIncomplete(session, count)
             return 0
         }
         line.turnRequests &-= 1
         if line.turnRequests & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
-        unsafe session.pointee.ending.noteActivity()
-        unsafe session.pointee.beatMs = turn.nowMs + settings.heartbeatMs
+        unsafe http.sockets[session].ending.noteActivity()
+        unsafe http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
+        let unmasked = RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
         switch step {
         case .needMore: return 0
         case .part(let part):
-            unsafe take(part, line, session, UnsafeRawBufferPointer(all))
+            unsafe take(part, line, session, unmasked)
             return part.consumed
         case .ping(let payload, let consumed):
-            if unsafe session.pointee.ending.stage == .open {
+            if unsafe http.sockets[session].ending.stage == .open {
                 var writer = writer(line)
-                let echo = unsafe UnsafeRawBufferPointer(
-                    rebasing: all[Int(payload.start)..<Int(payload.end)])
+                let echo = unmasked.slice(payload)
                 unsafe WebSocketFrame.control(.pong, echo, into: &writer)
                 commit(line, writer)
             }
             return consumed
         case .pong(_, let consumed): return consumed
         case .close(let code, _, _):
-            if case .echo(let code) = unsafe session.pointee.ending.receivedClose(code) {
+            if case .echo(let code) = unsafe http.sockets[session].ending.receivedClose(code) {
                 _ = sendClose(line, code, "")
             }
             line.flags.insert(.closeAfterReply)
@@ -184,110 +183,100 @@ extension Shard {
     /// Handles a part of a message. A message in one part is used where it is; several parts are
     /// collected first.
     private mutating func take(
-        _ part: WebSocketPart, _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
-        _ bytes: UnsafeRawBufferPointer
+        _ part: WebSocketPart, _ line: Line, _ session: WebSocketID,
+        _ bytes: RawSpan
     ) {
-        let isOpen = unsafe session.pointee.ending.stage == .open
-        if unsafe !isOpen || session.pointee.purpose == .events {
+        let isOpen = unsafe http.sockets[session].ending.stage == .open
+        if unsafe !isOpen || http.sockets[session].purpose == .events {
             return unsafe noteIncomplete(session, part.isLast ? nil : Int(part.payload.count))
         }
-        let payload = unsafe UnsafeRawBufferPointer(
-            rebasing: bytes[Int(part.payload.start)..<Int(part.payload.end)])
+        let payload = bytes.slice(part.payload)
         if part.isFirst, part.isLast {
-            unsafe session.pointee.incompleteSinceMs = 0
+            unsafe http.sockets[session].incompleteSinceMs = 0
             return unsafe messageReceived(line, session, isText: part.isText, payload)
         }
         guard unsafe appendToMessage(line, session, payload) else { return }
         guard part.isLast else { return unsafe noteIncomplete(session, payload.count) }
-        unsafe session.pointee.incompleteSinceMs = 0
-        let message = unsafe UnsafeRawBufferPointer(
-            start: session.pointee.message, count: session.pointee.messageCount)
-        unsafe messageReceived(line, session, isText: part.isText, message)
+        unsafe http.sockets[session].incompleteSinceMs = 0
+        let message = http.sockets[session].message
+        messageReceived(line, session, isText: part.isText, message.bytes)
         unsafe dropMessage(session)
     }
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
     /// since. Nil: nothing is incomplete.
     private mutating func noteIncomplete(
-        _ session: UnsafeMutablePointer<WebSocketSession>, _ count: Int?
+        _ session: WebSocketID, _ count: Int?
     ) {
         guard let count else {
-            unsafe session.pointee.incompleteSinceMs = 0
+            unsafe http.sockets[session].incompleteSinceMs = 0
             return
         }
-        if unsafe session.pointee.incompleteSinceMs == 0 {
-            unsafe session.pointee.incompleteSinceMs = turn.nowMs
-            unsafe session.pointee.incompleteBytes = 0
+        if unsafe http.sockets[session].incompleteSinceMs == 0 {
+            unsafe http.sockets[session].incompleteSinceMs = turn.nowMs
+            unsafe http.sockets[session].incompleteBytes = 0
         }
-        unsafe session.pointee.incompleteBytes += count
+        unsafe http.sockets[session].incompleteBytes += count
     }
 
     /// Adds a part to the message. Memory grows with the bytes that have arrived, under the body
     /// budget. False: the budget is used up, and the error has been sent.
     private mutating func appendToMessage(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
-        _ payload: UnsafeRawBufferPointer
+        _ line: Line, _ session: WebSocketID,
+        _ payload: RawSpan
     ) -> Bool {
         if payload.count == 0 { return true }
-        let before = unsafe session.pointee.messageCapacity
-        let needed = unsafe session.pointee.messageCount + payload.count
+        let before = unsafe http.sockets[session].messageCapacity
+        let needed = unsafe http.sockets[session].message.count + payload.count
         if needed > before {
             let capacity = max(needed, 2 * before, WebSocketSession.messageBytesFirst)
-            if before == 0 { unsafe session.pointee.payer = payer(of: line) }
-            if unsafe !reserveBody(capacity - before, for: session.pointee.payer) {
+            if before == 0 { unsafe http.sockets[session].payer = payer(of: line) }
+            if unsafe !reserveBody(capacity - before, for: http.sockets[session].payer) {
                 unsafe fail(
                     line, session, .tryAgainLater, "Too much data is arriving at the same time")
                 return false
             }
-            let larger = unsafe realloc(session.pointee.message, capacity)
-            unsafe invariant(larger != nil, "out of memory for a message of \(capacity) bytes")
-            unsafe session.pointee.message = unsafe larger?.assumingMemoryBound(to: UInt8.self)
-            unsafe session.pointee.messageCapacity = capacity
+            http.sockets[session].message.reserveCapacity(capacity)
+            unsafe http.sockets[session].messageCapacity = capacity
         }
-        if let start = payload.baseAddress {
-            let end =
-                unsafe session.pointee.message.unsafelyUnwrapped + session.pointee.messageCount
-            unsafe UnsafeMutableRawPointer(end).copyMemory(from: start, byteCount: payload.count)
-        }
-        unsafe session.pointee.messageCount = needed
+        http.sockets[session].message.append(bytes: payload)
         return true
     }
 
-    private mutating func dropMessage(_ session: UnsafeMutablePointer<WebSocketSession>) {
+    private mutating func dropMessage(_ session: WebSocketID) {
         unsafe nodeState.releaseBody(
-            session.pointee.messageCapacity, of: session.pointee.payer)
-        unsafe free(session.pointee.message)
-        unsafe session.pointee.message = nil
-        unsafe session.pointee.messageCount = 0
-        unsafe session.pointee.messageCapacity = 0
+            http.sockets[session].messageCapacity, of: http.sockets[session].payer)
+        http.sockets[session].message = []
+        unsafe http.sockets[session].messageCapacity = 0
     }
 
     // MARK: Time
 
     /// Sets a WebSocket's timer. Called whenever anything has happened to its connection.
     mutating func settleSocket(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>
+        _ line: Line, _ session: WebSocketID
     ) {
         // While there is output, the deadline that `flush` has set applies: how long the client may
         // take to read.
         guard line.firstBlock == Connection.noBlock, !holdsEvents(line)
         else { return }
-        var dueMs = unsafe session.pointee.beatMs
+        var dueMs = unsafe http.sockets[session].beatMs
         if let endsAtMs = tokenIsDueMs(line) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, endsAtMs - turn.wallMs)))
         }
-        if unsafe session.pointee.incompleteSinceMs > 0 {
-            dueMs = unsafe min(dueMs, session.pointee.incompleteSinceMs + settings.bodyTimeoutMs)
+        if unsafe http.sockets[session].incompleteSinceMs > 0 {
+            dueMs = unsafe min(
+                dueMs, http.sockets[session].incompleteSinceMs + settings.bodyTimeoutMs)
         }
         setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
     }
 
     /// The deadline that `settleSocket` set has come.
     mutating func socketIsDue(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>
+        _ line: Line, _ session: WebSocketID
     ) {
         // The client has had its time to answer our Close.
-        guard unsafe session.pointee.ending.stage == .open else { return close(line) }
+        guard unsafe http.sockets[session].ending.stage == .open else { return close(line) }
         if case .events(let number) = line.stream,
             let dueMs = tokenIsDueMs(line), dueMs <= turn.wallMs
         {
@@ -298,18 +287,18 @@ extension Shard {
             unsafe stream.pointee.flags.insert(.isExpiring)
             sendControl(number, "expiring")
         }
-        let since = unsafe session.pointee.incompleteSinceMs
+        let since = unsafe http.sockets[session].incompleteSinceMs
         if since > 0, turn.nowMs >= since + settings.bodyTimeoutMs {
             // As with an HTTP body, a minimum number of bytes must arrive in each period.
-            guard unsafe session.pointee.incompleteBytes >= settings.bodyBytesDue else {
+            guard unsafe http.sockets[session].incompleteBytes >= settings.bodyBytesDue else {
                 unsafe fail(line, session, .policyViolation, "The message took too long to arrive")
                 return settle(line)
             }
-            unsafe session.pointee.incompleteSinceMs = turn.nowMs
-            unsafe session.pointee.incompleteBytes = 0
+            unsafe http.sockets[session].incompleteSinceMs = turn.nowMs
+            unsafe http.sockets[session].incompleteBytes = 0
         }
-        if unsafe turn.nowMs >= session.pointee.beatMs {
-            guard unsafe session.pointee.ending.pingIsDue(), hasReplyRoom(line) else {
+        if unsafe turn.nowMs >= http.sockets[session].beatMs {
+            guard unsafe http.sockets[session].ending.pingIsDue(), hasReplyRoom(line) else {
                 recordEnding(line, because: "The client did not answer pings")
                 return abort(line)
             }
@@ -317,7 +306,7 @@ extension Shard {
             unsafe WebSocketFrame.control(
                 .ping, UnsafeRawBufferPointer(start: nil, count: 0), into: &writer)
             commit(line, writer)
-            unsafe session.pointee.beatMs = turn.nowMs + settings.heartbeatMs
+            unsafe http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
         }
         settle(line)
     }
@@ -326,14 +315,14 @@ extension Shard {
 
     /// Sends Close and waits for the client's.
     mutating func end(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
-        guard unsafe session.pointee.ending.begin() else { return }
+        guard unsafe http.sockets[session].ending.begin() else { return }
         guard sendClose(line, code, reason) else { return close(line) }
         let waitMs =
             acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : WebSocketSession.closeMs
-        unsafe session.pointee.beatMs = turn.nowMs + waitMs
+        unsafe http.sockets[session].beatMs = turn.nowMs + waitMs
         settle(line)
     }
 
@@ -341,7 +330,8 @@ extension Shard {
     private mutating func sendClose(
         _ line: Line, _ code: WebSocketCode?, _ reason: StaticString
     ) -> Bool {
-        let code = unsafe line.webSocket?.pointee.purpose == .pusher ? code?.forPusher : code
+        let purpose = line.webSocket.map { http.sockets[$0].purpose }
+        let code = purpose == .pusher ? code?.forPusher : code
         if case .events(let number) = line.stream {
             sendEvent(number, capacity: WebSocketFrame.controlFrameBytesMax) { _, writer in
                 WebSocketFrame.close(code, reason, into: &writer)
@@ -360,10 +350,10 @@ extension Shard {
 
     /// The node shuts down or is not fit to serve, so this connection ends.
     mutating func sendGoodbye(
-        to line: Line, _ session: UnsafeMutablePointer<WebSocketSession>
+        to line: Line, _ session: WebSocketID
     ) {
         if case .events(let number) = line.stream,
-            unsafe session.pointee.ending.stage == .open
+            unsafe http.sockets[session].ending.stage == .open
         {
             sendControl(number, "bye")
         }
@@ -374,11 +364,11 @@ extension Shard {
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
     /// when there is no memory for the input.
     mutating func fail(
-        _ line: Line, _ session: UnsafeMutablePointer<WebSocketSession>,
+        _ line: Line, _ session: WebSocketID,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
         recordEnding(line, because: "\(reason)")
-        if unsafe session.pointee.ending.begin(), !sendClose(line, code, reason) {
+        if unsafe http.sockets[session].ending.begin(), !sendClose(line, code, reason) {
             return close(line)
         }
         line.flags.insert(.closeAfterReply)
@@ -391,7 +381,6 @@ extension Shard {
         line.session = .http
         metrics.counters.webSocketsOpen &-= 1
         unsafe dropMessage(session)
-        unsafe session.deinitialize(count: 1)
-        unsafe session.deallocate()
+        http.sockets.remove(session)
     }
 }

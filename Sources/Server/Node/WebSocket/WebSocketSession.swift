@@ -7,9 +7,11 @@ import Pools
 import Safety
 import Wire
 
+typealias WebSocketID = SlotID<WebSocketSession>
+
 /// The state of a connection that has changed from HTTP to WebSocket: a few hundred bytes, and the
 /// message that is arriving in several parts, if there is one.
-@safe struct WebSocketSession {
+struct WebSocketSession {
     enum Purpose: UInt8 {
         /// `/ws`: operations, many of which may be in flight at once.
         case operations
@@ -42,12 +44,12 @@ import Wire
     /// Operations whose answers are pending.
     var pendingCount: UInt32 = 0
     /// The parts of a message that have arrived.
-    var message: UnsafeMutablePointer<UInt8>? = nil
-    var messageCount = 0
+    var message: [UInt8] = []
+    /// How much of the body budget `message` has taken.
     var messageCapacity = 0
     var payer = Payer.backend
     /// A page of keys that is being collected; the next operation waits for it.
-    var listing: UnsafeMutablePointer<Listing>? = nil
+    var listing: ListingID? = nil
 
     var translator: (any StreamTranslator)? = nil
 
@@ -78,23 +80,8 @@ import Wire
 }
 
 /// A pending operation on `/ws`: its connection, and the request id for its answer.
-@safe struct SocketQuestion {
+struct SocketQuestion {
     let connection: UInt32
     let session: UInt32
-    private let idCount: UInt8
-    private var idBytes = InlineArray<64, UInt8>(repeating: 0)
-
-    init(connection: UInt32, session: UInt32, id: UnsafeRawBufferPointer) {
-        invariant(id.count <= SocketRequest.idBytesMax, "an id is longer than its limit")
-        self.connection = connection
-        self.session = session
-        idCount = UInt8(id.count)
-        for place in 0..<id.count { idBytes[place] = unsafe id[place] }
-    }
-
-    func withID<Answer>(_ body: (UnsafeRawBufferPointer) -> Answer) -> Answer {
-        unsafe idBytes.span.withUnsafeBytes { bytes in
-            unsafe body(UnsafeRawBufferPointer(rebasing: bytes[..<Int(idCount)]))
-        }
-    }
+    let id: [UInt8]
 }

@@ -13,13 +13,12 @@ struct GatheredPage: GatheredAnswer {
 
     /// Copies a shard's page, and releases it.
     init(taking page: inout ListingPage) {
-        end = page.isLast ? nil : unsafe Array(page.lastKey)
+        end = page.isLast ? nil : page.lastKey
         tableCount = page.tableCount
         while !page.isEmpty {
-            let entry = unsafe page.first
-            var text = unsafe Array(entry.text)
-            if let long = unsafe entry.long { unsafe text += SharedBytes.at(long).bytes }
-            entries.append((unsafe Array(entry.key), text))
+            var text = Array(page.firstText)
+            if let long = page.firstLongText { text.append(bytes: long.bytes) }
+            entries.append((Array(page.firstKey), text))
             page.dropFirst()
         }
         page.release()
@@ -65,13 +64,9 @@ struct GatheredPage: GatheredAnswer {
     func page(countedIn memory: ClientMemory) -> ListingPage {
         var page = ListingPage()
         for (key, text) in entries {
-            unsafe key.withUnsafeBytes { key in
-                unsafe page.add(key, textCount: text.count) { writer in
-                    unsafe text.withUnsafeBytes { unsafe writer.write($0) }
-                }
-            }
+            page.add(key.bytes, textCount: text.count) { $0.write(text.bytes) }
         }
-        unsafe end?.withUnsafeBytes { unsafe page.end(after: $0) }
+        if let end { page.end(after: end.bytes) }
         (page.isLast, page.tableCount) = (end == nil, tableCount)
         page.hold(countedIn: memory)
         return page
@@ -90,13 +85,8 @@ struct PageJob: GatherJob {
     var groups: GroupSet?
 
     func step(on shard: inout Shard) -> JobStep<GatheredPage> {
-        let made = unsafe prefix.withUnsafeBytes { prefix in
-            unsafe after.withUnsafeBytes {
-                unsafe shard.makePage(
-                    table, prefix: prefix, after: $0, withRecords: withRecords, asker: asker,
-                    of: groups)
-            }
-        }
+        let made = shard.makePage(
+            table, prefix: prefix, after: after, withRecords: withRecords, asker: asker, of: groups)
         guard var page = made else { return .waits }
         return .done(GatheredPage(taking: &page))
     }

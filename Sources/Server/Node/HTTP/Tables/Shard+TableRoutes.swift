@@ -48,7 +48,7 @@ extension Shard {
             }
             if isOwn { countUse(by: asker, isServed: true) }
             unsafe beginListing(
-                line, shape, table, path: request.rawPath, withRecords: withRecords,
+                line, shape, table, path: Array(request.rawPath), withRecords: withRecords,
                 credential, query, exists: isOwn, consistency: consistency,
                 hasToken: request.field(.xNeedletailToken) != nil, name: name)
         }
