@@ -28,6 +28,8 @@ import Wire
     var listingSerial: UInt32 = 0
     var socketSerial: UInt32 = 0
     var listings = Slab<Listing>(countMax: slotsMax)
+    /// A request about many keys has one slot for each key whose answer is pending.
+    var awaitedKeys = Slab<ManyKeysRequest>(countMax: slotsMax)
     var sockets = Slab<WebSocketSession>(countMax: slotsMax)
     /// Operations on `/ws` whose answers are pending.
     var socketQuestions = Slab<SocketQuestion>(countMax: slotsMax)

@@ -67,7 +67,7 @@ import Wire
     /// An operation on `/ws`, whose answers come in any order.
     case question(SlotID<SocketQuestion>)
     /// A request about many keys, of which this is one part.
-    case manyKeys(UnsafeMutablePointer<ManyKeysRequest>, slot: UInt32)
+    case manyKeys(SlotID<ManyKeysRequest>, slot: UInt32)
     /// A transaction over several shards, of which this is one part.
     case transaction(SlotID<RESPTransaction>, slot: UInt32)
     /// The closure of `ticket(then:)`. A cold path uses this, and adds no case.

@@ -376,13 +376,8 @@ extension Shard {
         if let long = sharedText(outcome, count: count) {
             return unsafe sendSocketAnswer(line, answer(long.bytes), nil, long)
         }
-        let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
-        defer { unsafe body.deallocate() }
-        var writer = unsafe ByteWriter(
-            body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
-            capacity: count)
-        outcome.writeBody(store.owners, into: &writer)
-        unsafe sendSocketAnswer(line, answer(UnsafeRawBufferPointer(body)), outcome.error)
+        let body = outcome.copyBody(store.owners, count: count)
+        body.withUnsafeBytes { sendSocketAnswer(line, answer($0), outcome.error) }
     }
 
     mutating func sendError(

@@ -140,6 +140,16 @@ import Wire
         }
     }
 
+    /// `count` is the result of `bodyCount`.
+    func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
+        Array(unsafeUninitializedCapacity: count) { room, written in
+            guard let start = room.baseAddress else { return }
+            var writer = ByteWriter(start, capacity: count)
+            writeBody(owners, into: &writer)
+            written = writer.count
+        }
+    }
+
     func writeBody(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
         switch body {
         case .none, .later: break

@@ -6,7 +6,7 @@ import Wire
 
 /// A request about many keys in progress. It works through its body a limited number of keys at a
 /// time.
-@safe struct ManyKeysRequest {
+final class ManyKeysRequest {
     enum Kind { case read, store }
 
     /// How many keys are in flight at a time: enough to keep the other shards busy, and a limit on
@@ -19,19 +19,10 @@ import Wire
     /// The connection's slot for the reply.
     let ticket: UInt64
     let work: TableWork
-    let body: UnsafeMutableRawBufferPointer
-    let scratch: UnsafeMutablePointer<UInt8>
-    var walk: ManyBody
-    var walkEnded = false
-    /// Positions of items that a later item with the same key overrides; they are skipped.
-    /// `itemPlace` is the position of the next item, `skipped` how many were skipped so far.
-    let overridden: [Int]
-    var itemPlace = 0
-    var skipped = 0
+    let items: ManyKeysItems
     /// True in the first of two rounds of a store, which only asks whether each write is allowed.
     var isChecking: Bool
-    /// An item that could not be sent to its shard yet.
-    var pending: (key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)? = nil
+
     var inFlight = 0
     var stored = 0
     /// The latest write on this shard that the reply reveals.
@@ -49,13 +40,23 @@ import Wire
     var unknownTable: [UInt8]? = nil
     /// The client's `X-Needletail-Token`, for the replicas.
     var token: Stamp? = nil
+
+    init(_ kind: Kind, ticket: UInt64, work: TableWork, items: ManyKeysItems, held: HeldBytes) {
+        self.kind = kind
+        self.ticket = ticket
+        self.work = work
+        self.items = items
+        self.held = held
+        isChecking = kind == .store
+        if kind == .read { answer.append(UInt8(ascii: "{")) }
+    }
 }
 
 /// `POST /{t}/keys`, `POST /{t}/store` and `POST /`.
 extension Shard {
     mutating func routeMany(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, kind: ManyKeysRequest.Kind,
-        table name: UnsafeRawBufferPointer
+        table name: RawSpan
     ) {
         var work = unsafe TableWork(
             kind: kind == .read ? .get : .check, table: 0, hash: 0,
@@ -95,211 +96,147 @@ extension Shard {
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let body = unsafe UnsafeMutableRawBufferPointer.allocate(
-            byteCount: request.body.count, alignment: 1)
-        unsafe body.copyMemory(from: request.body)
-        let room = UnsafeMutablePointer<UInt8>.allocate(capacity: ManyBody.scratchBytesMin)
-        let walk = unsafe Self.walk(kind, body, room)
-        let keyCount: Int
-        switch walk.check() {
-        case .success(let count): keyCount = count
-        case .failure(let refusal):
-            let sentence = unsafe refusal.sentence(in: UnsafeRawBufferPointer(body))
-            unsafe body.deallocate()
-            unsafe room.deallocate()
+        let items = ManyKeysItems(kind, copying: request.body)
+        if let refusal = items.check(hashing: store.keyspace.hashing) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return replyError(line, shape, status, sentence)
+            return replyError(line, shape, status, refusal.sentence(in: request.body))
         }
-        let keysRequest = UnsafeMutablePointer<ManyKeysRequest>.allocate(capacity: 1)
-        unsafe keysRequest.initialize(
-            to: ManyKeysRequest(
-                kind: kind,
-                ticket: awaitAnswer(
-                    line, store.isInCluster && kind == .store ? shape.union(.withToken) : shape,
-                    pauses: true),
-                work: work, body: body,
-                scratch: room, walk: walk,
-                overridden: walk.overridden(count: keyCount, hashing: store.keyspace.hashing),
-                isChecking: kind == .store,
-                answer: LongText(kind == .read ? [UInt8(ascii: "{")] : []), held: held,
-                unknownTable: unknownTable,
-                token: store.mapView == nil ? nil : clientToken(of: line))
-        )
-        unsafe continueManyKeys(keysRequest)
-    }
-
-    private static func walk(
-        _ kind: ManyKeysRequest.Kind, _ body: UnsafeMutableRawBufferPointer,
-        _ room: UnsafeMutablePointer<UInt8>
-    ) -> ManyBody {
-        let bytes = UnsafeRawBufferPointer(body)
-        return switch kind {
-        case .read:
-            unsafe ManyBody.keys(bytes, scratch: room, scratchBytes: ManyBody.scratchBytesMin)
-        case .store:
-            unsafe ManyBody.store(bytes, scratch: room, scratchBytes: ManyBody.scratchBytesMin)
-        }
+        let hasToken = store.isInCluster && kind == .store
+        let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
+        let many = ManyKeysRequest(kind, ticket: ticket, work: work, items: items, held: held)
+        many.unknownTable = unknownTable
+        if store.mapView != nil { many.token = clientToken(of: line) }
+        continueManyKeys(many)
     }
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
-    private mutating func continueManyKeys(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>) {
-        replyMemory.payer = unsafe keysRequest.pointee.held.payer
+    private mutating func continueManyKeys(_ request: ManyKeysRequest) {
+        replyMemory.payer = unsafe request.held.payer
         while true {
-            while unsafe !keysRequest.pointee.walkEnded, unsafe keysRequest.pointee.refusal == nil,
-                unsafe keysRequest.pointee.window.count < ManyKeysRequest.windowMax
+            while unsafe !request.items.isAtEnd, unsafe request.refusal == nil,
+                unsafe request.window.count < ManyKeysRequest.windowMax
             {
-                guard let item = unsafe nextItem(keysRequest) else { break }
-                guard unsafe ask(keysRequest, item) else {
-                    unsafe keysRequest.pointee.pending = unsafe item
-                    if unsafe keysRequest.pointee.inFlight == 0 {
-                        mail.postponed.append { unsafe $0.continueManyKeys(keysRequest) }
+                guard let item = request.items.next() else { break }
+                guard ask(request, key: item.key, value: item.value) else {
+                    request.items.putBack(item)
+                    if unsafe request.inFlight == 0 {
+                        mail.postponed.append { unsafe $0.continueManyKeys(request) }
                     }
                     return
                 }
             }
-            guard unsafe keysRequest.pointee.inFlight == 0 else { return }
-            for text in unsafe keysRequest.pointee.window where text.count > 0 {
-                if unsafe keysRequest.pointee.answer.count > 1 {
-                    unsafe keysRequest.pointee.answer.append(UInt8(ascii: ","))
+            guard unsafe request.inFlight == 0 else { return }
+            for text in unsafe request.window where text.count > 0 {
+                if unsafe request.answer.count > 1 {
+                    unsafe request.answer.append(UInt8(ascii: ","))
                 }
-                unsafe keysRequest.pointee.answer.append(text)
+                unsafe request.answer.append(text)
             }
-            unsafe keysRequest.pointee.window.removeAll(keepingCapacity: true)
-            if unsafe keysRequest.pointee.answer.count > ManyKeysRequest.answerBytesMax {
-                unsafe keysRequest.pointee.refusal = (
+            unsafe request.window.removeAll(keepingCapacity: true)
+            if unsafe request.answer.count > ManyKeysRequest.answerBytesMax {
+                unsafe request.refusal = (
                     .contentTooLarge,
                     "The records are too large for one reply: ask for fewer keys at a time"
                 )
             }
-            if unsafe keysRequest.pointee.refusal != nil { return unsafe finish(keysRequest) }
-            guard unsafe keysRequest.pointee.walkEnded else { continue }
-            guard unsafe keysRequest.pointee.isChecking else { return unsafe finish(keysRequest) }
-            unsafe keysRequest.pointee.isChecking = false
-            unsafe keysRequest.pointee.walkEnded = false
-            unsafe keysRequest.pointee.itemPlace = 0
-            unsafe keysRequest.pointee.skipped = 0
-            unsafe keysRequest.pointee.walk = unsafe Self.walk(
-                keysRequest.pointee.kind, keysRequest.pointee.body, keysRequest.pointee.scratch)
+            if unsafe request.refusal != nil { return unsafe finish(request) }
+            guard unsafe request.items.isAtEnd else { continue }
+            guard unsafe request.isChecking else { return unsafe finish(request) }
+            unsafe request.isChecking = false
+            request.items.restart()
         }
-    }
-
-    private mutating func nextItem(
-        _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>
-    ) -> (key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)? {
-        if let item = unsafe keysRequest.pointee.pending {
-            unsafe keysRequest.pointee.pending = nil
-            return unsafe item
-        }
-        while case .item(let key, let value) = unsafe keysRequest.pointee.walk.next() {
-            let place = unsafe keysRequest.pointee.itemPlace
-            unsafe keysRequest.pointee.itemPlace += 1
-            let skipped = unsafe keysRequest.pointee.skipped
-            guard unsafe skipped < keysRequest.pointee.overridden.count,
-                unsafe keysRequest.pointee.overridden[skipped] == place
-            else { return unsafe (key, value) }
-            unsafe keysRequest.pointee.skipped += 1
-        }
-        unsafe keysRequest.pointee.walkEnded = true
-        return nil
     }
 
     /// False: the key's shard can't take the request now.
     private mutating func ask(
-        _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>,
-        _ item: (key: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)
+        _ request: ManyKeysRequest,
+        key: RawSpan, value: RawSpan
     ) -> Bool {
-        var work = unsafe keysRequest.pointee.work
-        if unsafe keysRequest.pointee.kind == .store {
-            work.kind = unsafe keysRequest.pointee.isChecking ? .check : .put
-            unsafe work.value = unsafe item.value
-            if unsafe item.value.count > store.limits.valueBytesMax {
-                unsafe keysRequest.pointee.refusal = (
+        var work = unsafe request.work
+        if unsafe request.kind == .store {
+            work.kind = unsafe request.isChecking ? .check : .put
+            work.value = value.unsafeBuffer
+            if unsafe value.count > store.limits.valueBytesMax {
+                unsafe request.refusal = (
                     .contentTooLarge,
-                    ErrorText.valueTooLong(item.value.count, max: store.limits.valueBytesMax)
+                    ErrorText.valueTooLong(value.count, max: store.limits.valueBytesMax)
                 )
                 return true
             }
         }
-        unsafe work.key = unsafe item.key
-        work.hash = unsafe store.keyspace.hashing.hash(work.table, work.key)
-        let slot = unsafe keysRequest.pointee.window.count
-        let target = unsafe store.shard(of: work.key, in: work.table)
+        work.key = key.unsafeBuffer
+        work.hash = unsafe store.keyspace.hashing.hash(work.table, key)
+        let slot = unsafe request.window.count
+        let target = unsafe store.shard(of: key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
-        if store.isInCluster, unsafe isPassed(work, of: keysRequest) {
-            unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
-            let ticket = unsafe awaitPart(slot, of: keysRequest)
+        if store.isInCluster, unsafe isPassed(work, of: request) {
+            unsafe request.window.append(LongText(text(request, key)))
+            let ticket = unsafe awaitPart(slot, of: request)
             unsafe pass(
-                work, inUnknown: keysRequest.pointee.unknownTable, token: keysRequest.pointee.token,
+                work, inUnknown: request.unknownTable, token: request.token,
                 ticket: ticket)
             return true
         }
         if store.isInCluster, needsAgreement(work) {
-            unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
-            propose(work, ticket: unsafe awaitPart(slot, of: keysRequest))
+            unsafe request.window.append(LongText(text(request, key)))
+            propose(work, ticket: unsafe awaitPart(slot, of: request))
             return true
         }
         guard target != number else {
-            unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
+            unsafe request.window.append(LongText(text(request, key)))
             if hasLocks, mustWait(work.hash) {
                 // The answer arrives like one from another shard, once the transaction has unlocked
                 // the key.
-                waitForLock(work, ticket: unsafe awaitPart(slot, of: keysRequest))
+                waitForLock(work, ticket: unsafe awaitPart(slot, of: request))
                 return true
             }
             var outcome = runWork(work)
             if outcome.status == .forbidden { outcome = namingKey(of: work, outcome) }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
-                waitForRoom(work, ticket: unsafe awaitPart(slot, of: keysRequest))
+                waitForRoom(work, ticket: unsafe awaitPart(slot, of: request))
                 return true
             }
-            unsafe keysRequest.pointee.position = unsafe max(
-                keysRequest.pointee.position, outcome.position)
+            unsafe request.position = unsafe max(
+                request.position, outcome.position)
             let count = outcome.bodyCount(store.owners)
             if work.kind == .get, let long = sharedText(outcome, count: count) {
-                unsafe partReplied(keysRequest, slot, outcome.status, nil, long.bytes, long)
+                unsafe partReplied(request, slot, outcome.status, nil, long.bytes, long)
                 return true
             }
-            let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
-            defer { unsafe body.deallocate() }
-            if count > 0 {
-                var writer = unsafe ByteWriter(
-                    body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
-                    capacity: count)
-                outcome.writeBody(store.owners, into: &writer)
-            }
-            unsafe partReplied(
-                keysRequest, slot, outcome.status, outcome.error, UnsafeRawBufferPointer(body), nil)
+            let body = outcome.copyBody(store.owners, count: count)
+            partReplied(request, slot, outcome.status, outcome.error, body.bytes, nil)
             return true
         }
         guard hasRoom(for: work, at: target) else { return false }
-        _ = post(work, to: target, ticket: unsafe awaitPart(slot, of: keysRequest))
-        unsafe keysRequest.pointee.window.append(LongText(text(keysRequest, work.key)))
+        _ = post(work, to: target, ticket: unsafe awaitPart(slot, of: request))
+        unsafe request.window.append(LongText(text(request, key)))
         return true
     }
 
     /// The ticket for a key whose answer comes later.
     private mutating func awaitPart(
-        _ slot: Int, of keysRequest: UnsafeMutablePointer<ManyKeysRequest>
+        _ slot: Int, of request: ManyKeysRequest
     ) -> UInt64 {
-        unsafe keysRequest.pointee.inFlight += 1
-        return unsafe mail.pending.ticket(for: .manyKeys(keysRequest, slot: UInt32(slot)))
+        unsafe request.inFlight += 1
+        let id = http.awaitedKeys.insertWithinLimit(request)
+        return mail.pending.ticket(for: .manyKeys(id, slot: UInt32(slot)))
     }
 
     @inline(never)
     private mutating func isPassed(
-        _ work: TableWork, of keysRequest: UnsafeMutablePointer<ManyKeysRequest>
+        _ work: TableWork, of request: ManyKeysRequest
     ) -> Bool {
-        if unsafe keysRequest.pointee.unknownTable != nil || isPassed(work) { return true }
+        if unsafe request.unknownTable != nil || isPassed(work) { return true }
         // A reply that waited for this shard's disk would get this node's token.
         return store.isSpread(work.table) && store.commitPoint.waitsForDisk && work.kind == .put
     }
 
     /// The `"key":` that precedes a record in the reply to a read. Empty for a store.
     private mutating func text(
-        _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ key: UnsafeRawBufferPointer
+        _ request: ManyKeysRequest, _ key: RawSpan
     ) -> [UInt8] {
-        guard unsafe keysRequest.pointee.kind == .read else { return [] }
+        guard unsafe request.kind == .read else { return [] }
         let count = unsafe JSONString.encodedCount(key)
         return unsafe Array(unsafeUninitializedCapacity: count + 1) { place, initialized in
             let room = unsafe UnsafeMutableRawBufferPointer(start: place.baseAddress, count: count)
@@ -311,51 +248,53 @@ extension Shard {
 
     /// Another shard has answered the request for one key.
     mutating func manyKeysReplied(
-        _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ slot: Int, _ answer: Answer,
+        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: Answer,
         _ long: SharedBytes?
     ) {
-        unsafe keysRequest.pointee.inFlight -= 1
-        unsafe partReplied(keysRequest, slot, answer.status, answer.error, answer.body, long)
-        unsafe continueManyKeys(keysRequest)
+        let request = http.awaitedKeys.remove(id)
+        invariant(request.inFlight > 0, "an answer for a key that was not asked for")
+        unsafe request.inFlight -= 1
+        unsafe partReplied(request, slot, answer.status, answer.error, answer.body, long)
+        unsafe continueManyKeys(request)
     }
 
     private mutating func partReplied(
-        _ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ slot: Int, _ status: HTTPStatus,
-        _ error: @autoclosure () -> ErrorText?, _ body: UnsafeRawBufferPointer, _ long: SharedBytes?
+        _ request: ManyKeysRequest, _ slot: Int, _ status: HTTPStatus,
+        _ error: @autoclosure () -> ErrorText?, _ body: RawSpan, _ long: SharedBytes?
     ) {
-        switch unsafe (keysRequest.pointee.kind, status) {
+        switch unsafe (request.kind, status) {
         case (.read, .ok):
             if let long {
-                unsafe keysRequest.pointee.held.refer(to: long)
-                unsafe keysRequest.pointee.window[slot].append(LongPart(long))
-            } else if unsafe count(keysRequest, 2 * body.count) {
+                unsafe request.held.refer(to: long)
+                unsafe request.window[slot].append(LongPart(long))
+            } else if unsafe count(request, 2 * body.count) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
-                unsafe keysRequest.pointee.window[slot].append(body.bytes)
+                unsafe request.window[slot].append(body.bytes)
             }
-        case (.read, .notFound): unsafe keysRequest.pointee.window[slot] = LongText()
+        case (.read, .notFound): unsafe request.window[slot] = LongText()
         case (.store, .ok): break
-        case (.store, .created): unsafe keysRequest.pointee.stored += 1
+        case (.store, .created): unsafe request.stored += 1
         case (.store, .serviceUnavailable)
-        where unsafe !keysRequest.pointee.isChecking
-            && (needsAgreement(keysRequest.pointee.work)
-                || store.isSpread(keysRequest.pointee.work.table)):
+        where unsafe !request.isChecking
+            && (needsAgreement(request.work)
+                || store.isSpread(request.work.table)):
             // The write is unconfirmed, but other keys of the request may have been stored.
-            unsafe keysRequest.pointee.refusal = (status, ErrorText(Self.unconfirmed))
-        case (.store, _) where unsafe !keysRequest.pointee.isChecking:
-            unsafe keysRequest.pointee.failure = (status, error() ?? "")
-        default: unsafe keysRequest.pointee.refusal = (status, error() ?? "")
+            unsafe request.refusal = (status, ErrorText(Self.unconfirmed))
+        case (.store, _) where unsafe !request.isChecking:
+            unsafe request.failure = (status, error() ?? "")
+        default: unsafe request.refusal = (status, error() ?? "")
         }
     }
 
     /// Counts text of the reply. False: the node may not hold more for clients, and the reply will
     /// say so.
-    private mutating func count(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>, _ bytes: Int)
+    private mutating func count(_ request: ManyKeysRequest, _ bytes: Int)
         -> Bool
     {
         replyMemory.dropUnusedTexts(for: bytes)
-        guard unsafe keysRequest.pointee.held.grow(by: bytes) else {
+        guard unsafe request.held.grow(by: bytes) else {
             replyMemory.callForRoom()
-            unsafe keysRequest.pointee.refusal = (
+            unsafe request.refusal = (
                 .serviceUnavailable, ErrorText(Outcome.tooMuchHeld)
             )
             return false
@@ -363,20 +302,20 @@ extension Shard {
         return true
     }
 
-    private mutating func finish(_ keysRequest: UnsafeMutablePointer<ManyKeysRequest>) {
+    private mutating func finish(_ request: ManyKeysRequest) {
         // Later requests need not wait for the disk, as the reply may.
-        unsafe endPause(keysRequest.pointee.ticket)
-        let failure = unsafe keysRequest.pointee.stored == 0 ? keysRequest.pointee.failure : nil
-        let refusal = unsafe keysRequest.pointee.refusal ?? failure
-        if unsafe keysRequest.pointee.kind == .store {
-            unsafe keysRequest.pointee.answer = LongText(
-                Array(unsafe "{\"stored\":\(keysRequest.pointee.stored)}".utf8))
+        unsafe endPause(request.ticket)
+        let failure = unsafe request.stored == 0 ? request.failure : nil
+        let refusal = unsafe request.refusal ?? failure
+        if unsafe request.kind == .store {
+            unsafe request.answer = LongText(
+                Array(unsafe "{\"stored\":\(request.stored)}".utf8))
         } else {
-            unsafe keysRequest.pointee.answer.append(UInt8(ascii: "}"))
+            unsafe request.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
-        if unsafe keysRequest.pointee.work.needsSync { store.syncBeforeRevealing() }
-        let (position, ticket) = unsafe (keysRequest.pointee.position, keysRequest.pointee.ticket)
+        if unsafe request.work.needsSync { store.syncBeforeRevealing() }
+        let (position, ticket) = unsafe (request.position, request.ticket)
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
             unsafe error.withBytes {
                 let outcome = unsafe Outcome(
@@ -384,26 +323,23 @@ extension Shard {
                 postAnswer(outcome, to: number, ticket: ticket)
             }
         } else if store.commitPoint.mustDelay(position) {
-            unsafe delayAnswer(.ok, keysRequest.pointee.answer, revealing: position, ticket: ticket)
+            unsafe delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
         } else {
-            if unsafe store.isSpread(keysRequest.pointee.work.table) {
+            if unsafe store.isSpread(request.work.table) {
                 peers.passing.replyToken = Stamp(rawValue: 0)
             }
             defer { peers.passing.replyToken = nil }
             deliver(ticket) { shard, line, shape in
                 if position > 0 { line.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
-                    return unsafe shard.replyText(line, shape, .ok, keysRequest.pointee.answer)
+                    return unsafe shard.replyText(line, shape, .ok, request.answer)
                 }
-                let work = unsafe keysRequest.pointee.work
+                let work = unsafe request.work
                 let topic = shard.store.text(in: work.table, key: [], isKey: false)
                 shard.expectRefusal(of: work.asker, topic: topic, on: line)
                 shard.replyBody(line, shape, status, .none, .error(error))
             }
         }
-        unsafe keysRequest.pointee.body.deallocate()
-        unsafe keysRequest.pointee.scratch.deallocate()
-        unsafe keysRequest.deinitialize(count: 1)
-        unsafe keysRequest.deallocate()
+
     }
 }

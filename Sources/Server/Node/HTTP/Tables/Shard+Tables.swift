@@ -177,13 +177,8 @@ extension Shard {
         if let long = sharedText(outcome, count: count) {
             isSent = append(line, long, shape, outcome.extras)
         } else {
-            let body = UnsafeMutableRawBufferPointer.allocate(byteCount: count, alignment: 8)
-            defer { unsafe body.deallocate() }
-            var bodyWriter = unsafe ByteWriter(
-                body.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self),
-                capacity: count)
-            outcome.writeBody(store.owners, into: &bodyWriter)
-            isSent = unsafe append(line, UnsafeRawBufferPointer(body).bytes)
+            let body = outcome.copyBody(store.owners, count: count)
+            isSent = append(line, body.bytes)
         }
         if !isSent { close(line) }
     }
