@@ -1,4 +1,5 @@
 import HTTPAPI
+import Safety
 import Wire
 
 /// HTTP/1.1 on a line: requests with their bodies, and event streams.
@@ -8,7 +9,7 @@ enum HTTPConversation: Conversation {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
         unsafe line.phase == .body
-            ? shard.takeBody(line, bytes, count: count)
+            ? shard.takeBody(line, RawSpan(unsafeBuffer: .init(start: bytes, count: count)))
             : shard.takeRequest(line, bytes, count: count)
     }
 
@@ -55,11 +56,13 @@ enum HTTPConversation: Conversation {
         case .body:
             // A minimum number of bytes must arrive in each period. A fast start must not let a
             // client hold the body budget for long.
-            if let request = unsafe line.arriving {
+            if let id = line.arriving {
                 let arrived =
-                    unsafe request.pointee.receivedCount - request.pointee.receivedBefore
+                    shard.http.arriving[id].receivedCount
+                    - shard.http.arriving[id].receivedBefore
                 if arrived >= shard.settings.bodyBytesDue {
-                    unsafe request.pointee.receivedBefore = request.pointee.receivedCount
+                    shard.http.arriving[id].receivedBefore =
+                        shard.http.arriving[id].receivedCount
                     return shard.setDeadline(line, .body, after: shard.settings.bodyTimeoutMs)
                 }
             }

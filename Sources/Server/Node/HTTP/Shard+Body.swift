@@ -38,7 +38,9 @@ extension Shard {
         }
         var payer = Payer.backend
         if Self.countedBytes(ofHead: headCount) > 0 {
-            payer = unsafe self.payer(line, http.head, bytes)
+            payer = unsafe findPayer(
+                of: Request(head: http.head, bytes: bytes, body: .init(start: nil, count: 0)),
+                on: line)
             guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
         }
         if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
@@ -54,61 +56,52 @@ extension Shard {
         case .length(let length): remaining = length
         case .none: break
         }
-        // The request, its head and a short body share a block of the pool: in a pipeline, every
-        // receive buffer ends inside some request.
-        let headPlace = MemoryLayout<ArrivingRequest>.stride
-        let bodyPlace = headPlace + headCount
-        let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - bodyPlace
-        let block = isShort ? takeInputBlock() : nil
-        let memory: UnsafeMutableRawPointer
-        if let block {
-            unsafe memory = unsafe UnsafeMutableRawPointer(start(ofInputBlock: block))
+        // The head and a short body share a block of the pool: in a pipeline, every receive buffer
+        // ends inside some request.
+        let isShort = chunks == nil && Int(clamping: remaining) <= BlockPool.blockBytes - headCount
+        var request: ArrivingRequest
+        if isShort, let block = takeInputBlock() {
+            request = unsafe ArrivingRequest(
+                http.head.pointee, bytes.bytes, block: block, at: start(ofInputBlock: block),
+                bodyCapacity: Int(remaining))
         } else {
-            unsafe memory = .allocate(byteCount: bodyPlace, alignment: 16)
+            request = unsafe ArrivingRequest(http.head.pointee, bytes.bytes)
         }
-        unsafe (memory + headPlace).copyMemory(
-            from: bytes.baseAddress.unsafelyUnwrapped, byteCount: headCount)
-        let headBytes = unsafe (memory + headPlace).assumingMemoryBound(to: UInt8.self)
-        let request = unsafe memory.bindMemory(to: ArrivingRequest.self, capacity: 1)
-        unsafe request.initialize(
-            to: ArrivingRequest(
-                block: block, headBytes: headBytes, head: http.head.pointee, chunks: chunks,
-                body: block == nil ? nil : headBytes + headCount, bodyCount: 0,
-                bodyCapacity: block == nil ? 0 : Int(remaining), receivedCount: 0,
-                discards: !takesBody, remaining: remaining,
-                receivedBefore: 0, payer: payer))
-        unsafe line.arriving = unsafe request
+        request.chunks = chunks
+        request.remaining = remaining
+        request.discards = !takesBody
+        request.payer = payer
+        line.arriving = http.arriving.insertWithinLimit(request)
         line.phase = .body
     }
 
     /// Takes bytes of the body and returns how many. The request is answered with its last byte.
-    mutating func takeBody(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
-    ) -> Int {
-        guard let request = unsafe line.arriving else {
-            return unsafe takeUploadBody(line, UnsafeRawBufferPointer(start: bytes, count: count))
-        }
-        if unsafe request.pointee.chunks == nil {
-            let here = unsafe Int(min(UInt64(count), request.pointee.remaining))
-            unsafe request.pointee.remaining -= UInt64(here)
-            unsafe request.pointee.receivedCount += here
-            guard unsafe store(line, bytes, count: here) else { return count }
-            if unsafe request.pointee.remaining == 0 { complete(line) }
+    mutating func takeBody(_ line: Line, _ bytes: RawSpan) -> Int {
+        guard let id = line.arriving else { return unsafe takeUploadBody(line, bytes.unsafeBuffer) }
+        let count = bytes.count
+        if http.arriving[id].chunks == nil {
+            let here = Int(min(UInt64(count), http.arriving[id].remaining))
+            http.arriving[id].remaining -= UInt64(here)
+            http.arriving[id].receivedCount += here
+            guard storeBody(line, id, bytes.extracting(first: here)) else { return count }
+            if http.arriving[id].remaining == 0 { complete(line, id) }
             return here
         }
         var used = 0
         while true {
-            let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
-            let step = unsafe request.pointee.chunks!.decode(rest.bytes, limits: settings.limits)
+            let rest = bytes.extracting(droppingFirst: used)
+            let step = http.arriving[id].chunks!.decode(rest, limits: settings.limits)
             switch step {
             case .needMore:
-                unsafe request.pointee.receivedCount += count
+                http.arriving[id].receivedCount += count
                 return count
             case .data(let start, let size):
-                guard unsafe store(line, bytes + used + start, count: size) else { return count }
+                guard storeBody(line, id, rest.extracting(start..<start + size)) else {
+                    return count
+                }
                 used += start + size
             case .end(let consumed):
-                complete(line)
+                complete(line, id)
                 return used + consumed
             case .violation(let violation):
                 refuseRequest(line, violation.status, ErrorText(violation.sentence))
@@ -118,54 +111,37 @@ extension Shard {
     }
 
     /// False: the request was refused, and the rest of the input is ignored.
-    private mutating func store(
-        _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int
-    ) -> Bool {
-        let request = unsafe line.arriving.unsafelyUnwrapped
-        if unsafe request.pointee.discards || count == 0 { return true }
-        let needed = unsafe request.pointee.bodyCount + count
-        if unsafe needed > request.pointee.bodyCapacity, !growBody(line, to: needed) {
-            return false
+    private mutating func storeBody(_ line: Line, _ id: ArrivingRequestID, _ bytes: RawSpan) -> Bool
+    {
+        if http.arriving[id].discards || bytes.isEmpty { return true }
+        let needed = http.arriving[id].bodyCount + bytes.count
+        if needed > http.arriving[id].bodyCapacity {
+            guard growBody(line, id, to: needed) else { return false }
         }
-        unsafe (request.pointee.body.unsafelyUnwrapped + request.pointee.bodyCount)
-            .update(from: bytes, count: count)
-        unsafe request.pointee.bodyCount = needed
+        http.arriving[id].append(bytes)
         return true
     }
 
-    private mutating func growBody(_ line: Line, to needed: Int) -> Bool {
-        let request = unsafe line.arriving.unsafelyUnwrapped
-        let before = unsafe request.pointee.bodyCapacity
+    private mutating func growBody(_ line: Line, _ id: ArrivingRequestID, to needed: Int) -> Bool {
+        let before = http.arriving[id].bodyCapacity
         var capacity = max(needed, 2 * before, Self.bodyBytesFirst)
-        if case .length(let length) = unsafe request.pointee.head.body {
+        if case .length(let length) = http.arriving[id].head.body {
             // The parser has checked the length against the limit, so it fits an Int.
             capacity = min(capacity, max(Int(length), needed))
         }
-        let headCount = unsafe Int(request.pointee.head.headByteCount)
-        if before == 0, Self.countedBytes(ofHead: headCount) == 0 {
-            let head = unsafe request.pointer(to: \.head).unsafelyUnwrapped
-            let bytes = unsafe UnsafeRawBufferPointer(
-                start: request.pointee.headBytes, count: headCount)
-            let payer = unsafe payer(line, head, bytes)
-            unsafe request.pointee.payer = payer
+        if before == 0, Self.countedBytes(ofHead: http.arriving[id].headCount) == 0 {
+            // A copy, because the shard can't change while one of its requests is lent.
+            let bytes = http.arriving[id].copyHeadBytes()
+            let copy = ArrivingRequest(http.arriving[id].head, bytes.bytes)
+            let payer = copy.withRequest { findPayer(of: $0, on: line) }
+            http.arriving[id].payer = payer
         }
-        if unsafe !reserveBody(capacity - before, for: request.pointee.payer) {
+        if !reserveBody(capacity - before, for: http.arriving[id].payer) {
             unsafe refuseBody(line, nil)
             return false
         }
-        let larger = unsafe realloc(request.pointee.body, capacity)
-        unsafe invariant(larger != nil, "out of memory for a body of \(capacity) bytes")
-        unsafe request.pointee.body = unsafe larger?.assumingMemoryBound(to: UInt8.self)
-        unsafe request.pointee.bodyCapacity = capacity
+        http.arriving[id].growBody(to: capacity)
         return true
-    }
-
-    private mutating func payer(
-        _ line: Line, _ head: UnsafePointer<HTTPRequestHead>, _ bytes: UnsafeRawBufferPointer
-    ) -> Payer {
-        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let request = unsafe Request(head: head, bytes: bytes, body: none)
-        return findPayer(of: request, on: line)
     }
 
     private mutating func refuseBody(_ line: Line, _ raw: UnsafeRawBufferPointer?) {
@@ -179,34 +155,31 @@ extension Shard {
     private static func countedBytes(ofHead count: Int) -> Int { count > 1024 ? count : 0 }
 
     /// The body is complete: answers the request.
-    private mutating func complete(_ line: Line) {
-        let request = unsafe line.arriving.unsafelyUnwrapped
+    private mutating func complete(_ line: Line, _ id: ArrivingRequestID) {
+        // A route that refuses the request calls `dropArriving`, and the request is read after that.
+        let request = http.arriving.remove(id)
+        line.arriving = nil
         line.phase = .head
         line.deadlineMeaning = .idle
-        let headBytes = unsafe UnsafeRawBufferPointer(
-            start: request.pointee.headBytes, count: Int(request.pointee.head.headByteCount))
-        let body = unsafe UnsafeRawBufferPointer(
-            start: request.pointee.body, count: request.pointee.bodyCount)
         http.heads.forgetSection()
-        unsafe answer(
-            line,
-            Request(
-                head: request.pointer(to: \.head).unsafelyUnwrapped, bytes: headBytes, body: body))
-        dropArriving(line)
+        request.withRequest { answer(line, $0) }
+        releaseMemory(of: request)
     }
 
     mutating func dropArriving(_ line: Line) {
-        guard let request = unsafe line.arriving else { return }
-        unsafe line.arriving = nil
+        guard let id = line.arriving else { return }
+        line.arriving = nil
         if line.phase == .body { line.phase = .head }
-        let head = Self.countedBytes(ofHead: unsafe Int(request.pointee.head.headByteCount))
-        let arrived = unsafe request.move()
-        if let block = arrived.block {
-            nodeState.releaseBody(head, of: arrived.payer)
-            return releaseInputBlock(block)
+        let request = http.arriving.remove(id)
+        releaseMemory(of: request)
+    }
+
+    private mutating func releaseMemory(of request: consuming ArrivingRequest) {
+        let head = Self.countedBytes(ofHead: request.headCount)
+        guard let block = request.block else {
+            return nodeState.releaseBody(head + request.bodyCapacity, of: request.payer)
         }
-        nodeState.releaseBody(head + arrived.bodyCapacity, of: arrived.payer)
-        unsafe free(arrived.body)
-        unsafe request.deallocate()
+        nodeState.releaseBody(head, of: request.payer)
+        releaseInputBlock(block)
     }
 }

@@ -285,13 +285,15 @@ extension Shard {
     ) {
         let isNoted = unsafe beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }
-        var shape = unsafe ReplyShape(origin: settings.origins.number(inHead: unserved(line, raw)))
+        let head = unsafe unserved(line, raw)
+        var shape = unsafe ReplyShape(origin: settings.origins.number(inHead: head.bytes.unsafeBuffer))
         shape.insert(.closes)
-        if unsafe toHead || line.arriving?.pointee.head.method == .head {
+        let method = line.arriving.map { http.arriving[$0].head.method }
+        if toHead || method == .head {
             shape.insert(.headOnly)
         }
         var event = describe(line)
-        let note = unsafe RequestNote(requestLine: unserved(line, raw))
+        let note = unsafe RequestNote(requestLine: head.bytes.unsafeBuffer)
         if note.path != "-" { event.request = "\(note.method) \(note.path)" }
         expectRefusal(of: event, on: line)
         dropArriving(line)
@@ -301,21 +303,19 @@ extension Shard {
     }
 
     /// The bytes that begin with a request which is refused before it is routed.
-    func unserved(_ line: Line, _ raw: UnsafeRawBufferPointer?) -> UnsafeRawBufferPointer {
-        if let arriving = unsafe line.arriving {
-            return unsafe UnsafeRawBufferPointer(
-                start: arriving.pointee.headBytes, count: Int(arriving.pointee.head.headByteCount))
-        }
+    func unserved(_ line: Line, _ raw: UnsafeRawBufferPointer?) -> [UInt8] {
+        if let id = line.arriving { return http.arriving[id].copyHeadBytes() }
+        if let raw = unsafe raw { return unsafe Array(raw) }
         let input = line.input
-        return unsafe raw
-            ?? UnsafeRawBufferPointer(
-                start: input.base?.advanced(by: Int(input.start)), count: input.count)
+        let start = unsafe input.base?.advanced(by: Int(input.start))
+        return unsafe Array(UnsafeRawBufferPointer(start: start, count: input.count))
     }
 
     /// Notes a request that is refused before it is routed. False: no note was needed.
     mutating func beginNote(_ line: Line, unserved raw: UnsafeRawBufferPointer?) -> Bool {
         guard logsRefusals, !metrics.notes.isOpen else { return false }
-        unsafe beginNote(RequestNote(requestLine: unserved(line, raw)), line)
+        let head = unsafe unserved(line, raw)
+        unsafe beginNote(RequestNote(requestLine: head.bytes.unsafeBuffer), line)
         return true
     }
 
@@ -334,7 +334,7 @@ extension Shard {
     /// Continues a reply that is produced while its client reads it, up to a few blocks ahead.
     mutating func produce(_ line: Line) {
         replyMemory.payer = payer(of: line)
-        if let listing = unsafe listing(of: line) { return unsafe continueListing(line, listing) }
+        if let listing = listing(of: line) { return continueListing(line, listing) }
         if case .filler = line.stream { produceFiller(line) }
         if case .backup = line.stream { continueBackup(line) }
         if case .file = line.stream { continueFile(line) }

@@ -124,7 +124,7 @@ extension Shard {
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
             if request.method == .post {
-                unsafe routeMany(line, request, shape, kind: kind, table: path.table)
+                unsafe routeMany(line, request, shape, kind: kind, table: path.table.bytes)
             } else if request.method == .delete {
                 routePrefix(line, request, shape, path)
             } else {
@@ -159,7 +159,7 @@ extension Shard {
                 return unsafe routeMany(
                     line, request, shape, kind: .store,
                     table: UnsafeRawBufferPointer(
-                        start: name.utf8Start, count: name.utf8CodeUnitCount))
+                        start: name.utf8Start, count: name.utf8CodeUnitCount).bytes)
             }
             replyHome(line, shape)
         case .page, .signup, .session: replyPage(line, request.path, shape)

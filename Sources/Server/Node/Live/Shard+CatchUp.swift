@@ -194,11 +194,11 @@ extension Shard {
             if head.isLast { unsafe stream.pointee.pending -= 1 }
         }
         if head.isRefused, case .webSocket(let session) = line.session,
-            unsafe http.sockets[session].purpose == .events
+            http.sockets[session].purpose == .events
         {
             let reason: StaticString = "Only its owner may read this"
             recordEnding(line, because: "\(reason)")
-            return unsafe end(line, session, .policyViolation, reason)
+            return end(line, session, .policyViolation, reason)
         }
         sendHeadIfChecked(number)
         if head.entryCount > 0 { unsafe stream.pointee.lastEventMs = turn.wallMs }

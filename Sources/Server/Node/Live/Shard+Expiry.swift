@@ -37,8 +37,8 @@ extension Shard {
             let line = transport.line(index)
             // A listing's reply has begun, so only closing the connection can signal that it is
             // incomplete.
-            if let listing = unsafe listing(of: line),
-                unsafe isEnded(listing.credential, ends)
+            if let listing = listing(of: line),
+                isEnded(listing.credential, ends)
             {
                 close(line)
                 continue
@@ -50,8 +50,8 @@ extension Shard {
                 recordEnding(line, because: "The token was revoked, or its login has ended")
             }
             if case .webSocket(let session) = line.session {
-                guard unsafe isEnded(http.sockets[session].credential, ends) else { continue }
-                unsafe http.sockets[session].credential = Credential()
+                guard isEnded(http.sockets[session].credential, ends) else { continue }
+                http.sockets[session].credential = Credential()
             }
             if case .events(let number) = line.stream {
                 let stream = unsafe live.subscribers.slots.place(number)

@@ -59,7 +59,7 @@ extension Shard {
         }
         recordEnding(line, because: refusal.sentence.string)
         let isPassing = refusal.status == .serviceUnavailable
-        unsafe end(
+        end(
             line, session, isPassing ? .tryAgainLater : .policyViolation, "The key can't be held")
     }
 

@@ -420,7 +420,7 @@ extension Shard {
         }
         if endPoll(line, number) { return }
         if case .webSocket(let session) = line.session {
-            return unsafe goesAway
+            return goesAway
                 ? sendGoodbye(to: line, session)
                 : end(
                     line, session, .policyViolation, "A valid token is needed to continue reading")

@@ -41,7 +41,7 @@ extension Shard {
     mutating func translator(of number: UInt32) -> (any StreamTranslator)? {
         let stream = unsafe live.subscribers.slots.place(number)
         guard unsafe stream.pointee.isTranslated else { return nil }
-        guard let socket = transport.line(stream.pointee.connection).webSocket else { return nil }
+        guard let socket = unsafe transport.line(stream.pointee.connection).webSocket else { return nil }
         return http.sockets[socket].translator
     }
 

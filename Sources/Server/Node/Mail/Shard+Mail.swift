@@ -434,10 +434,10 @@ extension Shard {
         switch mail.pending.recipient(place) {
         case .manyKeys(let request, let slot):
             mail.pending.give(place)
-            unsafe manyKeysReplied(request, Int(slot), answer, long)
+            manyKeysReplied(request, Int(slot), answer, long)
         case .question(let question):
             mail.pending.give(place)
-            unsafe questionAnswered(question, answer, long)
+            questionAnswered(question, answer, long)
         case .closure:
             let then = mail.pending.takeClosure(place)
             then(&self, answer)

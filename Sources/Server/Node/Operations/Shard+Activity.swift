@@ -62,7 +62,7 @@ extension Shard {
         guard let place = mail.pending.place(of: ticket) else { return }
         var line = line(of: ticket)
         if case .question(let question) = mail.pending.recipient(place) {
-            line = unsafe transport.line(http.socketQuestions[question].connection)
+            line = transport.line(http.socketQuestions[question].connection)
         }
         guard let line, line.state == .open else { return }
         expectRefusal(of: asker, topic: topic, on: line)
@@ -114,8 +114,8 @@ extension Shard {
         if case .http2(let session) = line.session {
             return session.forEachStream { recordEnding(transport.line($1), because: reason) }
         }
-        if let socket = unsafe line.webSocket {
-            guard unsafe http.sockets[socket].ending.stage == .open else { return }
+        if let socket = line.webSocket {
+            guard http.sockets[socket].ending.stage == .open else { return }
         } else if case .events(let number) = line.stream {
             guard !live.subscribers[number].flags.contains(.ended) else { return }
         } else {
@@ -153,8 +153,8 @@ extension Shard {
     /// count: a proxy or a backend sends the requests of many users on one connection.
     mutating func describe(_ line: Line) -> ActivityEvent {
         var event: ActivityEvent
-        if let socket = unsafe line.webSocket {
-            event = unsafe ActivityEvent(from: http.sockets[socket].address)
+        if let socket = line.webSocket {
+            event = ActivityEvent(from: http.sockets[socket].address)
         } else if case .events(let number) = line.stream {
             event = ActivityEvent(network: live.subscribers[number].network)
         } else {
@@ -188,7 +188,7 @@ extension Shard {
 
     /// nil: each request on the line brings its own.
     mutating func credential(of line: Line) -> Credential? {
-        if let socket = unsafe line.webSocket { return unsafe http.sockets[socket].credential }
+        if let socket = line.webSocket { return http.sockets[socket].credential }
         if case .events(let number) = line.stream { return live.subscribers[number].credential }
         if let session = line.resp {
             return Credential(asker: sessions[session].context.asker)

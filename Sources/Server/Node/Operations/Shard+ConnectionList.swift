@@ -6,6 +6,7 @@ import Machine
 import Monitoring
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -91,7 +92,7 @@ extension Shard {
 
     /// One connection as JSON, with a comma behind it.
     private mutating func row(_ line: Line, _ search: ClientSearch, node: String) -> [UInt8] {
-        var text = "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName)\""
+        var text = "{\"address\":\"\(address(of: line))\",\"protocol\":\"\(line.protocolName(in: http))\""
         text += ",\"user\":\(userName(of: line).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
         var topicCount: UInt16 = 0
@@ -132,14 +133,14 @@ private struct ConnectionListJob: ShardJob {
 }
 
 extension Line {
-    fileprivate var protocolName: String {
+    fileprivate func protocolName(in http: borrowing HTTPState) -> String {
         switch session {
         case .unknown, .http: "http"
         case .http2: "http2"
         case .ftp: ftp?.control == number ? "ftp" : "ftp-data"
         case .resp: "resp"
         case .webSocket(let session):
-            unsafe http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
+            http.sockets[session].purpose == .pusher ? "pusher" : "websocket"
         }
     }
 }

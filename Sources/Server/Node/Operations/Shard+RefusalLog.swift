@@ -82,7 +82,7 @@ extension Shard {
         _ id: UnsafeRawBufferPointer, _ request: SocketRequest?
     ) {
         var note = RequestNote(method: "ws", id: unsafe Array(id))
-        note.principal = unsafe principalName(
+        note.principal = principalName(
             http.sockets[session].credential.asker(atMs: turn.wallMs))
         if let request {
             note.method = "ws:\(request.operation.name)"
@@ -93,7 +93,7 @@ extension Shard {
         }
         // Answers come in any order, and a page of keys leaves its note behind.
         var all = metrics.notes.byLine.removeValue(forKey: line.number) ?? []
-        if unsafe http.sockets[session].pendingCount == 0 { all = [] }
+        if http.sockets[session].pendingCount == 0 { all = [] }
         if all.count >= Int(settings.pipelineDepthMax) { all.removeFirst() }
         all.append(note)
         metrics.notes.byLine[line.number] = all

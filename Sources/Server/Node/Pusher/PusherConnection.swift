@@ -1,6 +1,7 @@
 import Buffers
 import Pools
 import Pusher
+import Safety
 import Wire
 
 /// A WebSocket that speaks Pusher's protocol.

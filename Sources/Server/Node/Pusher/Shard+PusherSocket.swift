@@ -29,20 +29,20 @@ extension Shard {
             return isKnown
         }
         guard upgrade(line, request, shape, key: key, .pusher, Credential()),
-            let session = unsafe line.webSocket, unsafe http.sockets[session].ending.stage == .open
+            let session = line.webSocket, http.sockets[session].ending.stage == .open
         else { return true }
         // 0 stands for no socket.
         let client = PusherClient(
             app, socket: SocketID(rawValue: max(1, Randomness.word())),
-            network: unsafe http.sockets[session].address.network, rosters: http.rosters)
+            network: http.sockets[session].address.network, rosters: http.rosters)
         let connection = PusherConnection(line, client)
-        unsafe http.sockets[session].translator = connection
+        http.sockets[session].translator = connection
         var listener = Listener()
         listener.credential = Credential(asker: .node(.pusher))
-        listener.network = unsafe http.sockets[session].address.network
+        listener.network = http.sockets[session].address.network
         guard !isLoading, openTranslatedStream(line, listener) else {
             if !isLoading { recordRefusal(line, .serviceUnavailable, .noRoomForStream) }
-            unsafe end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
+            end(line, session, .tryAgainLater, PusherClose.overCapacity.reason)
             return true
         }
         let refusal: PusherClose? =
@@ -74,7 +74,7 @@ extension Shard {
     ) {
         guard let connection = pusherConnection(of: line) else { return }
         let (start, nowMs) = (Clock.ticks(), turn.nowMs)
-        stepClient(connection) { unsafe $0.receive(Array(message), at: nowMs) }
+        stepClient(connection) { $0.receive(Array(message), at: nowMs) }
         if tookLong(since: start) {
             charge(.nobody, since: start, for: "pusher", at: address)
             watchShare(line)
@@ -108,9 +108,9 @@ extension Shard {
 
     private func stream(of connection: PusherConnection) -> UInt32? {
         let line = connection.line
-        guard !connection.isClosing, line.state == .open, let session = unsafe line.webSocket,
-            unsafe http.sockets[session].translator === connection,
-            unsafe http.sockets[session].ending.stage == .open,
+        guard !connection.isClosing, line.state == .open, let session = line.webSocket,
+            http.sockets[session].translator === connection,
+            http.sockets[session].ending.stage == .open,
             case .events(let number) = line.stream
         else { return nil }
         return number
@@ -185,9 +185,9 @@ extension Shard {
         runLater(on: number) { shard in
             let line = connection.line
             guard line.state == .open, shard.pusherConnection(of: line) === connection,
-                let session = unsafe line.webSocket
+                let session = line.webSocket
             else { return }
-            unsafe shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)
+            shard.end(line, session, WebSocketCode(rawValue: why.code), why.reason)
         }
     }
 }

@@ -141,7 +141,7 @@ internal import Wire
     /// Bytes that were received and not yet parsed.
     var input = Input()
     /// A request whose body is still arriving.
-    var arriving: UnsafeMutablePointer<ArrivingRequest>? = nil
+    var arriving: ArrivingRequestID? = nil
     /// The session of a connection that speaks RESP.
     var resp: RESPSessionID? {
         guard case .resp(let session) = session else { return nil }
@@ -196,28 +196,4 @@ internal import Wire
     @inline(__always) var unread: UnsafeRawBufferPointer {
         unsafe UnsafeRawBufferPointer(start: base?.advanced(by: Int(start)), count: count)
     }
-}
-
-/// A request whose head is parsed and whose body is still arriving.
-@safe struct ArrivingRequest {
-    /// The pool block that holds this request with its head and body; nil: they are on the heap.
-    var block: UInt32?
-    /// A copy of the head's bytes. The ranges of `head` point into it.
-    var headBytes: UnsafeMutablePointer<UInt8>
-    var head: HTTPRequestHead
-    var chunks: HTTPChunkedDecoder?
-    var body: UnsafeMutablePointer<UInt8>?
-    var bodyCount: Int
-    var bodyCapacity: Int
-    /// All bytes that have arrived, kept or not. They show whether a client sends too slowly
-    /// (slow-loris).
-    var receivedCount: Int
-    /// The request will be refused in any case, so its body is read and discarded.
-    var discards: Bool
-    /// With a Content-Length: how many bytes are still to come.
-    var remaining: UInt64
-    /// `receivedCount` at the last check for slow clients.
-    var receivedBefore: Int
-    /// Whose share of the body budget pays. It is looked up when the first bytes are counted.
-    var payer: Payer
 }

@@ -21,7 +21,7 @@ struct Line: BitwiseCopyable {
     /// The session, if the connection is a WebSocket.
     var webSocket: WebSocketID? {
         guard case .webSocket(let session) = session else { return nil }
-        return unsafe session
+        return session
     }
 
     /// The session, if the socket belongs to one of FTP.
@@ -98,9 +98,9 @@ struct Line: BitwiseCopyable {
         @inline(__always) get { slot.value.input }
         @inline(__always) nonmutating set { slot.value.input = newValue }
     }
-    var arriving: UnsafeMutablePointer<ArrivingRequest>? {
+    var arriving: ArrivingRequestID? {
         @inline(__always) get { unsafe slot.value.arriving }
-        @inline(__always) nonmutating set { unsafe slot.value.arriving = unsafe newValue }
+        @inline(__always) nonmutating set { unsafe slot.value.arriving = newValue }
     }
     var firstBlock: UInt32 {
         @inline(__always) get { slot.value.firstBlock }

@@ -72,12 +72,10 @@ extension Shard {
             disconnect(clientMemory.excess, in: name) { _, line in 1 + (bytes[line.number] ?? 0) }
         case .requestBodies:
             disconnect(nodeState.bodies.withLock { $0.excess }, in: name) { shard, line in
-                if let session = line.resp {
-                    return shard.sessions[session].arriving?.capacity ?? 0
-                }
-                return unsafe line.arriving.map { unsafe 1 + $0.pointee.bodyCapacity }
-                    ?? line.webSocket?.pointee.messageCapacity
-                    ?? 0
+                if let id = line.arriving { return 1 + shard.http.arriving[id].bodyCapacity }
+                if let id = line.webSocket { return shard.http.sockets[id].messageCapacity }
+                guard let session = line.resp else { return 0 }
+                return shard.sessions[session].arriving?.capacity ?? 0
             }
         case .subscriptions:
             disconnect(live.subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
@@ -265,7 +263,7 @@ extension Shard {
     private mutating func addBuffers(of line: Line, to count: inout BufferCount) {
         var own = transport.hasSocket(line) ? 0 : ConnectionLimit.streamBytes
         if line.input.block == Connection.noBlock { own += Int(line.input.capacity) }
-        if let listing = unsafe listing(of: line) { own += unsafe listing.bufferBytes }
+        if let listing = listing(of: line) { own += listing.bufferBytes }
         var block = line.firstBlock
         while block != Connection.noBlock {
             if Int(block) >= transport.pool.capacity {

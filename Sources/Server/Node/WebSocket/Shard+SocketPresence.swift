@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -11,8 +12,8 @@ extension Shard {
         _ line: Line, _ session: WebSocketID, _ request: SocketRequest
     ) {
         var listener = Listener()
-        listener.network = unsafe http.sockets[session].address.network
-        listener.credential = unsafe http.sockets[session].credential
+        listener.network = http.sockets[session].address.network
+        listener.credential = http.sockets[session].credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
             return unsafe sendError(

@@ -19,7 +19,7 @@ extension Shard {
         guard
             upgrade(line, request, shape, key: key, .events, listener.credential),
             case .webSocket(let session) = line.session,
-            unsafe http.sockets[session].ending.stage == .open
+            http.sockets[session].ending.stage == .open
         else { return }
         // The keys' shards know the owners of the records. If the client may not read one, the
         // connection is ended later.
@@ -27,7 +27,7 @@ extension Shard {
         listener.mustAsk = false
         guard let wanted, openStream(line, format: .webSocket, wanted, listener) else {
             recordRefusal(line, .serviceUnavailable, .noRoomForStream)
-            return unsafe end(line, session, .tryAgainLater, "There are too many streams")
+            return end(line, session, .tryAgainLater, "There are too many streams")
         }
         startStream(line, listener)
     }
@@ -38,14 +38,14 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
-        let network = unsafe http.sockets[session].address.network
+        let network = http.sockets[session].address.network
         guard let table = unsafe awaitedTable(request.table, for: payer(of: line)) else {
             return unsafe sendError(
                 line, id: request.id, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
-        listener.credential = unsafe http.sockets[session].credential
+        listener.credential = http.sockets[session].credential
         let asker = listener.credential.asker(atMs: turn.wallMs)
         listener.needsToken = store.rules(of: table).read != .open
         let wanted = topics(of: request, in: table)

@@ -17,43 +17,43 @@ extension Shard {
         _ line: Line, _ session: WebSocketID, isText: Bool,
         _ message: RawSpan
     ) {
-        switch unsafe http.sockets[session].purpose {
+        switch http.sockets[session].purpose {
         case .events: break
         case .pusher:
-            unsafe receivePusherMessage(line, message, from: http.sockets[session].address)
+            receivePusherMessage(line, message, from: http.sockets[session].address)
         case .echo:
-            guard unsafe sendMessage(line, isText ? .text : .bytes, message) else {
+            guard sendMessage(line, isText ? .text : .bytes, message) else {
                 return close(line)
             }
         case .operations:
             guard isText else {
-                return unsafe fail(
+                return fail(
                     line, session, .unsupportedData, "Operations must be text frames, not binary")
             }
-            let asker = unsafe http.sockets[session].credential.asker(atMs: turn.wallMs)
-            let (address, start) = (unsafe http.sockets[session].address, Clock.ticks())
+            let asker = http.sockets[session].credential.asker(atMs: turn.wallMs)
+            let (address, start) = (http.sockets[session].address, Clock.ticks())
             var operation: StaticString = "-"
             beginServing(line)
             defer {
-                if wasRefused(line) { unsafe recordPendingRefusal(line, operation: message) }
+                if wasRefused(line) { recordPendingRefusal(line, operation: message) }
                 if tookLong(since: start) {
                     charge(asker, since: start, for: "ws:\(operation)", at: address)
                     watchShare(line)
                 }
             }
             switch unsafe SocketRequest.parse(
-                message, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+                message.unsafeBuffer, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
             {
             case .request(let request):
                 if line.flags.contains(.logsRefusals) {
                     unsafe note(line, session, request.id, request)
                 }
-                if accounts.rates.countsAll, unsafe !mayAsk(session) {
+                if accounts.rates.countsAll, !mayAsk(session) {
                     return unsafe sendError(
                         line, id: request.id, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
-                unsafe runSocketRequest(line, session, request, asker)
+                runSocketRequest(line, session, request, asker)
             case .refused(let id, let sentence):
                 if line.flags.contains(.logsRefusals) { unsafe note(line, session, id, nil) }
                 unsafe sendError(line, id: id, .badRequest, sentence)
@@ -70,7 +70,7 @@ extension Shard {
         defer { recordPendingRefusal(of: event) }
         guard
             case .request(let request) = unsafe SocketRequest.parse(
-                message, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+                message.unsafeBuffer, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
         else { return }
         event.request = "ws:\(request.operation.name)"
         let (table, key) = unsafe (Array(request.table), Array(request.key))
@@ -93,12 +93,12 @@ extension Shard {
         var writer = writer(line)
         WebSocketFrame.head(kind, message.count, into: &writer)
         guard !writer.hasRoom(message.count) else {
-            unsafe writer.write(message)
+            writer.write(message)
             commit(line, writer)
             return true
         }
         commit(line, writer)
-        return unsafe append(line, message.bytes)
+        return append(line, message)
     }
 
     // MARK: Operations
@@ -117,11 +117,11 @@ extension Shard {
             kind: .get, asker: asker, table: 0, hash: 0, key: request.key)
         switch request.operation {
         case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
-        case .auth: return unsafe renew(line, session, request)
-        case .keys: return unsafe list(line, session, request, work)
-        case .subscribe: return unsafe subscribe(line, session, request)
+        case .auth: return renew(line, session, request)
+        case .keys: return list(line, session, request, work)
+        case .subscribe: return subscribe(line, session, request)
         case .unsubscribe: return unsubscribe(line, request)
-        case .hold: return unsafe beginPresence(line, session, request)
+        case .hold: return beginPresence(line, session, request)
         case .release: return releasePresence(line, request)
         case .get: break
         case .put, .delete, .publish, .append:
@@ -150,7 +150,7 @@ extension Shard {
                 }
                 return unsafe answer(line, id, submitted)
             }
-            if !work.grows, unsafe confirmsAbsence(line, session, request) { return }
+            if !work.grows, confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
                 line, request.id,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
@@ -216,7 +216,7 @@ extension Shard {
         let table = unsafe store.table(request.table, adding: false)
         let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
-            if unsafe confirmsAbsence(line, session, request) { return }
+            if confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
         if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
@@ -229,9 +229,9 @@ extension Shard {
         unsafe query.after = unsafe request.after
         let question = unsafe SocketQuestion(
             connection: line.number, session: http.sockets[session].serial, id: Array(request.id))
-        var credential = unsafe http.sockets[session].credential
+        var credential = http.sockets[session].credential
         if credential.endsAtMs <= turn.wallMs { credential = Credential() }
-        unsafe beginListing(
+        beginListing(
             line, [], table, path: [],
             withRecords: false, credential, query, for: question, name: name)
     }
@@ -248,9 +248,9 @@ extension Shard {
                 token: request.token.bytes, nowS: turn.wallMs / 1000)
             return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
         }
-        var credential = unsafe http.sockets[session].credential
+        var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: caller))
-        unsafe http.sockets[session].credential = credential
+        http.sockets[session].credential = credential
         setPayer(Payer(caller.asker), of: line)
         if case .events(let number) = line.stream {
             let stream = unsafe live.subscribers.slots.place(number)
@@ -282,10 +282,10 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ id: UnsafeRawBufferPointer
     ) -> UInt64 {
-        let question = SocketQuestion(
+        let question = unsafe SocketQuestion(
             connection: line.number, session: http.sockets[session].serial, id: Array(id))
-        unsafe http.sockets[session].pendingCount += 1
-        return unsafe mail.pending.ticket(
+        http.sockets[session].pendingCount += 1
+        return mail.pending.ticket(
             for: .question(http.socketQuestions.insertWithinLimit(question)))
     }
 
@@ -295,15 +295,15 @@ extension Shard {
     ) {
         let question = http.socketQuestions.remove(id)
         let line = transport.line(question.connection)
-        guard let session = unsafe line.webSocket,
-            unsafe http.sockets[session].serial == question.session
+        guard let session = line.webSocket,
+            http.sockets[session].serial == question.session
         else { return }
-        unsafe http.sockets[session].pendingCount -= 1
-        guard line.state == .open, unsafe http.sockets[session].ending.stage == .open else {
+        http.sockets[session].pendingCount -= 1
+        guard line.state == .open, http.sockets[session].ending.stage == .open else {
             return
         }
         if hasReplyRoom(line) {
-            question.id.withUnsafeBytes { id in
+            unsafe question.id.withUnsafeBytes { id in
                 let shown = unsafe SocketAnswer(
                     id: id, status: answer.status, body: answer.body, isRecord: answer.tag != nil)
                 sendSocketAnswer(line, shown, answer.error, long)
@@ -377,7 +377,7 @@ extension Shard {
             return unsafe sendSocketAnswer(line, answer(long.bytes), nil, long)
         }
         let body = outcome.copyBody(store.owners, count: count)
-        body.withUnsafeBytes { sendSocketAnswer(line, answer($0), outcome.error) }
+        unsafe body.withUnsafeBytes { unsafe sendSocketAnswer(line, answer($0), outcome.error) }
     }
 
     mutating func sendError(
@@ -403,7 +403,7 @@ extension Shard {
         let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
-        if let last { count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1 }
+        if let last { unsafe count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes.unsafeBuffer) + 1 }
         var writer = writer(line)
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
@@ -413,7 +413,7 @@ extension Shard {
         writer = self.writer(line)
         if let last {
             writer.write(cursorName)
-            Cursor.write(last.bytes, into: &writer)
+            unsafe Cursor.write(last.bytes.unsafeBuffer, into: &writer)
             writer.write(byte: UInt8(ascii: "\""))
         }
         writer.write(SocketAnswer.tail)
@@ -425,12 +425,12 @@ extension Shard {
     @inline(never)
     mutating func mayAsk(_ session: WebSocketID) -> Bool {
         guard accounts.rates.countsAll else { return true }
-        let asker = unsafe http.sockets[session].credential.asker(atMs: turn.wallMs)
+        let asker = http.sockets[session].credential.asker(atMs: turn.wallMs)
         if asker.hasNoUserLimits { return true }
         let subject: RateSubject =
             asker.isSignedIn
             ? .user(store.owners.identifier(of: asker.principal.rawValue))
-            : unsafe .address(http.sockets[session].address)
+            : .address(http.sockets[session].address)
         if accounts.rates.buckets.take(subject, nowNs: turn.startNs).allowed { return true }
         store.countRefusal(at: .rate, of: asker.principal)
         return false

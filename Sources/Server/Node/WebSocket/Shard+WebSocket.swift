@@ -94,13 +94,13 @@ extension Shard {
             purpose, serial: http.socketSerial, credential: credential, address: address,
             beatMs: firstBeatMs(line))
         let session = http.sockets.insertWithinLimit(opened)
-        line.session = unsafe .webSocket(session)
+        line.session = .webSocket(session)
         // `Connection: close` applied only to HTTP.
         line.flags.remove(.closeAfterReply)
         metrics.counters.webSocketsOpened &+= 1
         metrics.counters.webSocketsOpen &+= 1
         if seemsUnfit { dismissCarrier(of: line) }
-        if takesNoStreams { unsafe sendGoodbye(to: line, session) }
+        if takesNoStreams { sendGoodbye(to: line, session) }
         return true
     }
 
@@ -131,51 +131,51 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ bytes: UnsafePointer<UInt8>, count: Int
     ) -> Int {
-        if unsafe http.sockets[session].pendingCount >= WebSocketSession.pendingMax
+        if http.sockets[session].pendingCount >= WebSocketSession.pendingMax
             || http.sockets[session].listing != nil
         {
             return 0
         }
-        if unsafe http.sockets[session].purpose == .pusher, hasUnreadAnswers(line) { return 0 }
+        if http.sockets[session].purpose == .pusher, hasUnreadAnswers(line) { return 0 }
         // The buffer belongs to the driver or to the connection, and nobody reads these bytes
         // again. So they may be changed in place.
         let all = unsafe UnsafeMutableRawBufferPointer(
             start: UnsafeMutableRawPointer(mutating: bytes), count: count)
         let bytesMax =
-            unsafe http.sockets[session].purpose == .pusher
+            http.sockets[session].purpose == .pusher
             ? PusherLimits.messageBytes : Int(clamping: settings.limits.bodyBytesMax)
         let step = unsafe http.sockets[session].reader.read(all, messageBytesMax: bytesMax)
         guard step != .needMore else {
-            unsafe noteIncomplete(session, count)
+            noteIncomplete(session, count)
             return 0
         }
         line.turnRequests &-= 1
         if line.turnRequests & (Self.clockedRequests / 4 - 1) == 0 { watchShare(line) }
-        unsafe http.sockets[session].ending.noteActivity()
-        unsafe http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
-        let unmasked = RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
+        http.sockets[session].ending.noteActivity()
+        http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
+        let unmasked = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(all))
         switch step {
         case .needMore: return 0
         case .part(let part):
-            unsafe take(part, line, session, unmasked)
+            take(part, line, session, unmasked)
             return part.consumed
         case .ping(let payload, let consumed):
-            if unsafe http.sockets[session].ending.stage == .open {
+            if http.sockets[session].ending.stage == .open {
                 var writer = writer(line)
                 let echo = unmasked.slice(payload)
-                unsafe WebSocketFrame.control(.pong, echo, into: &writer)
+                unsafe WebSocketFrame.control(.pong, echo.unsafeBuffer, into: &writer)
                 commit(line, writer)
             }
             return consumed
         case .pong(_, let consumed): return consumed
         case .close(let code, _, _):
-            if case .echo(let code) = unsafe http.sockets[session].ending.receivedClose(code) {
+            if case .echo(let code) = http.sockets[session].ending.receivedClose(code) {
                 _ = sendClose(line, code, "")
             }
             line.flags.insert(.closeAfterReply)
             return count
         case .violation(let violation):
-            unsafe fail(line, session, violation.code, violation.sentence)
+            fail(line, session, violation.code, violation.sentence)
             return count
         }
     }
@@ -186,21 +186,21 @@ extension Shard {
         _ part: WebSocketPart, _ line: Line, _ session: WebSocketID,
         _ bytes: RawSpan
     ) {
-        let isOpen = unsafe http.sockets[session].ending.stage == .open
-        if unsafe !isOpen || http.sockets[session].purpose == .events {
-            return unsafe noteIncomplete(session, part.isLast ? nil : Int(part.payload.count))
+        let isOpen = http.sockets[session].ending.stage == .open
+        if !isOpen || http.sockets[session].purpose == .events {
+            return noteIncomplete(session, part.isLast ? nil : Int(part.payload.count))
         }
         let payload = bytes.slice(part.payload)
         if part.isFirst, part.isLast {
-            unsafe http.sockets[session].incompleteSinceMs = 0
-            return unsafe messageReceived(line, session, isText: part.isText, payload)
+            http.sockets[session].incompleteSinceMs = 0
+            return messageReceived(line, session, isText: part.isText, payload)
         }
-        guard unsafe appendToMessage(line, session, payload) else { return }
-        guard part.isLast else { return unsafe noteIncomplete(session, payload.count) }
-        unsafe http.sockets[session].incompleteSinceMs = 0
+        guard appendToMessage(line, session, payload) else { return }
+        guard part.isLast else { return noteIncomplete(session, payload.count) }
+        http.sockets[session].incompleteSinceMs = 0
         let message = http.sockets[session].message
         messageReceived(line, session, isText: part.isText, message.bytes)
-        unsafe dropMessage(session)
+        dropMessage(session)
     }
 
     /// Records since when a frame or message has been incomplete, and how many bytes have arrived
@@ -209,14 +209,14 @@ extension Shard {
         _ session: WebSocketID, _ count: Int?
     ) {
         guard let count else {
-            unsafe http.sockets[session].incompleteSinceMs = 0
+            http.sockets[session].incompleteSinceMs = 0
             return
         }
-        if unsafe http.sockets[session].incompleteSinceMs == 0 {
-            unsafe http.sockets[session].incompleteSinceMs = turn.nowMs
-            unsafe http.sockets[session].incompleteBytes = 0
+        if http.sockets[session].incompleteSinceMs == 0 {
+            http.sockets[session].incompleteSinceMs = turn.nowMs
+            http.sockets[session].incompleteBytes = 0
         }
-        unsafe http.sockets[session].incompleteBytes += count
+        http.sockets[session].incompleteBytes += count
     }
 
     /// Adds a part to the message. Memory grows with the bytes that have arrived, under the body
@@ -226,28 +226,28 @@ extension Shard {
         _ payload: RawSpan
     ) -> Bool {
         if payload.count == 0 { return true }
-        let before = unsafe http.sockets[session].messageCapacity
-        let needed = unsafe http.sockets[session].message.count + payload.count
+        let before = http.sockets[session].messageCapacity
+        let needed = http.sockets[session].message.count + payload.count
         if needed > before {
             let capacity = max(needed, 2 * before, WebSocketSession.messageBytesFirst)
-            if before == 0 { unsafe http.sockets[session].payer = payer(of: line) }
-            if unsafe !reserveBody(capacity - before, for: http.sockets[session].payer) {
-                unsafe fail(
+            if before == 0 { http.sockets[session].payer = payer(of: line) }
+            if !reserveBody(capacity - before, for: http.sockets[session].payer) {
+                fail(
                     line, session, .tryAgainLater, "Too much data is arriving at the same time")
                 return false
             }
             http.sockets[session].message.reserveCapacity(capacity)
-            unsafe http.sockets[session].messageCapacity = capacity
+            http.sockets[session].messageCapacity = capacity
         }
         http.sockets[session].message.append(bytes: payload)
         return true
     }
 
     private mutating func dropMessage(_ session: WebSocketID) {
-        unsafe nodeState.releaseBody(
+        nodeState.releaseBody(
             http.sockets[session].messageCapacity, of: http.sockets[session].payer)
         http.sockets[session].message = []
-        unsafe http.sockets[session].messageCapacity = 0
+        http.sockets[session].messageCapacity = 0
     }
 
     // MARK: Time
@@ -260,12 +260,12 @@ extension Shard {
         // take to read.
         guard line.firstBlock == Connection.noBlock, !holdsEvents(line)
         else { return }
-        var dueMs = unsafe http.sockets[session].beatMs
+        var dueMs = http.sockets[session].beatMs
         if let endsAtMs = tokenIsDueMs(line) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, endsAtMs - turn.wallMs)))
         }
-        if unsafe http.sockets[session].incompleteSinceMs > 0 {
-            dueMs = unsafe min(
+        if http.sockets[session].incompleteSinceMs > 0 {
+            dueMs = min(
                 dueMs, http.sockets[session].incompleteSinceMs + settings.bodyTimeoutMs)
         }
         setDeadline(line, .beat, after: dueMs > turn.nowMs ? dueMs - turn.nowMs : 0)
@@ -276,7 +276,7 @@ extension Shard {
         _ line: Line, _ session: WebSocketID
     ) {
         // The client has had its time to answer our Close.
-        guard unsafe http.sockets[session].ending.stage == .open else { return close(line) }
+        guard http.sockets[session].ending.stage == .open else { return close(line) }
         if case .events(let number) = line.stream,
             let dueMs = tokenIsDueMs(line), dueMs <= turn.wallMs
         {
@@ -287,18 +287,18 @@ extension Shard {
             unsafe stream.pointee.flags.insert(.isExpiring)
             sendControl(number, "expiring")
         }
-        let since = unsafe http.sockets[session].incompleteSinceMs
+        let since = http.sockets[session].incompleteSinceMs
         if since > 0, turn.nowMs >= since + settings.bodyTimeoutMs {
             // As with an HTTP body, a minimum number of bytes must arrive in each period.
-            guard unsafe http.sockets[session].incompleteBytes >= settings.bodyBytesDue else {
-                unsafe fail(line, session, .policyViolation, "The message took too long to arrive")
+            guard http.sockets[session].incompleteBytes >= settings.bodyBytesDue else {
+                fail(line, session, .policyViolation, "The message took too long to arrive")
                 return settle(line)
             }
-            unsafe http.sockets[session].incompleteSinceMs = turn.nowMs
-            unsafe http.sockets[session].incompleteBytes = 0
+            http.sockets[session].incompleteSinceMs = turn.nowMs
+            http.sockets[session].incompleteBytes = 0
         }
-        if unsafe turn.nowMs >= http.sockets[session].beatMs {
-            guard unsafe http.sockets[session].ending.pingIsDue(), hasReplyRoom(line) else {
+        if turn.nowMs >= http.sockets[session].beatMs {
+            guard http.sockets[session].ending.pingIsDue(), hasReplyRoom(line) else {
                 recordEnding(line, because: "The client did not answer pings")
                 return abort(line)
             }
@@ -306,7 +306,7 @@ extension Shard {
             unsafe WebSocketFrame.control(
                 .ping, UnsafeRawBufferPointer(start: nil, count: 0), into: &writer)
             commit(line, writer)
-            unsafe http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
+            http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
         }
         settle(line)
     }
@@ -318,11 +318,11 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ code: WebSocketCode, _ reason: StaticString
     ) {
-        guard unsafe http.sockets[session].ending.begin() else { return }
+        guard http.sockets[session].ending.begin() else { return }
         guard sendClose(line, code, reason) else { return close(line) }
         let waitMs =
             acceptsNoMoreRequests ? ShardSettings.hurriedLingerMs : WebSocketSession.closeMs
-        unsafe http.sockets[session].beatMs = turn.nowMs + waitMs
+        http.sockets[session].beatMs = turn.nowMs + waitMs
         settle(line)
     }
 
@@ -353,12 +353,12 @@ extension Shard {
         to line: Line, _ session: WebSocketID
     ) {
         if case .events(let number) = line.stream,
-            unsafe http.sockets[session].ending.stage == .open
+            http.sockets[session].ending.stage == .open
         {
             sendControl(number, "bye")
         }
         let why = unfitness?.sentence ?? "The node is draining"
-        unsafe end(line, session, .goingAway, why)
+        end(line, session, .goingAway, why)
     }
 
     /// Sends Close and ignores all further input. Used when the next frame boundary is unknown, or
@@ -368,7 +368,7 @@ extension Shard {
         _ code: WebSocketCode, _ reason: StaticString
     ) {
         recordEnding(line, because: "\(reason)")
-        if unsafe http.sockets[session].ending.begin(), !sendClose(line, code, reason) {
+        if http.sockets[session].ending.begin(), !sendClose(line, code, reason) {
             return close(line)
         }
         line.flags.insert(.closeAfterReply)
@@ -380,7 +380,7 @@ extension Shard {
         dropListing(line)
         line.session = .http
         metrics.counters.webSocketsOpen &-= 1
-        unsafe dropMessage(session)
+        dropMessage(session)
         http.sockets.remove(session)
     }
 }

@@ -4,23 +4,23 @@ enum WebSocketConversation: Conversation {
     static func receive(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
-        guard let session = unsafe line.webSocket else { return 0 }
+        guard let session = line.webSocket else { return 0 }
         return unsafe shard.takeFrame(line, session, bytes, count: count)
     }
 
     static func rest(_ line: Line, in shard: inout Shard) {
-        guard let session = unsafe line.webSocket else { return }
-        unsafe shard.settleSocket(line, session)
+        guard let session = line.webSocket else { return }
+        shard.settleSocket(line, session)
     }
 
     static func expire(_ line: Line, in shard: inout Shard) {
-        guard let session = unsafe line.webSocket else { return }
-        unsafe shard.socketIsDue(line, session)
+        guard let session = line.webSocket else { return }
+        shard.socketIsDue(line, session)
     }
 
     static func drain(_ line: Line, in shard: inout Shard) {
-        guard let session = unsafe line.webSocket else { return }
-        unsafe shard.sendGoodbye(to: line, session)
+        guard let session = line.webSocket else { return }
+        shard.sendGoodbye(to: line, session)
     }
 
     static func close(_ line: Line, in shard: inout Shard) { shard.dropSocket(line) }

@@ -142,9 +142,9 @@ import Wire
 
     /// `count` is the result of `bodyCount`.
     func copyBody(_ owners: OwnerNumbers, count: Int) -> [UInt8] {
-        Array(unsafeUninitializedCapacity: count) { room, written in
+        unsafe Array(unsafeUninitializedCapacity: count) { room, written in
             guard let start = room.baseAddress else { return }
-            var writer = ByteWriter(start, capacity: count)
+            var writer = unsafe ByteWriter(start, capacity: count)
             writeBody(owners, into: &writer)
             written = writer.count
         }

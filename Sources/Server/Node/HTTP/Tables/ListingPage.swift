@@ -46,9 +46,9 @@ struct ListingPage {
         let size = Self.entryHead + key.count + textCount
         reserve(size)
         entries.append(contentsOf: repeatElement(0, count: size))
-        entries.withUnsafeMutableBufferPointer { room in
-            var writer = ByteWriter(room.baseAddress! + offset, capacity: size)
-            withUnsafeBytes(of: head) { writer.write($0.bytes) }
+        unsafe entries.withUnsafeMutableBufferPointer { room in
+            var writer = unsafe ByteWriter(room.baseAddress! + offset, capacity: size)
+            unsafe withUnsafeBytes(of: head) { unsafe writer.write($0.bytes) }
             writer.write(key)
             write(&writer)
         }

@@ -23,20 +23,20 @@ import Safety
 
     init(_ kind: ManyKeysRequest.Kind, copying body: RawSpan) {
         let room = ManyBody.scratchBytesMin
-        memory = .allocate(capacity: body.count + room)
-        let copy = UnsafeMutableRawBufferPointer(start: memory, count: body.count)
-        copy.copyMemory(from: body.unsafeBuffer)
-        let scratch = memory + body.count
+        unsafe memory = .allocate(capacity: body.count + room)
+        let copy = unsafe UnsafeMutableRawBufferPointer(start: memory, count: body.count)
+        unsafe copy.copyMemory(from: body.unsafeBuffer)
+        let scratch = unsafe memory + body.count
         switch kind {
         case .read:
-            start = .keys(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
+            start = unsafe .keys(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
         case .store:
-            start = .store(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
+            start = unsafe .store(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
         }
         walk = start
     }
 
-    deinit { memory.deallocate() }
+    deinit { unsafe memory.deallocate() }
 
     /// Reads the whole body once, and finds the repeated keys. Call it before `next`.
     func check(hashing: KeyHash) -> ManyBody.Refusal? {
@@ -49,11 +49,11 @@ import Safety
     }
 
     func next() -> Item? {
-        if let item = returned.take() { return item }
+        if let item = unsafe returned.take() { return unsafe item }
         while case .item(let key, let value) = walk.next() {
             defer { position += 1 }
             guard skippedCount < overridden.count, overridden[skippedCount] == position else {
-                return (key, value)
+                return unsafe (key, value)
             }
             skippedCount += 1
         }
@@ -62,7 +62,7 @@ import Safety
     }
 
     /// Makes `next` return its last item again.
-    func putBack(_ item: Item) { returned = item }
+    func putBack(_ item: Item) { unsafe returned = unsafe item }
 
     func restart() {
         walk = start

@@ -1,6 +1,7 @@
 import Buffers
 import Cluster
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -17,7 +18,7 @@ struct GatheredPage: GatheredAnswer {
         tableCount = page.tableCount
         while !page.isEmpty {
             var text = Array(page.firstText)
-            if let long = page.firstLongText { text.append(bytes: long.bytes) }
+            if let long = page.firstLongText { unsafe text.append(bytes: long.bytes.bytes) }
             entries.append((Array(page.firstKey), text))
             page.dropFirst()
         }

@@ -38,13 +38,13 @@ extension Shard {
         listing.expectPages(count: nodeState.shardCount)
         let id = http.listings.insertWithinLimit(listing)
         if case .webSocket(let session) = line.session {
-            unsafe http.sockets[session].listing = id
+            http.sockets[session].listing = id
         } else {
             line.phase = .streaming
             line.stream = .listing(id)
         }
-        guard let table else { return unsafe awaitTable(name ?? [], line, listing) }
-        unsafe startListing(line, listing, of: table)
+        guard let table else { return awaitTable(name ?? [], line, listing) }
+        startListing(line, listing, of: table)
     }
 
     /// The writes that a read of many keys must see.
@@ -61,20 +61,20 @@ extension Shard {
     private mutating func startListing(
         _ line: Line, _ listing: Listing, of table: TableNumber
     ) {
-        let isPublic = unsafe store.rules(of: table).showsOnlyPublic(
+        let isPublic = store.rules(of: table).showsOnlyPublic(
             to: listing.credential.asker(atMs: turn.wallMs))
-        unsafe listing.table = table
-        unsafe listing.isCompressible = listing.question == nil && isPublic
-        if store.tables[table].isConfigured { unsafe listing.isConfigured = true }
+        listing.table = table
+        listing.isCompressible = listing.question == nil && isPublic
+        if store.tables[table].isConfigured { listing.isConfigured = true }
         if store.isSpread(table), let mapView = store.mapView {
             // Groups without a replica are a part too, so that the list fails.
             let parts = (Array(mapView.sources.values) + [mapView.orphans]).filter { !$0.isEmpty }
-            unsafe listing.parts = parts
+            listing.parts = parts
             listing.expectPages(count: parts.count)
-        } else if unsafe listing.freshness.contains(.agreed) {
-            return unsafe awaitAgreement(line, listing)
+        } else if listing.freshness.contains(.agreed) {
+            return awaitAgreement(line, listing)
         }
-        unsafe continueListing(line, listing)
+        continueListing(line, listing)
     }
 
     /// A step for a result that comes later. It runs only if the listing is still in progress.
@@ -82,15 +82,15 @@ extension Shard {
         _ line: Line, _ listing: Listing,
         _ step: @escaping (inout Shard, Line, Listing, Value) -> Void
     ) -> (inout Shard, Result<Value, GatherFailure>) -> Void {
-        let (index, serial) = unsafe (line.number, listing.serial)
+        let (index, serial) = (line.number, listing.serial)
         return { shard, result in
             let line = shard.transport.line(index)
             guard line.state == .open, let listing = shard.listing(of: line),
-                unsafe listing.serial == serial
+                listing.serial == serial
             else { return }
             switch result {
-            case .success(let value): unsafe step(&shard, line, listing, value)
-            case .failure(let failure): unsafe shard.fail(line, listing, failure)
+            case .success(let value): step(&shard, line, listing, value)
+            case .failure(let failure): shard.fail(line, listing, failure)
             }
             if line.state == .open { shard.makeRunnable(line) }
         }
@@ -99,7 +99,7 @@ extension Shard {
     private mutating func fail(
         _ line: Line, _ listing: Listing, _ failure: GatherFailure
     ) {
-        unsafe fail(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
+        fail(line, listing, .serviceUnavailable, ErrorText(failure.sentence))
     }
 
     /// A reply that has begun ends with its connection, so that no client takes it for complete.
@@ -107,76 +107,76 @@ extension Shard {
         _ line: Line, _ listing: Listing, _ status: HTTPStatus,
         _ why: ErrorText
     ) {
-        guard unsafe listing.stage != .streaming else { return close(line) }
-        unsafe refuseListing(line, listing, status, why)
+        guard listing.stage != .streaming else { return close(line) }
+        refuseListing(line, listing, status, why)
     }
 
     private mutating func awaitTable(
         _ name: [UInt8], _ line: Line, _ listing: Listing
     ) {
-        unsafe listing.stage = .awaitsAgreement
-        let found = unsafe Self.resuming(line, listing) {
+        listing.stage = .awaitsAgreement
+        let found = Self.resuming(line, listing) {
             (shard, line, listing, table: TableNumber?) in
-            unsafe listing.stage = .begun
+            listing.stage = .begun
             guard let table else {
-                return unsafe shard.refuseListing(line, listing, .notFound, .noSuchTable)
+                return shard.refuseListing(line, listing, .notFound, .noSuchTable)
             }
-            let asker = unsafe listing.credential.asker(atMs: shard.turn.wallMs)
-            let prefix = unsafe listing.prefix
-            guard let refusal = unsafe shard.refusal(ofPrefix: prefix.bytes, in: table, to: asker)
+            let asker = listing.credential.asker(atMs: shard.turn.wallMs)
+            let prefix = listing.prefix
+            guard let refusal = unsafe shard.refusal(ofPrefix: prefix.bytes.unsafeBuffer, in: table, to: asker)
             else {
-                return unsafe shard.startListing(line, listing, of: table)
+                return shard.startListing(line, listing, of: table)
             }
-            unsafe shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.sentence))
+            shard.refuseListing(line, listing, refusal.status, ErrorText(refusal.sentence))
         }
-        unsafe findTable(name, having: listing.freshness, then: found)
+        findTable(name, having: listing.freshness, then: found)
     }
 
     private mutating func gatherPage(
         _ line: Line, _ listing: Listing, part: Int, of groups: GroupSet,
         after: [UInt8]
     ) {
-        unsafe listing.isAsked[part] = true
+        listing.isAsked[part] = true
         guard replyMemory.admits(ListingPage.bytesMax) else {
-            let again = unsafe Self.resuming(line, listing) { (shard, line, listing, _: Void) in
-                unsafe listing.isAsked[part] = false
-                unsafe shard.continueListing(line, listing)
+            let again = Self.resuming(line, listing) { (shard, line, listing, _: Void) in
+                listing.isAsked[part] = false
+                shard.continueListing(line, listing)
             }
             return self.after(ms: 20) { again(&$0, .success(())) }
         }
-        let job = unsafe PageJob(
+        let job = PageJob(
             table: listing.table,
             asker: listing.credential.asker(atMs: turn.wallMs),
             prefix: listing.prefix, after: after,
             withRecords: listing.withRecords)
-        let take = unsafe Self.resuming(line, listing) {
+        let take = Self.resuming(line, listing) {
             (shard, line, listing, page: GatheredPage) in
-            unsafe listing.freshness.remove(.heard)
+            listing.freshness.remove(.heard)
             listing.receive(page.page(countedIn: shard.clientMemory), from: part)
-            unsafe shard.continueListing(line, listing)
+            shard.continueListing(line, listing)
         }
-        unsafe gather(job, from: groups, having: listing.freshness, then: take)
+        gather(job, from: groups, having: listing.freshness, then: take)
     }
 
     /// Begins the listing once this node has all strong writes that were acknowledged.
     private mutating func awaitAgreement(_ line: Line, _ listing: Listing) {
-        unsafe listing.stage = .awaitsAgreement
-        let (index, serial) = unsafe (line.number, listing.serial)
+        listing.stage = .awaitsAgreement
+        let (index, serial) = (line.number, listing.serial)
         let isWaiting = afterAgreement { shard, isAgreed in
             let line = shard.transport.line(index)
             guard line.state == .open, let listing = shard.listing(of: line),
-                unsafe listing.serial == serial
+                listing.serial == serial
             else { return }
-            unsafe listing.stage = .begun
+            listing.stage = .begun
             if isAgreed {
-                unsafe shard.continueListing(line, listing)
+                shard.continueListing(line, listing)
             } else {
-                unsafe shard.refuseListing(
+                shard.refuseListing(
                     line, listing, .serviceUnavailable, ErrorText(Self.noMajority))
             }
             if line.state == .open { shard.makeRunnable(line) }
         }
-        if !isWaiting { unsafe refuseListing(line, listing, .serviceUnavailable, .tooBusy) }
+        if !isWaiting { refuseListing(line, listing, .serviceUnavailable, .tooBusy) }
     }
 
     /// Ends a listing with an error, before any of its reply was sent.
@@ -184,32 +184,32 @@ extension Shard {
         _ line: Line, _ listing: Listing, _ status: HTTPStatus,
         _ sentence: ErrorText
     ) {
-        let (shape, question) = unsafe (listing.shape, listing.question)
+        let (shape, question) = (listing.shape, listing.question)
         dropListing(line)
         guard hasReplyRoom(line) else { return close(line) }
         guard let question else { return replyError(line, shape, status, sentence) }
-        sendError(line, id: question.id.bytes, status, sentence)
+        unsafe sendError(line, id: question.id.bytes.unsafeBuffer, status, sentence)
     }
 
     /// Continues as far as the pages and the client's reading allow.
     mutating func continueListing(_ line: Line, _ listing: Listing) {
-        guard unsafe listing.stage != .awaitsAgreement, unsafe fillPages(line, listing)
+        guard listing.stage != .awaitsAgreement, fillPages(line, listing)
         else { return }
         // The reply to a WebSocket is gathered first, so it needs no room in the connection's
         // output yet.
-        let isMessage = unsafe listing.question != nil
-        if unsafe listing.stage == .begun {
+        let isMessage = listing.question != nil
+        if listing.stage == .begun {
             // Other replies may have filled the output while a page was in flight.
             guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
-            guard unsafe answerBegins(line, listing) else { return }
+            guard answerBegins(line, listing) else { return }
         }
         while isMessage || line.blockCount < ShardSettings.streamBlocksMax {
             guard isMessage || hasReplyRoom(line) else { return makeRunnable(line) }
-            guard unsafe fillPages(line, listing) else { return }
-            guard let source = listing.nextSource, unsafe listing.left > 0,
-                unsafe !isFull(listing)
+            guard fillPages(line, listing) else { return }
+            guard let source = listing.nextSource, listing.left > 0,
+                !isFull(listing)
             else {
-                return unsafe endListing(line, listing)
+                return endListing(line, listing)
             }
             let page = listing.pages[source]
             let separator: StaticString = listing.written > 0 ? "," : ""
@@ -217,9 +217,9 @@ extension Shard {
                 sendPart(line, listing, page.firstText, page.firstLongText)
             else { return close(line) }
             if listing.limit > 0 { listing.lastKey = Array(page.firstKey) }
-            unsafe listing.pages[source].dropFirst()
-            unsafe listing.written += 1
-            unsafe listing.left -= 1
+            listing.pages[source].dropFirst()
+            listing.written += 1
+            listing.left -= 1
         }
     }
 
@@ -228,31 +228,31 @@ extension Shard {
         _ line: Line, _ listing: Listing
     ) -> Bool {
         var isComplete = true
-        for shard in unsafe 0..<listing.pages.count {
+        for shard in 0..<listing.pages.count {
             // An empty page that is not the last one had only records that are expired or hidden.
-            while unsafe listing.pages[shard].isEmpty,
-                unsafe !listing.pages[shard].isLast
+            while listing.pages[shard].isEmpty,
+                !listing.pages[shard].isLast
             {
-                if unsafe listing.isAsked[shard] {
+                if listing.isAsked[shard] {
                     isComplete = false
                     break
                 }
                 // Without its token's rights, the rest of the list would lack records in silence.
-                guard unsafe turn.wallMs < listing.credential.endsAtMs else {
-                    unsafe fail(
+                guard turn.wallMs < listing.credential.endsAtMs else {
+                    fail(
                         line, listing, .unauthorized, "The token expired during the request")
                     return false
                 }
-                let before = unsafe listing.pages[shard].lastKey
+                let before = listing.pages[shard].lastKey
                 let after =
-                    unsafe before.isEmpty ? listing.after : before
-                if let groups = unsafe listing.parts?[shard] {
-                    unsafe gatherPage(line, listing, part: shard, of: groups, after: after)
-                } else if unsafe store.lacksGroups(of: listing.table) {
-                    unsafe fail(line, listing, .moved)
+                    before.isEmpty ? listing.after : before
+                if let groups = listing.parts?[shard] {
+                    gatherPage(line, listing, part: shard, of: groups, after: after)
+                } else if store.lacksGroups(of: listing.table) {
+                    fail(line, listing, .moved)
                     return false
                 } else if shard == number {
-                    let made = unsafe makePage(
+                    let made = makePage(
                         listing.table,
                         prefix: listing.prefix,
                         after: after, withRecords: listing.withRecords,
@@ -260,14 +260,14 @@ extension Shard {
                     guard let next = made else {
                         // Once there is memory, the page is delivered like a page from another
                         // shard.
-                        unsafe waitForPage(line, listing, after: after)
+                        waitForPage(line, listing, after: after)
                         isComplete = false
                         break
                     }
                     listing.receive(next, from: shard)
                 } else {
-                    if unsafe postList(line, listing, after: after, to: shard) {
-                        unsafe listing.isAsked[shard] = true
+                    if postList(line, listing, after: after, to: shard) {
+                        listing.isAsked[shard] = true
                     } else {
                         makeRunnable(line)
                     }
@@ -282,15 +282,15 @@ extension Shard {
     /// Whether a page with a limit must end here: it is long enough, or the memory for clients is
     /// used up.
     private mutating func isFull(_ listing: Listing) -> Bool {
-        guard unsafe listing.stage == .collecting else { return false }
-        let gathered = unsafe listing.gathered.text.count
-        let more = unsafe gathered - listing.heldBytes
+        guard listing.stage == .collecting else { return false }
+        let gathered = listing.gathered.text.count
+        let more = gathered - listing.heldBytes
         if more >= ReplyMemory.copiedBytesMax {
             // The text is copied once more when it is sent.
             guard replyMemory.reserve(2 * more) else { return true }
-            unsafe listing.heldBytes = gathered
+            listing.heldBytes = gathered
         }
-        return unsafe listing.gathered.count >= Listing.gatheredBytesMax
+        return listing.gathered.count >= Listing.gatheredBytesMax
     }
 
     // MARK: The answer
@@ -300,35 +300,35 @@ extension Shard {
     private mutating func answerBegins(
         _ line: Line, _ listing: Listing
     ) -> Bool {
-        let shape = unsafe listing.shape
+        let shape = listing.shape
         var total = 0
-        for page in unsafe listing.pages { total += page.tableCount }
-        if total == 0, unsafe !listing.isConfigured {
-            unsafe refuseListing(line, listing, .notFound, .noSuchTable)
+        for page in listing.pages { total += page.tableCount }
+        if total == 0, !listing.isConfigured {
+            refuseListing(line, listing, .notFound, .noSuchTable)
             return false
         }
-        guard unsafe listing.limit == 0 else {
-            unsafe listing.stage = .collecting
-            unsafe listing.gathered = unsafe LongText([
+        guard listing.limit == 0 else {
+            listing.stage = .collecting
+            listing.gathered = LongText([
                 UInt8(ascii: listing.withRecords ? "{" : "[")
             ])
             return true
         }
-        unsafe listing.stage = .streaming
+        listing.stage = .streaming
         let isFramed = !shape.contains(.version10)
         if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
         var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
-        unsafe beginCompression(listing, into: &writer)
+        beginCompression(listing, into: &writer)
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
         if shape.contains(.headOnly) {
             dropListing(line)
             return false
         }
-        let opening: StaticString = unsafe listing.withRecords ? "{" : "["
-        return unsafe sendPart(
+        let opening: StaticString = listing.withRecords ? "{" : "["
+        return sendPart(
             line, listing,
             opening.bytes)
     }
@@ -337,12 +337,12 @@ extension Shard {
     private mutating func beginCompression(
         _ listing: Listing, into writer: inout ByteWriter
     ) {
-        guard unsafe listing.isCompressible else { return }
+        guard listing.isCompressible else { return }
         HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
-        let coding = unsafe listing.shape.coding
+        let coding = listing.shape.coding
         var hasMore = false
         var count = 0
-        for page in unsafe listing.pages {
+        for page in listing.pages {
             count += page.textCount
             hasMore = hasMore || !page.isLast
         }
@@ -351,8 +351,8 @@ extension Shard {
             replyMemory.reserve(2 * ListingPage.bytesMax)
         else { return }
         HTTPReplyHead.field("Content-Encoding", coding.name, into: &writer)
-        unsafe listing.heldBytes = ListingPage.bytesMax
-        unsafe listing.coded = CodedReply(coding)
+        listing.heldBytes = ListingPage.bytesMax
+        listing.coded = CodedReply(coding)
     }
 
     /// Sends the text that was collected for a compressed list.
@@ -360,8 +360,8 @@ extension Shard {
         _ line: Line, _ listing: Listing, _ reply: CodedReply,
         endsReply: Bool
     ) -> Bool {
-        let text = unsafe listing.gathered
-        unsafe listing.gathered = LongText()
+        let text = listing.gathered
+        listing.gathered = LongText()
         return append(line, text, of: reply, endsReply: endsReply)
     }
 
@@ -369,16 +369,16 @@ extension Shard {
         _ line: Line, _ listing: Listing,
         _ bytes: RawSpan, _ long: SharedBytes? = nil
     ) -> Bool {
-        if unsafe bytes.isEmpty { return true }
-        if unsafe listing.stage == .collecting {
-            unsafe listing.gathered.append(bytes.bytes)
-            if let long { unsafe listing.gathered.append(LongPart(long)) }
+        if bytes.isEmpty { return true }
+        if listing.stage == .collecting {
+            listing.gathered.append(bytes)
+            if let long { listing.gathered.append(LongPart(long)) }
             return true
         }
-        if let reply = unsafe listing.coded {
-            unsafe listing.gathered.append(bytes.bytes)
-            if let long { unsafe listing.gathered.append(LongPart(long)) }
-            return unsafe listing.gathered.count < ListingPage.bytesMax
+        if let reply = listing.coded {
+            listing.gathered.append(bytes)
+            if let long { listing.gathered.append(LongPart(long)) }
+            return listing.gathered.count < ListingPage.bytesMax
                 || sendCoded(line, listing, reply, endsReply: false)
         }
         let isFramed = !line.flags.contains(.unframed)
@@ -388,31 +388,31 @@ extension Shard {
             HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
             commit(line, head)
         }
-        guard unsafe append(line, bytes.bytes) else { return false }
+        guard append(line, bytes) else { return false }
         if let long, !append(line, LongPart(long)) { return false }
         guard isFramed else { return true }
         let tail: StaticString = "\r\n"
-        return unsafe append(
+        return append(
             line, tail.bytes)
     }
 
     private mutating func endListing(
         _ line: Line, _ listing: Listing
     ) {
-        let closing: StaticString = unsafe listing.withRecords ? "}" : "]"
-        if let reply = unsafe listing.coded {
-            unsafe listing.gathered.append(closing.bytes[0])
-            if unsafe !sendCoded(line, listing, reply, endsReply: true) { return close(line) }
+        let closing: StaticString = listing.withRecords ? "}" : "]"
+        if let reply = listing.coded {
+            listing.gathered.append(closing.bytes[0])
+            if !sendCoded(line, listing, reply, endsReply: true) { return close(line) }
             return dropListing(line)
         }
         guard
-            unsafe sendPart(
+            sendPart(
                 line, listing,
                 closing.bytes),
             hasReplyRoom(line)
         else { return close(line) }
-        if unsafe listing.stage == .collecting {
-            guard unsafe sendGathered(line, listing) else { return close(line) }
+        if listing.stage == .collecting {
+            guard sendGathered(line, listing) else { return close(line) }
         } else if !line.flags.contains(.unframed) {
             var writer = writer(line)
             HTTPChunkWriter.last(into: &writer)
@@ -425,35 +425,35 @@ extension Shard {
     private mutating func sendGathered(
         _ line: Line, _ listing: Listing
     ) -> Bool {
-        if let question = unsafe listing.question {
+        if let question = listing.question {
             let last = listing.nextSource == nil ? nil : listing.lastKey
             return sendKeys(question, listing.gathered.text, last: last)
         }
-        let shape = unsafe listing.shape
-        let count = unsafe listing.gathered.count
+        let shape = listing.shape
+        let count = listing.gathered.count
         let isCoded =
-            unsafe listing.isCompressible && shape.coding != .identity
+            listing.isCompressible && shape.coding != .identity
             && count >= ShardSettings.compressedListBytesMin
         var writer = beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
-        if unsafe listing.isCompressible {
+        if listing.isCompressible {
             HTTPReplyHead.field("Vary", "Accept-Encoding", into: &writer)
         }
         if isCoded { HTTPReplyHead.field("Content-Encoding", shape.coding.name, into: &writer) }
         if listing.nextSource != nil {
             HTTPReplyHead.begin("Link", into: &writer)
             commit(line, writer)
-            guard unsafe appendLink(line, listing) else { return false }
+            guard appendLink(line, listing) else { return false }
             writer = self.writer(line)
         }
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
         if shape.contains(.headOnly) { return true }
         if isCoded {
-            return unsafe sendCoded(line, listing, CodedReply(shape.coding), endsReply: true)
+            return sendCoded(line, listing, CodedReply(shape.coding), endsReply: true)
         }
-        return unsafe append(line, listing.gathered)
+        return append(line, listing.gathered)
     }
 
     private mutating func appendLink(
@@ -462,27 +462,27 @@ extension Shard {
         let prefix = listing.prefix
         let path = listing.path
         let last = listing.lastKey
-        var writer = ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-        prefix.withUnsafeBytes { prefix in
+        var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        unsafe prefix.withUnsafeBytes { prefix in
             var query = ListQuery()
-            query.prefix = prefix
+            unsafe query.prefix = unsafe prefix
             query.limit = listing.limit
-            query.writeLink(path: path.bytes, last: last.bytes, into: &writer)
+            unsafe query.writeLink(path: path.bytes.unsafeBuffer, last: last.bytes.unsafeBuffer, into: &writer)
         }
-        return append(line, UnsafeRawBufferPointer(writer.written).bytes)
+        return unsafe append(line, UnsafeRawBufferPointer(writer.written).bytes)
             && hasReplyRoom(line)
     }
 
     /// Whether a listing is in progress and has sent nothing yet.
     @inline(never)
     mutating func owesListHead(_ line: Line) -> Bool {
-        guard let listing = unsafe listing(of: line) else { return false }
-        return unsafe listing.stage != .streaming
+        guard let listing = listing(of: line) else { return false }
+        return listing.stage != .streaming
     }
 
     /// Replies with 503 to a listing that has waited too long for memory.
     mutating func refuseListing(_ line: Line) {
-        guard let shape = unsafe listing(of: line)?.shape, hasReplyRoom(line) else {
+        guard let shape = listing(of: line)?.shape, hasReplyRoom(line) else {
             return close(line)
         }
         dropListing(line)
@@ -494,15 +494,15 @@ extension Shard {
         guard let id = listingID(of: line) else { return }
         let listing = http.listings.remove(id)
         if case .webSocket(let session) = line.session {
-            unsafe http.sockets[session].listing = nil
+            http.sockets[session].listing = nil
         } else {
             line.stream = .none
         }
         if line.phase == .streaming { line.phase = .head }
-        for shard in unsafe 0..<listing.pages.count {
-            unsafe listing.pages[shard].release()
+        for shard in 0..<listing.pages.count {
+            listing.pages[shard].release()
         }
-        unsafe clientMemory.releaseBuffer(2 * listing.heldBytes)
+        clientMemory.releaseBuffer(2 * listing.heldBytes)
 
     }
 
@@ -519,7 +519,7 @@ extension Shard {
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = unsafe store.keyspace.list(
-            table, prefix: prefix.bytes, after: after.bytes, steps: ListingPage.stepsMax)
+            table, prefix: prefix.bytes.unsafeBuffer, after: after.bytes.unsafeBuffer, steps: ListingPage.stepsMax)
         // The scan refers to the bytes of the prefix.
         defer { extendLifetime(prefix) }
         var last: Record?
@@ -529,14 +529,14 @@ extension Shard {
             {
                 // These records are sent now. The next page brings the rest.
                 guard !page.isEmpty, let last else { return nil }
-                page.end(after: last.key)
+                unsafe page.end(after: last.key.bytes)
                 page.hold(countedIn: clientMemory)
                 return page
             }
             last = record
         }
         page.isLast = scan.isAtEnd
-        if let last = scan.last { unsafe page.end(after: last.key) }
+        if let last = scan.last { unsafe page.end(after: last.key.bytes) }
         page.hold(countedIn: clientMemory)
         return page
     }
@@ -564,7 +564,7 @@ extension Shard {
                 textCount += unsafe RecordText.byteCount(record, owner: owner, detail)
             }
         }
-        unsafe page.add(record.key, textCount: textCount, long) { [long, detail] writer in
+        unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
             unsafe LooseText.write(record.key, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
@@ -576,32 +576,31 @@ extension Shard {
     private mutating func waitForPage(
         _ line: Line, _ listing: Listing, after: [UInt8]
     ) {
-        unsafe listing.isAsked[number] = true
-        pageRequest(line, listing, after: after).withUnsafeBytes { waitForRoom($0, from: number) }
+        listing.isAsked[number] = true
+        let message = pageRequest(line, listing, after: after)
+waitForRoom(message.view, from: number)
     }
 
     private mutating func postList(
         _ line: Line, _ listing: Listing, after: [UInt8], to target: Int
     ) -> Bool {
         let message = pageRequest(line, listing, after: after)
-        guard let place = mailbox(to: target).reserve(message.count) else { return false }
-        place.copyMemory(from: message, byteCount: message.count)
-        return true
+        return mailbox(to: target).post(copyOf: message.view)
     }
 
     /// The message that asks a shard for its next page.
-    private mutating func pageRequest(_ line: Line, _ listing: Listing, after: [UInt8]) -> [UInt8] {
+    private mutating func pageRequest(_ line: Line, _ listing: Listing, after: [UInt8]) -> KeptMessage {
         let head = Message.List(
             connection: line.number, serial: listing.serial, table: listing.table,
             withRecords: listing.withRecords, asker: listing.credential.asker(atMs: turn.wallMs),
             payer: payer(of: line), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
-        let headBytes = withUnsafeBytes(of: head) { Array($0) }
-        return headBytes + listing.prefix + after
+        let names = listing.prefix + after
+return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
     }
 
-    mutating func receiveList(_ message: RawSpan, from shard: Int) {
-        let head = message.unsafeLoad(as: Message.List.self)
+    mutating func receiveList(_ message: MessageView, from shard: Int) {
+        let head = message.head(as: Message.List.self)
         replyMemory.payer = head.payer
         var body = message.body(after: head)
         let prefix = body.take(head.prefixCount)
@@ -609,8 +608,7 @@ extension Shard {
         let ticks = Clock.ticks()
         defer { if tookLong(since: ticks) { charge(head.asker, since: ticks, for: "a list") } }
         let made = makePage(
-            head.table, prefix: Array(message.extracting(start..<middle)),
-            after: Array(message.extracting(middle..<middle + Int(head.afterCount))),
+            head.table, prefix: Array(prefix), after: Array(after),
             withRecords: head.withRecords, asker: head.asker)
         guard let page = made else { return waitForRoom(message, from: shard) }
         run(on: shard) { [number] in $0.receivePage(page, for: head, from: number) }

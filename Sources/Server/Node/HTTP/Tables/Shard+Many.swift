@@ -1,4 +1,5 @@
 import HTTPAPI
+import Safety
 import Storage
 import Buffers
 import Keyspace
@@ -79,11 +80,11 @@ extension Shard {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        let table = unsafe store.table(name, for: work.asker, writes: kind == .store)
-        let unknownTable = table == nil && kind == .read ? unsafe Array(name) : nil
+        let table = unsafe store.table(name.unsafeBuffer, for: work.asker, writes: kind == .store)
+        let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return unsafe kind == .store
-                ? replyOutcome(line, shape, store.tableRefusal(name, work.asker))
+                ? replyOutcome(line, shape, store.tableRefusal(name.unsafeBuffer, work.asker))
                 : replyError(line, shape, .notFound, .noSuchTable)
         }
         work.table = table ?? 0
@@ -96,10 +97,10 @@ extension Shard {
             return replyError(
                 line, shape, .serviceUnavailable, ErrorText(Outcome.tooMuchHeld))
         }
-        let items = ManyKeysItems(kind, copying: request.body)
+        let items = unsafe ManyKeysItems(kind, copying: request.body.bytes)
         if let refusal = items.check(hashing: store.keyspace.hashing) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return replyError(line, shape, status, refusal.sentence(in: request.body))
+            return unsafe replyError(line, shape, status, refusal.sentence(in: request.body))
         }
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
@@ -111,38 +112,38 @@ extension Shard {
 
     /// Sends requests for as many keys as the window allows, and replies when all keys are done.
     private mutating func continueManyKeys(_ request: ManyKeysRequest) {
-        replyMemory.payer = unsafe request.held.payer
+        replyMemory.payer = request.held.payer
         while true {
-            while unsafe !request.items.isAtEnd, unsafe request.refusal == nil,
-                unsafe request.window.count < ManyKeysRequest.windowMax
+            while !request.items.isAtEnd, request.refusal == nil,
+                request.window.count < ManyKeysRequest.windowMax
             {
-                guard let item = request.items.next() else { break }
-                guard ask(request, key: item.key, value: item.value) else {
-                    request.items.putBack(item)
-                    if unsafe request.inFlight == 0 {
-                        mail.postponed.append { unsafe $0.continueManyKeys(request) }
+                guard let item = unsafe request.items.next() else { break }
+                guard unsafe ask(request, key: item.key.bytes, value: item.value.bytes) else {
+                    unsafe request.items.putBack(item)
+                    if request.inFlight == 0 {
+                        mail.postponed.append { $0.continueManyKeys(request) }
                     }
                     return
                 }
             }
-            guard unsafe request.inFlight == 0 else { return }
-            for text in unsafe request.window where text.count > 0 {
-                if unsafe request.answer.count > 1 {
-                    unsafe request.answer.append(UInt8(ascii: ","))
+            guard request.inFlight == 0 else { return }
+            for text in request.window where text.count > 0 {
+                if request.answer.count > 1 {
+                    request.answer.append(UInt8(ascii: ","))
                 }
-                unsafe request.answer.append(text)
+                request.answer.append(text)
             }
-            unsafe request.window.removeAll(keepingCapacity: true)
-            if unsafe request.answer.count > ManyKeysRequest.answerBytesMax {
-                unsafe request.refusal = (
+            request.window.removeAll(keepingCapacity: true)
+            if request.answer.count > ManyKeysRequest.answerBytesMax {
+                request.refusal = (
                     .contentTooLarge,
                     "The records are too large for one reply: ask for fewer keys at a time"
                 )
             }
-            if unsafe request.refusal != nil { return unsafe finish(request) }
-            guard unsafe request.items.isAtEnd else { continue }
-            guard unsafe request.isChecking else { return unsafe finish(request) }
-            unsafe request.isChecking = false
+            if request.refusal != nil { return finish(request) }
+            guard request.items.isAtEnd else { continue }
+            guard request.isChecking else { return finish(request) }
+            request.isChecking = false
             request.items.restart()
         }
     }
@@ -152,56 +153,56 @@ extension Shard {
         _ request: ManyKeysRequest,
         key: RawSpan, value: RawSpan
     ) -> Bool {
-        var work = unsafe request.work
-        if unsafe request.kind == .store {
-            work.kind = unsafe request.isChecking ? .check : .put
-            work.value = value.unsafeBuffer
-            if unsafe value.count > store.limits.valueBytesMax {
-                unsafe request.refusal = (
+        var work = request.work
+        if request.kind == .store {
+            work.kind = request.isChecking ? .check : .put
+            unsafe work.value = unsafe value.unsafeBuffer
+            if value.count > store.limits.valueBytesMax {
+                request.refusal = (
                     .contentTooLarge,
                     ErrorText.valueTooLong(value.count, max: store.limits.valueBytesMax)
                 )
                 return true
             }
         }
-        work.key = key.unsafeBuffer
-        work.hash = unsafe store.keyspace.hashing.hash(work.table, key)
-        let slot = unsafe request.window.count
-        let target = unsafe store.shard(of: key, in: work.table)
+        unsafe work.key = unsafe key.unsafeBuffer
+        work.hash = unsafe store.keyspace.hashing.hash(work.table, key.unsafeBuffer)
+        let slot = request.window.count
+        let target = unsafe store.shard(of: key.unsafeBuffer, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
-        if store.isInCluster, unsafe isPassed(work, of: request) {
-            unsafe request.window.append(LongText(text(request, key)))
-            let ticket = unsafe awaitPart(slot, of: request)
-            unsafe pass(
+        if store.isInCluster, isPassed(work, of: request) {
+            request.window.append(LongText(text(request, key)))
+            let ticket = awaitPart(slot, of: request)
+            pass(
                 work, inUnknown: request.unknownTable, token: request.token,
                 ticket: ticket)
             return true
         }
         if store.isInCluster, needsAgreement(work) {
-            unsafe request.window.append(LongText(text(request, key)))
-            propose(work, ticket: unsafe awaitPart(slot, of: request))
+            request.window.append(LongText(text(request, key)))
+            propose(work, ticket: awaitPart(slot, of: request))
             return true
         }
         guard target != number else {
-            unsafe request.window.append(LongText(text(request, key)))
+            request.window.append(LongText(text(request, key)))
             if hasLocks, mustWait(work.hash) {
                 // The answer arrives like one from another shard, once the transaction has unlocked
                 // the key.
-                waitForLock(work, ticket: unsafe awaitPart(slot, of: request))
+                waitForLock(work, ticket: awaitPart(slot, of: request))
                 return true
             }
             var outcome = runWork(work)
             if outcome.status == .forbidden { outcome = namingKey(of: work, outcome) }
             if outcome.mustWait {
                 // The answer comes as from another shard, once there is memory for it.
-                waitForRoom(work, ticket: unsafe awaitPart(slot, of: request))
+                waitForRoom(work, ticket: awaitPart(slot, of: request))
                 return true
             }
-            unsafe request.position = unsafe max(
+            request.position = max(
                 request.position, outcome.position)
             let count = outcome.bodyCount(store.owners)
             if work.kind == .get, let long = sharedText(outcome, count: count) {
-                unsafe partReplied(request, slot, outcome.status, nil, long.bytes, long)
+                unsafe partReplied(request, slot, outcome.status, nil, long.bytes.bytes, long)
                 return true
             }
             let body = outcome.copyBody(store.owners, count: count)
@@ -209,8 +210,8 @@ extension Shard {
             return true
         }
         guard hasRoom(for: work, at: target) else { return false }
-        _ = post(work, to: target, ticket: unsafe awaitPart(slot, of: request))
-        unsafe request.window.append(LongText(text(request, key)))
+        _ = post(work, to: target, ticket: awaitPart(slot, of: request))
+        request.window.append(LongText(text(request, key)))
         return true
     }
 
@@ -218,7 +219,7 @@ extension Shard {
     private mutating func awaitPart(
         _ slot: Int, of request: ManyKeysRequest
     ) -> UInt64 {
-        unsafe request.inFlight += 1
+        request.inFlight += 1
         let id = http.awaitedKeys.insertWithinLimit(request)
         return mail.pending.ticket(for: .manyKeys(id, slot: UInt32(slot)))
     }
@@ -227,7 +228,7 @@ extension Shard {
     private mutating func isPassed(
         _ work: TableWork, of request: ManyKeysRequest
     ) -> Bool {
-        if unsafe request.unknownTable != nil || isPassed(work) { return true }
+        if request.unknownTable != nil || isPassed(work) { return true }
         // A reply that waited for this shard's disk would get this node's token.
         return store.isSpread(work.table) && store.commitPoint.waitsForDisk && work.kind == .put
     }
@@ -236,11 +237,11 @@ extension Shard {
     private mutating func text(
         _ request: ManyKeysRequest, _ key: RawSpan
     ) -> [UInt8] {
-        guard unsafe request.kind == .read else { return [] }
-        let count = unsafe JSONString.encodedCount(key)
+        guard request.kind == .read else { return [] }
+        let count = unsafe JSONString.encodedCount(key.unsafeBuffer)
         return unsafe Array(unsafeUninitializedCapacity: count + 1) { place, initialized in
             let room = unsafe UnsafeMutableRawBufferPointer(start: place.baseAddress, count: count)
-            let written = unsafe JSONString.encode(key, into: room) ?? 0
+            let written = unsafe JSONString.encode(key.unsafeBuffer, into: room) ?? 0
             unsafe place[written] = UInt8(ascii: ":")
             initialized = written + 1
         }
@@ -253,36 +254,36 @@ extension Shard {
     ) {
         let request = http.awaitedKeys.remove(id)
         invariant(request.inFlight > 0, "an answer for a key that was not asked for")
-        unsafe request.inFlight -= 1
-        unsafe partReplied(request, slot, answer.status, answer.error, answer.body, long)
-        unsafe continueManyKeys(request)
+        request.inFlight -= 1
+        unsafe partReplied(request, slot, answer.status, answer.error, answer.body.bytes, long)
+        continueManyKeys(request)
     }
 
     private mutating func partReplied(
         _ request: ManyKeysRequest, _ slot: Int, _ status: HTTPStatus,
         _ error: @autoclosure () -> ErrorText?, _ body: RawSpan, _ long: SharedBytes?
     ) {
-        switch unsafe (request.kind, status) {
+        switch (request.kind, status) {
         case (.read, .ok):
             if let long {
-                unsafe request.held.refer(to: long)
-                unsafe request.window[slot].append(LongPart(long))
-            } else if unsafe count(request, 2 * body.count) {
+                request.held.refer(to: long)
+                request.window[slot].append(LongPart(long))
+            } else if count(request, 2 * body.count) {
                 // Counted twice: the text grows by doubling, or is copied once more to be sent.
-                unsafe request.window[slot].append(body.bytes)
+                request.window[slot].append(body)
             }
-        case (.read, .notFound): unsafe request.window[slot] = LongText()
+        case (.read, .notFound): request.window[slot] = LongText()
         case (.store, .ok): break
-        case (.store, .created): unsafe request.stored += 1
+        case (.store, .created): request.stored += 1
         case (.store, .serviceUnavailable)
-        where unsafe !request.isChecking
+        where !request.isChecking
             && (needsAgreement(request.work)
                 || store.isSpread(request.work.table)):
             // The write is unconfirmed, but other keys of the request may have been stored.
-            unsafe request.refusal = (status, ErrorText(Self.unconfirmed))
-        case (.store, _) where unsafe !request.isChecking:
-            unsafe request.failure = (status, error() ?? "")
-        default: unsafe request.refusal = (status, error() ?? "")
+            request.refusal = (status, ErrorText(Self.unconfirmed))
+        case (.store, _) where !request.isChecking:
+            request.failure = (status, error() ?? "")
+        default: request.refusal = (status, error() ?? "")
         }
     }
 
@@ -292,9 +293,9 @@ extension Shard {
         -> Bool
     {
         replyMemory.dropUnusedTexts(for: bytes)
-        guard unsafe request.held.grow(by: bytes) else {
+        guard request.held.grow(by: bytes) else {
             replyMemory.callForRoom()
-            unsafe request.refusal = (
+            request.refusal = (
                 .serviceUnavailable, ErrorText(Outcome.tooMuchHeld)
             )
             return false
@@ -304,18 +305,18 @@ extension Shard {
 
     private mutating func finish(_ request: ManyKeysRequest) {
         // Later requests need not wait for the disk, as the reply may.
-        unsafe endPause(request.ticket)
-        let failure = unsafe request.stored == 0 ? request.failure : nil
-        let refusal = unsafe request.refusal ?? failure
-        if unsafe request.kind == .store {
-            unsafe request.answer = LongText(
-                Array(unsafe "{\"stored\":\(request.stored)}".utf8))
+        endPause(request.ticket)
+        let failure = request.stored == 0 ? request.failure : nil
+        let refusal = request.refusal ?? failure
+        if request.kind == .store {
+            request.answer = LongText(
+                Array("{\"stored\":\(request.stored)}".utf8))
         } else {
-            unsafe request.answer.append(UInt8(ascii: "}"))
+            request.answer.append(UInt8(ascii: "}"))
         }
         // The reply reveals this shard's own writes, which may still wait for the disk.
-        if unsafe request.work.needsSync { store.syncBeforeRevealing() }
-        let (position, ticket) = unsafe (request.position, request.ticket)
+        if request.work.needsSync { store.syncBeforeRevealing() }
+        let (position, ticket) = (request.position, request.ticket)
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
             unsafe error.withBytes {
                 let outcome = unsafe Outcome(
@@ -323,18 +324,18 @@ extension Shard {
                 postAnswer(outcome, to: number, ticket: ticket)
             }
         } else if store.commitPoint.mustDelay(position) {
-            unsafe delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
+            delayAnswer(.ok, request.answer, revealing: position, ticket: ticket)
         } else {
-            if unsafe store.isSpread(request.work.table) {
+            if store.isSpread(request.work.table) {
                 peers.passing.replyToken = Stamp(rawValue: 0)
             }
             defer { peers.passing.replyToken = nil }
             deliver(ticket) { shard, line, shape in
                 if position > 0 { line.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
-                    return unsafe shard.replyText(line, shape, .ok, request.answer)
+                    return shard.replyText(line, shape, .ok, request.answer)
                 }
-                let work = unsafe request.work
+                let work = request.work
                 let topic = shard.store.text(in: work.table, key: [], isKey: false)
                 shard.expectRefusal(of: work.asker, topic: topic, on: line)
                 shard.replyBody(line, shape, status, .none, .error(error))

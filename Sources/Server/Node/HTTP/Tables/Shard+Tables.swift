@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Buffers
 import Compression
