@@ -121,8 +121,6 @@ final class Pair {
         server = try #require(TLSSession(context))
     }
 
-    deinit { server.free() }
-
     func say(_ bytes: [UInt8]) {
         // Nothing can be written before the handshake.
         if !client.isOpen { exchange() }

@@ -193,7 +193,6 @@ private func context(
     ])
     func `what is no TLS fails and holds nothing`(_ text: String) throws {
         let session = try #require(TLSSession(context()))
-        defer { session.free() }
         #expect(session.taking(Array(text.utf8)).isEmpty)
         #expect(session.phase != .open)
         #expect(session.givenOut().count < 100)
@@ -210,7 +209,6 @@ private func context(
         _ example: ([UInt8], TLSSession.Phase), _ piece: Int
     ) throws {
         let session = try #require(TLSSession(context()))
-        defer { session.free() }
         let bytes = example.0
         let step = min(piece, bytes.count)
         for start in stride(from: 0, to: bytes.count, by: step) {
@@ -313,7 +311,6 @@ private func context(
             let session = try #require(TLSSession(context))
             #expect(session.taking(damaged).isEmpty)
             #expect(session.phase != .open)
-            session.free()
         }
         for place in 0..<30 {
             let pair = try Pair(context)

@@ -14,10 +14,10 @@ public enum TLSApplication: String, Sendable, CaseIterable {
 ///
 /// It never changes, so all threads use it without a lock. A renewed certificate or a new ticket
 /// key creates a new context. Existing connections keep the old one.
+///
+/// It is safe because it holds a reference to OpenSSL's context until its `deinit`.
 @safe public final class TLSContext: @unchecked Sendable {
     let handle: OpaquePointer
-    /// The data for OpenSSL's callbacks. It lives as long as any connection uses the context.
-    private let shared: UnsafeMutablePointer<TLSShared>
 
     /// TLS 1.2 with forward secrecy and authenticated encryption only. TLS 1.3 has no others.
     private static let ciphers =
@@ -40,10 +40,11 @@ public enum TLSApplication: String, Sendable, CaseIterable {
         guard let handle = unsafe SSL_CTX_new(TLS_server_method()) else {
             throw TLSFailure("OpenSSL cannot be initialized", hint: TLSFailure.openSSLReason)
         }
-        unsafe self.handle = unsafe handle
-        unsafe shared = unsafe TLSShared.make(tickets: tickets, applications: applications)
+        unsafe self.handle = handle
+        let shared = TLSShared(tickets: tickets, applications: applications)
         // Freed with the last connection that uses the context.
-        unsafe SSL_CTX_set_ex_data(handle, TLSShared.place, shared)
+        unsafe SSL_CTX_set_ex_data(
+            handle, TLSShared.place, Unmanaged.passRetained(shared).toOpaque())
         unsafe SSL_CTX_ctrl(handle, SSL_CTRL_SET_MIN_PROTO_VERSION, Int(TLS1_2_VERSION), nil)
         unsafe SSL_CTX_set_options(handle, Self.options)
         unsafe SSL_CTX_ctrl(handle, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
@@ -110,20 +111,18 @@ public enum TLSApplication: String, Sendable, CaseIterable {
     }
 }
 
-/// The data for OpenSSL's callbacks. It is plain memory, because they are C and run on any thread.
-struct TLSShared {
-    var tickets: TicketKeys
+/// The data for OpenSSL's callbacks. It never changes, because they run on any thread.
+final class TLSShared: Sendable {
+    let tickets: TicketKeys
     /// The ALPN names in wire format, each with a length prefix.
-    var applications: [UInt8]
+    let applications: [UInt8]
 
     /// The ex_data index of this pointer in a context. OpenSSL frees the data with the context.
     static let place: Int32 = unsafe CRYPTO_get_ex_new_index(
         CRYPTO_EX_INDEX_SSL_CTX, 0, nil, nil, nil,
         { _, pointer, _, _, _, _ in
             guard let pointer = unsafe pointer else { return }
-            let shared = unsafe pointer.assumingMemoryBound(to: TLSShared.self)
-            unsafe shared.deinitialize(count: 1)
-            unsafe shared.deallocate()
+            unsafe Unmanaged<TLSShared>.fromOpaque(pointer).release()
         })
 
     /// The ex_data index that is set in a session of FTP. A browser that was sent to such a port
@@ -132,20 +131,16 @@ struct TLSShared {
         CRYPTO_EX_INDEX_SSL, 0, nil, nil, nil, nil)
     static let ftpApplications = [3] + Array("ftp".utf8) + [8] + Array("ftp-data".utf8)
 
-    static func make(
-        tickets: TicketKeys, applications: [TLSApplication]
-    ) -> UnsafeMutablePointer<TLSShared> {
-        let names = applications.flatMap {
+    init(tickets: TicketKeys, applications: [TLSApplication]) {
+        self.tickets = tickets
+        self.applications = applications.flatMap {
             [UInt8($0.rawValue.utf8.count)] + Array($0.rawValue.utf8)
         }
-        let pointer = UnsafeMutablePointer<TLSShared>.allocate(capacity: 1)
-        unsafe pointer.initialize(to: TLSShared(tickets: tickets, applications: names))
-        return unsafe pointer
     }
 
-    static func of(_ session: OpaquePointer?) -> UnsafeMutablePointer<TLSShared> {
+    static func of(_ session: OpaquePointer?) -> TLSShared {
         let pointer = unsafe SSL_CTX_get_ex_data(SSL_get_SSL_CTX(session), place)
-        return unsafe pointer.unsafelyUnwrapped.assumingMemoryBound(to: TLSShared.self)
+        return unsafe Unmanaged.fromOpaque(pointer!).takeUnretainedValue()
     }
 }
 
@@ -159,19 +154,20 @@ private func chooseApplication(
     guard let chosen = unsafe chosen, let chosenCount = unsafe chosenCount,
         let offered = unsafe offered
     else { return SSL_TLSEXT_ERR_NOACK }
+    let names = unsafe RawSpan(unsafeBuffer: .init(start: offered, count: Int(offeredCount)))
     let isFTP = unsafe SSL_get_ex_data(session, TLSShared.ftpPlace) != nil
-    let ours = unsafe isFTP ? TLSShared.ftpApplications : TLSShared.of(session).pointee.applications
+    let ours = unsafe isFTP ? TLSShared.ftpApplications : TLSShared.of(session).applications
     var place = 0
     while place < ours.count {
         let count = Int(ours[place])
         var other = 0
-        while other < Int(offeredCount) {
-            let otherCount = unsafe Int(offered[other])
-            guard other + 1 + otherCount <= Int(offeredCount) else { break }
+        while other < names.count {
+            let otherCount = Int(names[other])
+            guard other + 1 + otherCount <= names.count else { break }
             if otherCount == count,
-                (0..<count).allSatisfy({ unsafe ours[place + 1 + $0] == offered[other + 1 + $0] })
+                (0..<count).allSatisfy({ ours[place + 1 + $0] == names[other + 1 + $0] })
             {
-                unsafe chosen.pointee = unsafe offered + other + 1
+                unsafe chosen.pointee = offered + other + 1
                 unsafe chosenCount.pointee = UInt8(count)
                 return SSL_TLSEXT_ERR_OK
             }
@@ -190,7 +186,7 @@ private func ticketKey(
     _ writes: Int32
 ) -> Int32 {
     guard let name = unsafe name, let vector = unsafe vector else { return -1 }
-    let keys = unsafe TLSShared.of(session).pointee.tickets
+    let keys = unsafe TLSShared.of(session).tickets
     let nameCount = 16
     var chosen = keys.present
     var answer: Int32 = 1

@@ -2,6 +2,8 @@ internal import COpenSSL
 internal import Glibc
 
 /// The node's certificate, its chain to an authority, and its private key.
+///
+/// It is safe because it owns its certificates and its key, and never changes them.
 @safe public final class TLSIdentity: @unchecked Sendable {
     let certificate: OpaquePointer
     let key: OpaquePointer
@@ -9,9 +11,9 @@ internal import Glibc
     let chain: [OpaquePointer]
 
     private init(certificate: OpaquePointer, key: OpaquePointer, chain: [OpaquePointer]) {
-        unsafe self.certificate = unsafe certificate
-        unsafe self.key = unsafe key
-        unsafe self.chain = unsafe chain
+        unsafe self.certificate = certificate
+        unsafe self.key = key
+        unsafe self.chain = chain
     }
 
     deinit {

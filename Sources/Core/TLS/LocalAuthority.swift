@@ -6,6 +6,8 @@ import Safety
 ///
 /// Browsers and curl accept a certificate once they trust its authority. The authority is kept, so
 /// later certificates need no change on the clients.
+///
+/// It is safe because it owns its certificate and its key, and never changes them.
 @safe public final class LocalAuthority: @unchecked Sendable {
     private let certificate: OpaquePointer
     private let key: OpaquePointer
@@ -35,7 +37,7 @@ import Safety
     ) -> LocalAuthority {
         let key = unsafe EVP_PKEY_new_raw_private_key(EVP_PKEY_ED25519, nil, seed, seed.count)
         guard let key = unsafe key else {
-            invariant(false, "a key of Ed25519 has 32 bytes"); abort()
+            invariantBroken("a key of Ed25519 has 32 bytes")
         }
         return unsafe make(name, key: key, nowS: startS, days: days, serial: 1)
     }
@@ -110,13 +112,13 @@ import Safety
             && EVP_PKEY_CTX_set_ec_paramgen_curve_nid(maker, NID_X9_62_prime256v1) == 1
             && EVP_PKEY_keygen(maker, &key) == 1
         invariant(isMade, "OpenSSL cannot make a key of P-256")
-        return unsafe key.unsafelyUnwrapped
+        return unsafe key!
     }
 
     private static func blank(
         subject: String, key: OpaquePointer, nowS: Int64, days: Int, serial: UInt64
     ) -> OpaquePointer {
-        let certificate = unsafe X509_new().unsafelyUnwrapped
+        let certificate = unsafe X509_new()!
         // The version counts from 0.
         unsafe X509_set_version(certificate, 2)
         // At most 20 bytes and positive (RFC 5280, 4.1.2.2).

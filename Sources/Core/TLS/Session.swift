@@ -9,10 +9,11 @@ import Safety
 /// the owner calls `takeOutput`, and those bytes stay valid until `outputSent`. So one send is in
 /// flight at a time, and an idle session holds no buffer.
 ///
-/// This struct is a handle: its copies refer to the same session. `free` ends it. One thread at a
-/// time may use it.
-@safe public struct TLSSession {
-    private let state: UnsafeMutablePointer<State>
+/// One thread at a time may use it.
+///
+/// It is safe because it owns OpenSSL's session and its output, and only calls that take a pointer
+/// read the lent input.
+@safe public final class TLSSession {
 
     public enum Phase: UInt8, Sendable {
         /// Nothing can be written yet.
@@ -24,18 +25,15 @@ import Safety
         case failed
     }
 
-    @safe private struct State {
-        var handle: OpaquePointer
-        var phase = Phase.handshake
-        var hasSentCloseNotify = false
-        /// Received bytes that OpenSSL has not read yet. The session's owner owns the memory.
-        var input: UnsafePointer<UInt8>?
-        var inputCount = 0
-        var opening = Opening()
-        var gathered = Buffer()
-        var inFlight = Buffer()
-        var reason: UInt = 0
-    }
+    private let handle: OpaquePointer
+    /// Received bytes that OpenSSL has not read yet. The session's owner owns the memory.
+    private var input = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    private var gathered = Buffer()
+    private var inFlight = Buffer()
+    private var reason: UInt = 0
+    private var opening = Opening()
+    public private(set) var phase = Phase.handshake
+    private var hasSentCloseNotify = false
 
     /// Checks the headers of each ClientHello and of the records that carry it. A second
     /// ClientHello follows if the first has no usable key share (RFC 8446 4.1.4).
@@ -52,23 +50,23 @@ import Safety
         private static let changeOfCipher: UInt8 = 20
         private static let clientHello: UInt8 = 1
 
-        /// No further ClientHello can arrive.
-        private var isOver = false
         /// How many bytes of the record header and the handshake header have arrived.
         private var seen = 0
-        private var type: UInt8 = 0
         private var recordBytes = 0
         private var helloBytes = 0
         /// Bytes of the ClientHello that are still to come in later records.
         private var helloLeft = 0
         /// The bytes left to skip in the current record.
         private var skipped = 0
+        private var type: UInt8 = 0
         private var changedCipher = false
+        /// No further ClientHello can arrive.
+        private var isOver = false
 
         /// Returns false if no legitimate client starts this way. `encryptsAtOnce`: records after
         /// ChangeCipherSpec are encrypted, as in TLS 1.2. In 1.3 that record has no effect and may
         /// come between the two ClientHellos.
-        mutating func take(_ bytes: UnsafeRawBufferPointer, encryptsAtOnce: Bool) -> Bool {
+        mutating func take(_ bytes: RawSpan, encryptsAtOnce: Bool) -> Bool {
             var at = 0
             while at < bytes.count, !isOver {
                 if skipped > 0 {
@@ -77,7 +75,7 @@ import Safety
                     at += part
                     continue
                 }
-                let byte = unsafe bytes[at]
+                let byte = bytes[at]
                 at += 1
                 seen += 1
                 switch seen {
@@ -127,21 +125,27 @@ import Safety
         }
     }
 
-    @safe private struct Buffer {
-        var bytes: UnsafeMutablePointer<UInt8>?
-        var count = 0
-        var capacity = 0
+    /// Unlike an array, it keeps its address while the kernel sends it, and it grows in small steps.
+    ///
+    /// It is safe because it owns its memory, which grows before each write.
+    @safe private struct Buffer: ~Copyable {
+        private(set) var bytes: UnsafeMutablePointer<UInt8>?
+        private(set) var count = 0
+        private var capacity = 0
+
+        deinit { unsafe free(bytes) }
 
         mutating func reserve(_ further: Int) {
             guard capacity - count < further else { return }
             capacity = max(count + further, min(2 * capacity, count + 65_536))
-            unsafe bytes = unsafe realloc(bytes, capacity)?.assumingMemoryBound(to: UInt8.self)
+            unsafe bytes = realloc(bytes, capacity)?.assumingMemoryBound(to: UInt8.self)
             unsafe invariant(bytes != nil, "out of memory for a secure connection")
         }
 
-        mutating func free() {
-            unsafe Glibc.free(bytes)
-            self = Buffer()
+        mutating func append(_ more: UnsafeRawPointer, count moreCount: Int) {
+            reserve(moreCount)
+            unsafe memcpy(bytes! + count, more, moreCount)
+            count += moreCount
         }
     }
 
@@ -169,41 +173,33 @@ import Safety
             unsafe SSL_free(handle)
             return nil
         }
-        unsafe state = .allocate(capacity: 1)
-        unsafe state.initialize(to: State(handle: handle))
-        unsafe BIO_set_data(bio, state)
+        unsafe self.handle = unsafe handle
+        let reference = unsafe Unmanaged.passUnretained(self).toOpaque()
+        unsafe BIO_set_data(bio, reference)
         unsafe BIO_set_init(bio, 1)
         unsafe SSL_set_bio(handle, bio, bio)
         unsafe SSL_set_accept_state(handle)
-        if purpose != .node { unsafe SSL_set_ex_data(handle, TLSShared.ftpPlace, state) }
+        if purpose != .node { unsafe SSL_set_ex_data(handle, TLSShared.ftpPlace, reference) }
         if purpose == .ftpData { unsafe SSL_set_num_tickets(handle, 0) }
     }
 
-    public func free() {
-        unsafe SSL_free(state.pointee.handle)
-        unsafe state.pointee.gathered.free()
-        unsafe state.pointee.inFlight.free()
-        unsafe state.deinitialize(count: 1)
-        unsafe state.deallocate()
-    }
-
-    public var phase: Phase { unsafe state.pointee.phase }
+    deinit { unsafe SSL_free(handle) }
 
     /// The protocol chosen by ALPN; nil if the client offered none.
     public var application: TLSApplication? {
         var name: UnsafePointer<UInt8>?
         var count: UInt32 = 0
-        unsafe SSL_get0_alpn_selected(state.pointee.handle, &name, &count)
+        unsafe SSL_get0_alpn_selected(handle, &name, &count)
         let bytes = unsafe UnsafeBufferPointer(start: name, count: Int(count))
         return TLSApplication.allCases.first { unsafe $0.rawValue.utf8.elementsEqual(bytes) }
     }
 
     /// Whether the client resumed an earlier session.
-    public var isResumed: Bool { unsafe SSL_session_reused(state.pointee.handle) == 1 }
+    public var isResumed: Bool { unsafe SSL_session_reused(handle) == 1 }
 
     /// OpenSSL's reason for the failure, for the log.
     public var failure: String {
-        guard let text = unsafe ERR_reason_error_string(state.pointee.reason) else {
+        guard let text = unsafe ERR_reason_error_string(reason) else {
             return "cut off"
         }
         return unsafe String(cString: text)
@@ -214,17 +210,16 @@ import Safety
     /// Passes in received bytes. They must stay valid until `read` returns 0, which means that it
     /// has consumed them all.
     public func receive(_ cipher: UnsafeRawBufferPointer) {
-        unsafe state.pointee.input = unsafe cipher.baseAddress?.assumingMemoryBound(to: UInt8.self)
-        unsafe state.pointee.inputCount = cipher.count
+        unsafe input = unsafe cipher
         guard phase == .handshake else { return }
-        let isOlder = unsafe SSL_version(state.pointee.handle) == TLS1_2_VERSION
-        if unsafe !state.pointee.opening.take(cipher, encryptsAtOnce: isOlder) { fail() }
+        let isOlder = unsafe SSL_version(handle) == TLS1_2_VERSION
+        if unsafe !opening.take(cipher.bytes, encryptsAtOnce: isOlder) { fail() }
     }
 
     /// Decrypts as many bytes as are available and fit, and advances the handshake. Returns 0 if
     /// more input is needed or the session is over (see `phase`).
     public func read(into room: UnsafeMutableRawBufferPointer) -> Int {
-        guard unsafe state.pointee.phase == .handshake || state.pointee.phase == .open else {
+        guard phase == .handshake || phase == .open else {
             return 0
         }
         var total = 0
@@ -232,41 +227,41 @@ import Safety
             var count = 0
             ERR_clear_error()
             let result = unsafe SSL_read_ex(
-                state.pointee.handle, room.baseAddress.unsafelyUnwrapped + total,
+                handle, room.baseAddress.unsafelyUnwrapped + total,
                 room.count - total, &count)
-            if unsafe state.pointee.phase == .handshake,
-                unsafe SSL_is_init_finished(state.pointee.handle) == 1
+            if phase == .handshake,
+                unsafe SSL_is_init_finished(handle) == 1
             {
-                unsafe state.pointee.phase = .open
+                phase = .open
             }
             if result == 1 {
                 total += count
                 continue
             }
-            switch unsafe SSL_get_error(state.pointee.handle, result) {
+            switch unsafe SSL_get_error(handle, result) {
             case SSL_ERROR_WANT_READ: if isRenegotiating { fail() }
-            case SSL_ERROR_ZERO_RETURN: unsafe state.pointee.phase = .ended
+            case SSL_ERROR_ZERO_RETURN: phase = .ended
             default: fail()
             }
             break
         }
-        if unsafe state.pointee.gathered.count > Self.unsentBytesMax { fail() }
+        if gathered.count > Self.unsentBytesMax { fail() }
         return total
     }
 
     /// A ClientHello has begun after the client's Finished. `Opening` cannot read its length, and
     /// OpenSSL refuses it only once it is complete. `phase` misses one that came in the same read.
     private var isRenegotiating: Bool {
-        guard unsafe SSL_get_state(state.pointee.handle) == TLS_ST_SR_CLNT_HELLO else {
+        guard unsafe SSL_get_state(handle) == TLS_ST_SR_CLNT_HELLO else {
             return false
         }
         var unused: UInt8 = 0
-        return unsafe SSL_get_peer_finished(state.pointee.handle, &unused, 0) > 0
+        return unsafe SSL_get_peer_finished(handle, &unused, 0) > 0
     }
 
     private func fail() {
-        unsafe state.pointee.reason = UInt(ERR_peek_error())
-        unsafe state.pointee.phase = .failed
+        reason = UInt(ERR_peek_error())
+        phase = .failed
         ERR_clear_error()
     }
 
@@ -278,11 +273,11 @@ import Safety
         guard plain.count > 0 else { return true }
         // One buffer of the right size instead of a growing one.
         let records = 1 + plain.count / Self.recordBytesMax
-        unsafe state.pointee.gathered.reserve(plain.count + records * Self.recordOverhead)
+        gathered.reserve(plain.count + records * Self.recordOverhead)
         var written = 0
         ERR_clear_error()
         let result = unsafe SSL_write_ex(
-            state.pointee.handle, plain.baseAddress, plain.count, &written)
+            handle, plain.baseAddress, plain.count, &written)
         guard result == 1, written == plain.count else {
             fail()
             return false
@@ -292,33 +287,32 @@ import Safety
 
     /// Whether data can be sent. A peer that has closed its side may still read.
     public var canWrite: Bool {
-        unsafe (state.pointee.phase == .open || state.pointee.phase == .ended)
-            && !state.pointee.hasSentCloseNotify
+        (phase == .open || phase == .ended)
+            && !hasSentCloseNotify
     }
 
     /// Queues close_notify, so that the peer knows that nothing was truncated. It must be sent
     /// before the socket is shut down for writing.
     public func finish() {
         guard canWrite else { return }
-        unsafe state.pointee.hasSentCloseNotify = true
+        hasSentCloseNotify = true
         ERR_clear_error()
-        unsafe SSL_shutdown(state.pointee.handle)
+        unsafe SSL_shutdown(handle)
         ERR_clear_error()
     }
 
-    public var hasOutput: Bool { unsafe state.pointee.gathered.count > 0 }
+    public var hasOutput: Bool { gathered.count > 0 }
 
     /// Returns all buffered output, which stays valid until `outputSent`. Returns nil if there is
     /// no output or a send is in flight.
     public func takeOutput() -> UnsafeRawBufferPointer? {
-        guard hasOutput, unsafe state.pointee.inFlight.bytes == nil else { return nil }
-        unsafe state.pointee.inFlight = unsafe state.pointee.gathered
-        unsafe state.pointee.gathered = Buffer()
+        guard hasOutput, inFlight.count == 0 else { return nil }
+        swap(&inFlight, &gathered)
         return unsafe UnsafeRawBufferPointer(
-            start: state.pointee.inFlight.bytes, count: state.pointee.inFlight.count)
+            start: inFlight.bytes, count: inFlight.count)
     }
 
-    public func outputSent() { unsafe state.pointee.inFlight.free() }
+    public func outputSent() { inFlight = Buffer() }
 
     // MARK: What OpenSSL reads from and writes to
 
@@ -326,27 +320,25 @@ import Safety
     private nonisolated(unsafe) static let method: OpaquePointer? = {
         let method = unsafe BIO_meth_new(BIO_TYPE_SOURCE_SINK | BIO_get_new_index(), "needletail")
         unsafe BIO_meth_set_read(method) { bio, room, count in
-            let state = unsafe BIO_get_data(bio).assumingMemoryBound(to: State.self)
+            let session = unsafe Unmanaged<TLSSession>.fromOpaque(BIO_get_data(bio))
+                .takeUnretainedValue()
             unsafe BIO_clear_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_WRITE | BIO_FLAGS_SHOULD_RETRY)
-            let taken = unsafe min(Int(count), state.pointee.inputCount)
-            guard taken > 0, let room = unsafe room, let input = unsafe state.pointee.input else {
+            let taken = unsafe min(Int(count), session.input.count)
+            guard taken > 0, let room = unsafe room, let input = unsafe session.input.baseAddress
+            else {
                 unsafe BIO_set_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_SHOULD_RETRY)
                 return -1
             }
             unsafe memcpy(room, input, taken)
-            unsafe state.pointee.input = unsafe input + taken
-            unsafe state.pointee.inputCount -= taken
+            unsafe session.input = unsafe UnsafeRawBufferPointer(rebasing: session.input[taken...])
             return Int32(taken)
         }
         unsafe BIO_meth_set_write(method) { bio, bytes, count in
-            let state = unsafe BIO_get_data(bio).assumingMemoryBound(to: State.self)
+            let session = unsafe Unmanaged<TLSSession>.fromOpaque(BIO_get_data(bio))
+                .takeUnretainedValue()
             unsafe BIO_clear_flags(bio, BIO_FLAGS_READ | BIO_FLAGS_WRITE | BIO_FLAGS_SHOULD_RETRY)
             guard count > 0, let bytes = unsafe bytes else { return 0 }
-            unsafe state.pointee.gathered.reserve(Int(count))
-            let end =
-                unsafe state.pointee.gathered.bytes.unsafelyUnwrapped + state.pointee.gathered.count
-            unsafe memcpy(end, bytes, Int(count))
-            unsafe state.pointee.gathered.count += Int(count)
+            unsafe session.gathered.append(bytes, count: Int(count))
             return count
         }
         unsafe BIO_meth_set_ctrl(method) { _, command, _, _ in command == BIO_CTRL_FLUSH ? 1 : 0 }

@@ -137,7 +137,6 @@ extension Transport {
         guard let layer = line.layer else { return }
         line.layer = nil
         if layer == streamLayer { return streams[Int(line.number)] = nil }
-        if case .secure(let session) = layers[layer].kind { session.free() }
         layers.remove(layer)
     }
 
