@@ -14,7 +14,7 @@ import Testing
         ("gzip;q=", .identity), ("*;q=0", .identity), ("gzip;q=0.5 , identity;q=0.4", .gzip),
     ])
     func `a client gets the coding that it likes best`(_ field: String, _ coding: ContentCoding) {
-        let chosen = Array(field.utf8).withUnsafeBytes { ContentCoding.preferred(by: $0) }
+        let chosen = Array(field.utf8).withUnsafeBytes { ContentCoding.preferred(by: $0.bytes) }
         #expect(chosen == coding, "\(field)")
     }
 

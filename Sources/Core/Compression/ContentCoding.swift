@@ -1,3 +1,4 @@
+import Safety
 /// How the body of a reply is compressed (RFC 9110 8.4.1).
 public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     /// No compression.
@@ -17,13 +18,12 @@ public enum ContentCoding: UInt8, Sendable, BitwiseCopyable, CaseIterable {
     ///
     /// zstd only if the client prefers it to gzip: a reply in pieces is several frames, and some
     /// clients that offer both read only the first (docs/internals/decisions/0023).
-    public static func preferred(by field: UnsafeRawBufferPointer) -> ContentCoding {
+    public static func preferred(by field: RawSpan) -> ContentCoding {
         var weights = Weights()
         var at = 0
         while at < field.count {
-            var end = at
-            while end < field.count, unsafe field[end] != UInt8(ascii: ",") { end += 1 }
-            unsafe weights.take(UnsafeRawBufferPointer(rebasing: field[at..<end]))
+            let end = field.firstIndex(of: UInt8(ascii: ","), from: at) ?? field.count
+            weights.take(field.extracting(at..<end))
             at = end + 1
         }
         let gzip = weights.gzip ?? weights.others ?? 0
@@ -40,48 +40,27 @@ private struct Weights {
     var zstd: Int?
     var others: Int?
 
-    mutating func take(_ element: UnsafeRawBufferPointer) {
-        var at = 0
-        func skipBlanks() {
-            while at < element.count, unsafe element[at] == 0x20 || element[at] == 0x09 {
-                at += 1
-            }
-        }
-        skipBlanks()
-        let start = at
-        while at < element.count, unsafe element[at] > 0x20, unsafe element[at] != 0x3B {
-            at += 1
-        }
-        let name = unsafe UnsafeRawBufferPointer(rebasing: element[start..<at])
-        skipBlanks()
-        guard
-            let weight = unsafe Self.weight(UnsafeRawBufferPointer(rebasing: element[at...]))
-        else { return }
-        if unsafe Self.isNamed(name, "gzip") || Self.isNamed(name, "x-gzip") {
+    mutating func take(_ element: RawSpan) {
+        let start = element.firstIndex { $0 != 0x20 && $0 != 0x09 } ?? element.count
+        let end = element.firstIndex(from: start) { $0 <= 0x20 || $0 == 0x3B } ?? element.count
+        let name = element.extracting(start..<end)
+        guard let weight = Self.weight(element.extracting(droppingFirst: end)) else { return }
+        if name.equalsIgnoringCase("gzip") || name.equalsIgnoringCase("x-gzip") {
             gzip = weight
-        } else if unsafe Self.isNamed(name, "zstd") {
+        } else if name.equalsIgnoringCase("zstd") {
             zstd = weight
-        } else if unsafe Self.isNamed(name, "identity") {
+        } else if name.equalsIgnoringCase("identity") {
             identity = weight
-        } else if unsafe Self.isNamed(name, "*") {
+        } else if name.equalsIgnoringCase("*") {
             others = weight
         }
     }
 
-    private static func isNamed(_ text: UnsafeRawBufferPointer, _ name: StaticString) -> Bool {
-        guard text.count == name.utf8CodeUnitCount else { return false }
-        for index in 0..<text.count {
-            let byte = unsafe text[index]
-            let isCapital = byte >= 0x41 && byte <= 0x5A
-            if unsafe (isCapital ? byte | 0x20 : byte) != name.utf8Start[index] { return false }
-        }
-        return true
-    }
-
     /// Returns 500 for `;q=0.5`, 1000 for empty text, and nil for malformed text.
-    private static func weight(_ text: UnsafeRawBufferPointer) -> Int? {
+    private static func weight(_ text: RawSpan) -> Int? {
         // Blanks are allowed around the semicolon only, but harmless anywhere.
-        let bytes = unsafe text.filter { $0 != 0x20 && $0 != 0x09 }
+        var bytes = [UInt8](text)
+        bytes.removeAll { $0 == 0x20 || $0 == 0x09 }
         if bytes.isEmpty { return 1000 }
         guard bytes.count >= 4, bytes.count <= 8, bytes[0] == 0x3B, bytes[1] | 0x20 == 0x71,
             bytes[2] == 0x3D, bytes[3] == 0x30 || bytes[3] == 0x31

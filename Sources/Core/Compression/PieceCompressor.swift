@@ -19,6 +19,9 @@ public final class CodedReply {
 ///
 /// For gzip, a piece is a run of deflate blocks that ends on a byte boundary, and the last piece
 /// ends the stream. For zstd, each piece is one frame (RFC 8878 3).
+///
+/// It is safe because it owns the libraries' state and its output, and keeps no pointer that it
+/// reads after a call.
 @safe public struct PieceCompressor: ~Copyable {
     /// Long enough to compress well, and short enough for a turn: half a millisecond.
     public static let pieceBytesMax = 64 * 1024
@@ -51,7 +54,7 @@ public final class CodedReply {
         invariant(piece.count <= Self.pieceBytesMax, "a piece of a reply is too long")
         let target =
             unsafe room ?? .allocate(byteCount: Self.codedBytesMax, alignment: 16)
-        unsafe room = unsafe target
+        unsafe room = target
         let count =
             unsafe reply.coding == .gzip
             ? deflate(piece, reply, isLast, into: target) : addFrame(piece, into: target)
@@ -74,7 +77,7 @@ public final class CodedReply {
         into target: UnsafeMutableRawBufferPointer
     ) -> Int {
         let stream = unsafe deflater ?? Self.makeDeflater()
-        unsafe deflater = unsafe stream
+        unsafe deflater = stream
         var at = 0
         if !reply.hasBegun {
             reply.hasBegun = true
@@ -93,7 +96,7 @@ public final class CodedReply {
         unsafe stream.pointee.next_in = UnsafeMutablePointer(mutating: source)
         unsafe stream.pointee.avail_in = UInt32(piece.count)
         let start = unsafe target.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self)
-        unsafe stream.pointee.next_out = unsafe start + at
+        unsafe stream.pointee.next_out = start + at
         unsafe stream.pointee.avail_out = UInt32(target.count - at - trailerBytes)
         let result = unsafe CZlib.deflate(stream, isLast ? Z_FINISH : Z_SYNC_FLUSH)
         unsafe invariant(
