@@ -1,3 +1,4 @@
+import Safety
 import Testing
 
 @testable import Bench
@@ -7,21 +8,17 @@ import Testing
     /// that count for flow control.
     private func read(_ pieces: [[UInt8]]) -> (words: [String], data: [UInt32: String], flow: Int) {
         var reader = HTTP2Reader()
-        let carry = UnsafeMutablePointer<UInt8>.allocate(capacity: HTTP2Reader.carryBytes)
-        defer { carry.deallocate() }
         var (words, data, flow) = ([String](), [UInt32: String](), 0)
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = piece.withUnsafeBufferPointer {
-                    reader.next($0.baseAddress! + used, piece.count - used, carry: carry)
-                }
+                let step = reader.next(piece.bytes.extracting(droppingFirst: used))
                 switch step.kind {
                 case .violation: return (words + ["violation"], data, flow)
                 case .other: break
                 case .head(let isOK): words.append("\(isOK ? "ok" : "refused") \(step.stream)")
                 case .settings: words.append("settings")
-                case .ping: words.append("ping \(carry[9]) \(carry[16])")
+                case .ping: words.append("ping \(reader.pingPayload[0]) \(reader.pingPayload[7])")
                 case .goAway(let last): words.append("goaway \(last)")
                 }
                 if step.dataCount > 0 {
@@ -74,8 +71,7 @@ import Testing
         let token = [UInt8](repeating: 0x74, count: 300)
         let template = RequestTemplate.http2(
             path: "/{key}", host: "h", headers: ["X-A: " + String(decoding: token, as: UTF8.self)])
-        var bytes = [UInt8](repeating: 0, count: template.count)
-        bytes.withUnsafeMutableBufferPointer { template.write(to: $0.baseAddress!, key: 42) }
+        let bytes = template.bytes(key: 42)
         let parts: [[UInt8]] = [
             [0x82, 0x86, 4, 12], Array("/key00000042".utf8), [1, 1, 0x68, 0, 3], Array("x-a".utf8),
             [127, 173, 1], token,

@@ -1,4 +1,5 @@
 import Glibc
+import Safety
 import Testing
 
 @testable import Bench
@@ -245,7 +246,7 @@ import Testing
     }
 
     @Test func `who has the last event, or one written beside it, is at the truth`() {
-        let log = EventLog.make(run: 1, keys: 2)
+        let log = EventLog(run: 1, keys: 2)
         for number: UInt32 in 0..<3 {
             _ = log.next(key: 0, sentNs: 1)
             log.answered(number, isSuccess: true)
@@ -269,9 +270,8 @@ import Testing
 @Suite("Words") struct WordTests {
     private func text(_ count: Int, seed: UInt64) -> String {
         var bytes = [UInt8](repeating: 0, count: count)
-        bytes.withUnsafeMutableBufferPointer {
-            Words.shared.fill($0.baseAddress!, count, seed: seed)
-        }
+        var room = bytes.mutableSpan
+        Words.shared.fill(&room, at: 0, count: count, seed: seed)
         return String(decoding: bytes, as: UTF8.self)
     }
 
@@ -297,8 +297,7 @@ import Testing
         let value = RequestTemplate.value(size: 100, isStamped: false, isWords: true)
         let request = RequestTemplate.http(
             method: "PUT", path: "/t/key/{key}", host: "h", headers: [], body: value)
-        var bytes = [UInt8](repeating: 0, count: request.count)
-        bytes.withUnsafeMutableBufferPointer { request.write(to: $0.baseAddress!, key: 42) }
+        let bytes = request.bytes(key: 42)
         #expect(String(decoding: bytes, as: UTF8.self).hasSuffix("\r\n\r\n" + text(100, seed: 42)))
     }
 }

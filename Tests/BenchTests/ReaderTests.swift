@@ -1,3 +1,4 @@
+import Safety
 import Testing
 
 @testable import Bench
@@ -16,17 +17,12 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     private func read(_ pieces: [[UInt8]]) -> (replies: [String], isViolated: Bool) {
         var reader = HTTPReplyReader()
         var known = KnownHead()
-        let carry = UnsafeMutablePointer<UInt8>.allocate(capacity: HTTPReplyReader.headBytesMax)
-        defer { carry.deallocate() }
         var replies: [String] = []
         var body: [UInt8] = []
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = piece.withUnsafeBufferPointer { bytes in
-                    reader.next(
-                        bytes.baseAddress! + used, piece.count - used, carry: carry, known: &known)
-                }
+                let step = reader.next(piece.bytes.extracting(droppingFirst: used), known: &known)
                 body += piece[(used + step.bodyStart)..<(used + step.bodyStart + step.bodyCount)]
                 used += step.consumed
                 switch step.kind {
@@ -102,15 +98,11 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
 @Suite("RESP replies, as a client reads them") struct RESPReplyReaderTests {
     private func read(_ pieces: [[UInt8]]) -> String {
         var reader = RESPReplyReader()
-        let carry = UnsafeMutablePointer<UInt8>.allocate(capacity: RESPReplyReader.lineBytesMax)
-        defer { carry.deallocate() }
         var letters = ""
         for piece in pieces {
             var used = 0
             while used < piece.count {
-                let step = piece.withUnsafeBufferPointer { bytes in
-                    reader.next(bytes.baseAddress! + used, piece.count - used, carry: carry)
-                }
+                let step = reader.next(piece.bytes.extracting(droppingFirst: used))
                 used += step.consumed
                 switch step.kind {
                 case .reply: letters += reader.isError ? "e" : reader.isNil ? "n" : "v"
@@ -147,26 +139,23 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
 @Suite("Event streams, as a client reads them") struct EventStreamReaderTests {
     private func read(_ pieces: [[UInt8]]) -> [String] {
         var reader = EventStreamReader()
-        defer { reader.reset() }
         var found: [String] = []
         for piece in pieces {
-            var bytes = piece
             var used = 0
-            bytes.withUnsafeMutableBufferPointer { bytes in
-                while used < bytes.count {
-                    let step = reader.next(bytes.baseAddress! + used, bytes.count - used)
-                    used += step.consumed
-                    switch step.kind {
-                    case .event:
-                        let data = UnsafeBufferPointer(
-                            start: UnsafePointer(step.data), count: step.dataCount)
-                        let name = UnsafeBufferPointer(start: step.name, count: step.nameCount)
-                        let prefix = step.nameCount > 0 ? String(decoding: name, as: UTF8.self) : ""
-                        found.append(prefix + "<" + String(decoding: data, as: UTF8.self) + ">")
-                    case .idle: if step.hasComment { found.append("#") }
-                    case .needMore: break
-                    case .violation: found.append("!")
-                    }
+            while used < piece.count {
+                let rest = Array(piece[used...])
+                let step = reader.next(rest.bytes)
+                let source = step.gathered ?? rest
+                used += step.consumed
+                switch step.kind {
+                case .event:
+                    let data = source[step.data]
+                    let name = source[step.name]
+                    let prefix = String(decoding: name, as: UTF8.self)
+                    found.append(prefix + "<" + String(decoding: data, as: UTF8.self) + ">")
+                case .idle: if step.hasComment { found.append("#") }
+                case .needMore: break
+                case .violation: found.append("!")
                 }
             }
         }
@@ -192,19 +181,18 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
         let text = "retry: 2000\n\nid: a:7\ndata: x\n\nid\ndata: y\n\nretry: soon\ndata: z\n\n"
         for pieces in cuttings(Array(text.utf8)) {
             var reader = EventStreamReader()
-            defer { reader.reset() }
             var found: [String] = []
-            for var piece in pieces {
+            for piece in pieces {
                 var used = 0
-                piece.withUnsafeMutableBufferPointer { bytes in
-                    while used < bytes.count {
-                        let step = reader.next(bytes.baseAddress! + used, bytes.count - used)
-                        used += step.consumed
-                        if let retryMs = step.retryMs { found.append("retry \(retryMs)") }
-                        if let id = step.id {
-                            let text = UnsafeBufferPointer(start: id, count: step.idCount)
-                            found.append("id \(String(decoding: text, as: UTF8.self))")
-                        }
+                while used < piece.count {
+                    let rest = Array(piece[used...])
+                    let step = reader.next(rest.bytes)
+                    let source = step.gathered ?? rest
+                    used += step.consumed
+                    if let retryMs = step.retryMs { found.append("retry \(retryMs)") }
+                    if let id = step.id {
+                        let text = source[id]
+                        found.append("id \(String(decoding: text, as: UTF8.self))")
                     }
                 }
             }
@@ -224,27 +212,25 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
 @Suite("WebSocket frames, as a client reads them") struct WebSocketReaderTests {
     private func read(_ pieces: [[UInt8]]) -> [String] {
         var reader = WebSocketReader()
-        defer { reader.reset() }
         var found: [String] = []
-        for var piece in pieces {
+        for piece in pieces {
             var used = 0
-            piece.withUnsafeMutableBufferPointer { bytes in
-                while used < bytes.count {
-                    let step = reader.next(bytes.baseAddress! + used, bytes.count - used)
-                    used += step.consumed
-                    let data = UnsafeBufferPointer(
-                        start: UnsafePointer(step.data), count: step.dataCount)
-                    let text = String(decoding: data, as: UTF8.self)
-                    switch step.kind {
-                    case .needMore: break
-                    case .message: found.append(text)
-                    case .ping: found.append("ping \(text)")
-                    case .pong: found.append("pong \(text)")
-                    case .close: found.append("close")
-                    case .violation:
-                        found.append("!")
-                        used = bytes.count
-                    }
+            while used < piece.count {
+                let rest = Array(piece[used...])
+                let step = reader.next(rest.bytes)
+                let source = step.gathered ?? rest
+                used += step.consumed
+                let data = source[step.data]
+                let text = String(decoding: data, as: UTF8.self)
+                switch step.kind {
+                case .needMore: break
+                case .message: found.append(text)
+                case .ping: found.append("ping \(text)")
+                case .pong: found.append("pong \(text)")
+                case .close: found.append("close")
+                case .violation:
+                    found.append("!")
+                    used = piece.count
                 }
             }
             if found.last == "!" { break }
@@ -277,6 +263,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
         (frame(0xC1, "compressed"), ["!"]), (frame(0x83, "reserved"), ["!"]),
         (frame(0x80, "of nothing"), ["!"]), (frame(0x01, "a") + frame(0x81, "b"), ["!"]),
         (frame(0x09, "in parts"), ["!"]),
+        (frame(0x01, "") + frame(0x80, "late"), ["late"]),
         ([0x89, 126, 0, 200], ["!"]), ([0x81, 127, 255, 0, 0, 0, 0, 0, 0, 0], ["!"]),
     ]
 
@@ -324,46 +311,39 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
     func `a message is known for what it is`(
         _ text: String, _ kind: LiveMessage.Kind, _ id: String
     ) {
-        var bytes = Array(text.utf8)
-        bytes.withUnsafeMutableBufferPointer { bytes in
-            guard let start = bytes.baseAddress else { return }
-            let message = LiveMessage(webSocket: start, bytes.count)
-            #expect(message.kind == kind)
-            let found = UnsafeBufferPointer(start: message.id, count: message.idCount)
-            #expect(String(decoding: found, as: UTF8.self) == id)
-            #expect(message.skipped == (kind == .lagged ? 12 : 0))
-        }
+        let bytes = Array(text.utf8)
+        let message = LiveMessage(webSocket: bytes.bytes)
+        let found = (kind: message.kind, id: String(decoding: message.id), skipped: message.skipped)
+        #expect(found.kind == kind)
+        #expect(found.id == id)
+        #expect(found.skipped == (kind == .lagged ? 12 : 0))
     }
 }
 
 @Suite("Stamps and requests") struct StampTests {
-    private func text(_ write: (UnsafeMutablePointer<UInt8>) -> Void, count: Int) -> [UInt8] {
-        var bytes = [UInt8](repeating: 0x2E, count: count)
-        bytes.withUnsafeMutableBufferPointer { write($0.baseAddress!) }
-        return bytes
-    }
 
     @Test func `a stamp is found again in whatever is put around it`() {
         let stamp = Stamp(
             run: 0xdead_beef, event: 7, key: 99, sequence: 0xffff_ffff, settled: 0x1234_5678,
             sentNs: 1 << 62)
-        let bytes = text({ stamp.write(to: $0) }, count: Stamp.byteCount)
+        var bytes = [UInt8](repeating: 0x2E, count: Stamp.byteCount)
+        var room = bytes.mutableSpan
+        stamp.write(to: &room, at: 0)
         for envelope in ["", "n", "ntb1", "{\"value\":\"", "ntb1zzzzzzzz", "nnnnntb"] {
             let whole = Array(envelope.utf8) + bytes + Array("\"}".utf8)
-            let found = whole.withUnsafeBufferPointer {
-                Stamp.find(in: $0.baseAddress!, whole.count)
-            }
+            let found = Stamp.find(in: whole.bytes)
             #expect(found == stamp, "\(envelope)")
         }
         let cut = Array(bytes.dropLast())
-        #expect(cut.withUnsafeBufferPointer { Stamp.find(in: $0.baseAddress!, cut.count) } == nil)
+        let found = Stamp.find(in: cut.bytes)
+        #expect(found == nil)
     }
 
     @Test func `a request is written with its key and nothing else changed`() {
         let request = RequestTemplate.http(
             method: "PUT", path: "/t/key/{key}?x=1", host: "h:1", headers: ["A: b"],
             contentType: "text/plain", body: Array("hi".utf8))
-        let bytes = text({ request.write(to: $0, key: 4207) }, count: request.count)
+        let bytes = request.bytes(key: 4207)
         #expect(
             String(decoding: bytes, as: UTF8.self)
                 == "PUT /t/key/key00004207?x=1 HTTP/1.1\r\nHost: h:1\r\nA: b\r\n"
@@ -377,12 +357,12 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
             }(),
             headers: [])
         let read = texts.read
-        let bytes = text({ read.write(to: $0, key: 12) }, count: read.count)
+        let bytes = read.bytes(key: 12)
         #expect(
             String(decoding: bytes, as: UTF8.self)
                 == "*2\r\n$3\r\nGET\r\n$17\r\nbench:key00000012\r\n")
         let write = texts.write
-        let set = text({ write.write(to: $0, key: 99_999_999) }, count: write.count)
+        let set = write.bytes(key: 99_999_999)
         let said = String(decoding: set, as: UTF8.self)
         #expect(said.hasPrefix("*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\n"))
         #expect(said.count == "*3\r\n$3\r\nSET\r\n$17\r\nbench:key99999999\r\n$3\r\nabc\r\n".count)
@@ -401,7 +381,7 @@ func cuttings(_ bytes: [UInt8]) -> [[[UInt8]]] {
         settings.respCommand = command
         settings.size = 0
         let write = RequestTexts(settings: settings, headers: []).write
-        let bytes = text({ write.write(to: $0, key: 7) }, count: write.count)
+        let bytes = write.bytes(key: 7)
         #expect(String(decoding: bytes, as: UTF8.self) == wanted)
     }
 }

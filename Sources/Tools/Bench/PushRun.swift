@@ -15,10 +15,9 @@ struct PushRun {
     func report(whenOpen: () -> Void = {}) throws(RunError) -> Report {
         let isPush = settings.publishes
         let before = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
-        let log = isPush ? EventLog.make(run: runNumber, keys: settings.keys) : nil
-        let control = unsafe RequestRun.control()
-        defer { unsafe control.deallocate() }
-        var listeners = unsafe try open(log, control)
+        let log = isPush ? EventLog(run: runNumber, keys: settings.keys) : nil
+        let control = RunControl()
+        var listeners = try open(log, control)
         let held = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
         var report = Report(
             command: settings.command.rawValue, target: settings.target + (settings.path ?? ""),
@@ -28,8 +27,8 @@ struct PushRun {
         whenOpen()
         let idle =
             isPush
-            ? unsafe try push(&listeners, log, control, before, &report)
-            : unsafe hold(&listeners, control, before, &report)
+            ? try push(&listeners, log, control, before, &report)
+            : hold(&listeners, control, before, &report)
         guard settings.command != .busy else { return report }
         let connected = listeners.merged().connected
         report.add(held: idle, before: before, listeners: connected)
@@ -39,29 +38,29 @@ struct PushRun {
 
     /// Starts the listening threads, and returns when their streams are open.
     func open(
-        _ log: EventLog?, _ control: UnsafeMutablePointer<RunControl>
+        _ log: EventLog?, _ control: RunControl
     ) throws(RunError) -> Listeners {
         var listeners: Listeners
         do throws(SystemError) {
-            listeners = unsafe try Listeners.start(
+            listeners = try Listeners.start(
                 plans: plans(), peer: peer, log: log, request: subscription, cpus: settings.cpus,
                 control: control)
         } catch {
             throw RunError("\(error)")
         }
         var progress = Progress(settings)
-        while unsafe control.pointee.ready.load(ordering: .acquiring) < settings.threads {
+        while control.ready.load(ordering: .acquiring) < settings.threads {
             progress.show("opening", listeners.progress, of: settings.listeners, "streams")
             usleep(Self.pollUs)
         }
         progress.clear()
         if let failure = listeners.failure {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            control.startNs.store(.max, ordering: .releasing)
             listeners.join()
             throw RunError(failure)
         }
         guard listeners.connectedSoFar > 0 else {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            control.startNs.store(.max, ordering: .releasing)
             listeners.join()
             throw RunError(refusal(of: listeners.merged()) ?? "no stream was opened")
         }
@@ -69,7 +68,7 @@ struct PushRun {
     }
 
     /// Says why streams are missing after the opening; nil if the server has taken them all.
-    private func refusal(of heard: borrowing ListenerFigures) -> String? {
+    private func refusal(of heard: ListenerFigures) -> String? {
         let missing = UInt64(settings.listeners) - heard.connected
         if heard.closedAtOnce > 0 {
             // Browsers would not come back after another status.
@@ -91,7 +90,7 @@ struct PushRun {
 
     /// Writes the events. Returns the server's resource usage after the warm-up.
     private func push(
-        _ listeners: inout Listeners, _ log: EventLog?, _ control: UnsafeMutablePointer<RunControl>,
+        _ listeners: inout Listeners, _ log: EventLog?, _ control: RunControl,
         _ before: ServerFigures, _ report: inout Report
     ) throws(RunError) -> ServerFigures {
         var texts = RequestTexts(settings: settings, headers: headers)
@@ -104,16 +103,16 @@ struct PushRun {
             plan.connections = RequestRun.share(settings.connections, thread, settings.writers)
             return plan
         }
-        unsafe control.pointee.ready.store(0, ordering: .releasing)
-        var senders = unsafe try run.start(plans, texts, log, control)
+        control.ready.store(0, ordering: .releasing)
+        var senders = try run.start(plans, texts, log, control)
         if let failure = senders.failure {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            control.startNs.store(.max, ordering: .releasing)
             senders.join()
             listeners.join()
             throw RunError(failure)
         }
-        var watch = unsafe Watch(settings: settings, startNs: RequestRun.begin(control))
-        unsafe watch.follow(control, threads: settings.writers) { listeners.progress }
+        var watch = Watch(settings: settings, startNs: RequestRun.begin(control))
+        watch.follow(control, threads: settings.writers) { listeners.progress }
         senders.join()
         listeners.join()
         if let failure = senders.failure { throw RunError(failure) }
@@ -138,12 +137,12 @@ struct PushRun {
     /// Holds the streams open. Returns the server's resource usage after they have idled through
     /// the warm-up.
     private func hold(
-        _ listeners: inout Listeners, _ control: UnsafeMutablePointer<RunControl>,
+        _ listeners: inout Listeners, _ control: RunControl,
         _ before: ServerFigures, _ report: inout Report
     ) -> ServerFigures {
-        let startNs = unsafe RequestRun.begin(control)
+        let startNs = RequestRun.begin(control)
         var watch = Watch(settings: settings, startNs: startNs)
-        unsafe watch.follow(control, threads: settings.threads) { listeners.progress }
+        watch.follow(control, threads: settings.threads) { listeners.progress }
         listeners.join()
         let heard = listeners.merged()
         report.add("seconds", watch.seconds, .seconds, "measured")

@@ -81,10 +81,9 @@ struct RequestRun {
         plan.requestsMax = UInt64(settings.keys)
         plan.warmupNs = 0
         let texts = RequestTexts(settings: settings, headers: headers)
-        let control = unsafe Self.control()
-        defer { unsafe control.deallocate() }
-        var senders = unsafe try start([plan], texts, nil, control)
-        unsafe Self.begin(control)
+        let control = RunControl()
+        var senders = try start([plan], texts, nil, control)
+        Self.begin(control)
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         let figures = senders.merged()
@@ -97,21 +96,15 @@ struct RequestRun {
 
     // MARK: Measuring
 
-    static func control() -> UnsafeMutablePointer<RunControl> {
-        let control = UnsafeMutablePointer<RunControl>.allocate(capacity: 1)
-        unsafe control.initialize(to: RunControl())
-        return unsafe control
-    }
-
     func start(
         _ plans: [LoadPlan], _ texts: RequestTexts, _ events: EventLog?,
-        _ control: UnsafeMutablePointer<RunControl>
+        _ control: RunControl
     ) throws(RunError) -> Senders {
         do throws(SystemError) {
-            let senders = unsafe try Senders.start(
+            let senders = try Senders.start(
                 plans: plans, texts: texts, peer: peer, maker: maker, events: events,
                 cpus: settings.cpus, control: control)
-            unsafe control.pointee.waitUntilReady(plans.count)
+            control.waitUntilReady(plans.count)
             return senders
         } catch {
             throw RunError("\(error)")
@@ -119,26 +112,25 @@ struct RequestRun {
     }
 
     @discardableResult
-    static func begin(_ control: UnsafeMutablePointer<RunControl>) -> UInt64 {
+    static func begin(_ control: RunControl) -> UInt64 {
         let startNs = Clock.monotonicNs() + leadNs
-        unsafe control.pointee.startNs.store(startNs, ordering: .releasing)
+        control.startNs.store(startNs, ordering: .releasing)
         return startNs
     }
 
     private func measure(
         _ plans: [LoadPlan], _ texts: RequestTexts, _ before: ServerFigures
     ) throws(RunError) -> Report {
-        let control = unsafe Self.control()
-        defer { unsafe control.deallocate() }
-        var senders = unsafe try start(plans, texts, nil, control)
+        let control = RunControl()
+        var senders = try start(plans, texts, nil, control)
         if let failure = senders.failure {
-            unsafe control.pointee.startNs.store(.max, ordering: .releasing)
+            control.startNs.store(.max, ordering: .releasing)
             senders.join()
             throw RunError(failure)
         }
-        let startNs = unsafe Self.begin(control)
+        let startNs = Self.begin(control)
         var watch = Watch(settings: settings, startNs: startNs)
-        unsafe watch.follow(control, threads: plans.count) { senders.progress }
+        watch.follow(control, threads: plans.count) { senders.progress }
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         let figures = senders.merged()

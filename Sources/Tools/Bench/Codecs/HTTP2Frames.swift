@@ -1,4 +1,4 @@
-import Glibc
+import Safety
 
 /// Writes the frames that a listening HTTP/2 client sends (RFC 9113).
 ///
@@ -50,15 +50,10 @@ enum HTTP2Frames {
         [0] + string(Array(name.utf8)) + string(value)
     }
 
-    /// Writes the header of a HEADERS frame that holds a whole request without a body.
-    static func writeRequestHeader(
-        stream: UInt32, blockCount: Int, to place: UnsafeMutablePointer<UInt8>
-    ) {
-        let raw = UnsafeMutableRawPointer(place)
-        unsafe raw.storeBytes(of: (UInt32(blockCount) << 8 | 1).bigEndian, as: UInt32.self)
+    /// A HEADERS frame that holds a whole request without a body.
+    static func request(stream: UInt32, _ block: [UInt8]) -> [UInt8] {
         // END_STREAM and END_HEADERS.
-        unsafe place[4] = 0x05
-        unsafe raw.storeBytes(of: stream.bigEndian, toByteOffset: 5, as: UInt32.self)
+        frame(type: 1, flags: 0x05, stream: stream, block)
     }
 
     static func frame(
@@ -89,8 +84,6 @@ enum HTTP2Frames {
 /// Of a reply's head it reads only whether the status is 200. That is the first field, and entry 8
 /// of HPACK's static table, so no decoder is needed.
 struct HTTP2Reader {
-    /// The room for a frame's header and the start of its payload.
-    static let carryBytes = 64
 
     struct Step {
         enum Kind: Equatable {
@@ -98,7 +91,7 @@ struct HTTP2Reader {
             case other
             case head(isOK: Bool)
             case settings
-            /// Its eight bytes follow the frame's header in the carry.
+            /// Its eight bytes are in `pingPayload`.
             case ping
             case goAway(lastStream: UInt32)
             case violation
@@ -117,33 +110,39 @@ struct HTTP2Reader {
 
     /// The bytes of the current frame that were read, its header included.
     private var place = 0
+    /// The frame's header and the start of its payload.
+    private var carry = InlineArray<64, UInt8>(repeating: 0)
 
-    /// Reads up to the end of one frame. `carry` is this connection's buffer of `carryBytes`.
+    var pingPayload: [UInt8] { (0..<8).map { carry[HTTP2Frames.headerBytes + $0] } }
+
+    /// Reads up to the end of one frame.
     mutating func next(
-        _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>
+        _ bytes: RawSpan
     ) -> Step {
         let header = HTTP2Frames.headerBytes
         // This may copy bytes of the next frame too, which nothing reads.
-        if place < Self.carryBytes {
-            unsafe memcpy(carry + place, bytes, min(count, Self.carryBytes - place))
+        if place < carry.count {
+            let part = bytes.extracting(first: carry.count - place)
+            var room = carry.mutableSpan
+            room.write(part, at: place)
         }
-        guard place + count >= header else {
-            place += count
-            return Step(consumed: count)
+        guard place + bytes.count >= header else {
+            place += bytes.count
+            return Step(consumed: bytes.count)
         }
-        let length = unsafe Int(Self.number(carry) >> 8)
+        let length = Int(number(at: 0) >> 8)
         guard length <= HTTP2Frames.payloadBytesMax else {
             return Step(kind: .violation, consumed: 0)
         }
-        let (type, flags) = unsafe (carry[3], carry[4])
+        let (type, flags) = (carry[3], carry[4])
         let (from, end) = (place, header + length)
-        var step = Step(consumed: min(count, end - from))
-        step.stream = unsafe Self.number(carry + 5) & HTTP2Frames.streamMax
+        var step = Step(consumed: min(bytes.count, end - from))
+        step.stream = number(at: 5) & HTTP2Frames.streamMax
         place += step.consumed
         if type == 0, place > header {
             let isPadded = flags & 0x08 != 0
             let first = max(from, isPadded ? header + 1 : header)
-            let padding = unsafe isPadded ? Int(carry[header]) : 0
+            let padding = isPadded ? Int(carry[header]) : 0
             if isPadded, padding >= length { return Step(kind: .violation, consumed: 0) }
             step.dataStart = first - from
             step.dataCount = max(min(place, end - padding) - first, 0)
@@ -153,34 +152,34 @@ struct HTTP2Reader {
         place = 0
         step.endsStream = type == 3 || (type <= 1 && flags & 0x01 != 0)
         switch type {
-        case 1: step.kind = unsafe .head(isOK: Self.isOK(carry, min(end, Self.carryBytes)))
+        case 1: step.kind = .head(isOK: isOK(count: min(end, carry.count)))
         case 4 where flags & 0x01 == 0: step.kind = .settings
         case 6 where flags & 0x01 == 0: step.kind = length == 8 ? .ping : .violation
         case 7 where length >= 8:
-            let last = unsafe Self.number(carry + header) & HTTP2Frames.streamMax
+            let last = number(at: header) & HTTP2Frames.streamMax
             step.kind = .goAway(lastStream: last)
         default: break
         }
         return step
     }
 
-    private static func isOK(_ frame: UnsafePointer<UInt8>, _ count: Int) -> Bool {
-        let flags = unsafe frame[4]
+    private func isOK(count: Int) -> Bool {
+        let flags = carry[4]
         // The length of the padding and a priority may come first, then sizes of the dynamic table.
         var place =
             HTTP2Frames.headerBytes + (flags & 0x08 != 0 ? 1 : 0) + (flags & 0x20 != 0 ? 5 : 0)
-        while place < count, unsafe frame[place] & 0xE0 == 0x20 {
-            var goesOn = unsafe frame[place] == 0x3F
+        while place < count, carry[place] & 0xE0 == 0x20 {
+            var goesOn = carry[place] == 0x3F
             place += 1
             while goesOn, place < count {
-                goesOn = unsafe frame[place] & 0x80 != 0
+                goesOn = carry[place] & 0x80 != 0
                 place += 1
             }
         }
-        return unsafe place < count && frame[place] == 0x88
+        return place < count && carry[place] == 0x88
     }
 
-    private static func number(_ bytes: UnsafePointer<UInt8>) -> UInt32 {
-        unsafe UInt32(bigEndian: UnsafeRawPointer(bytes).loadUnaligned(as: UInt32.self))
+    private func number(at place: Int) -> UInt32 {
+        (0..<4).reduce(0) { $0 << 8 | UInt32(carry[place + $1]) }
     }
 }

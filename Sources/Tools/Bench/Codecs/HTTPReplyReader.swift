@@ -1,4 +1,5 @@
-import Glibc
+import Machine
+import Safety
 
 /// The result of one call to a reply reader.
 struct ReplyStep {
@@ -17,27 +18,27 @@ struct ReplyStep {
     var consumed: Int
     var bodyStart = 0
     var bodyCount = 0
+
+    var body: Range<Int> { bodyStart..<bodyStart + bodyCount }
 }
 
 /// Caches the last reply head and its parsed values.
 ///
 /// A server's replies mostly have the same head, so a head that equals the last one byte for byte
 /// needs no parsing. All connections of a thread share one cache.
-@safe struct KnownHead: ~Copyable {
-    fileprivate let bytes: UnsafeMutablePointer<UInt8>
+struct KnownHead: ~Copyable {
+    fileprivate var text = PagedArray<UInt8>.zeroes(HTTPReplyReader.headBytesMax)
     fileprivate var count = 0
     fileprivate var bodyCount = 0
     fileprivate var status: UInt16 = 0
 
-    init() { unsafe bytes = .allocate(capacity: HTTPReplyReader.headBytesMax) }
-
-    deinit { unsafe bytes.deallocate() }
+    init() {}
 }
 
 /// Parses the HTTP/1.1 replies of one connection (RFC 9112), however the bytes are split.
 ///
 /// It limits the size of heads and checks lengths. It ignores fields that do not frame the body.
-@safe struct HTTPReplyReader {
+struct HTTPReplyReader {
     /// Servers refuse heads of this size. A longer reply head is a violation.
     static let headBytesMax = 16 * 1024
     /// A chunk's size and its extensions, or a trailer line.
@@ -48,7 +49,8 @@ struct ReplyStep {
     }
 
     private var phase = Phase.head
-    private var kept = 0
+    /// The start of a split head or line.
+    private var kept: [UInt8] = []
     private var remaining = 0
     /// The status of the current reply, or of the one that just ended.
     private(set) var status: UInt16 = 0
@@ -61,36 +63,36 @@ struct ReplyStep {
     /// does.
     var endsWithConnection: Bool { phase == .untilEnd }
 
-    /// Continues parsing. `carry` is this connection's buffer of `headBytesMax` bytes for a split
-    /// head.
+    /// Continues parsing.
     @inline(__always)
     mutating func next(
-        _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>,
+        _ bytes: RawSpan,
         known: inout KnownHead
     ) -> ReplyStep {
-        if phase == .head, kept == 0, known.count > 0, count >= known.count + known.bodyCount,
-            unsafe memcmp(bytes, known.bytes, known.count) == 0
+        if phase == .head, kept.isEmpty, known.count > 0,
+            bytes.count >= known.count + known.bodyCount,
+            bytes.begins(with: known.text.bytes.extracting(first: known.count))
         {
             status = known.status
             return ReplyStep(
                 kind: .reply, consumed: known.count + known.bodyCount, bodyStart: known.count,
                 bodyCount: known.bodyCount)
         }
-        return unsafe slowly(bytes, count, carry: carry, known: &known)
+        return slowly(bytes, known: &known)
     }
 
     @inline(never)
     private mutating func slowly(
-        _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>,
+        _ bytes: RawSpan,
         known: inout KnownHead
     ) -> ReplyStep {
         var used = 0
-        while used < count {
-            let rest = unsafe bytes + used
-            let left = count - used
+        while used < bytes.count {
+            let rest = bytes.extracting(droppingFirst: used)
+            let left = bytes.count - used
             switch phase {
             case .head:
-                let taken = unsafe takeHead(rest, left, carry: carry, known: &known)
+                let taken = takeHead(rest, known: &known)
                 guard taken > 0 else { return ReplyStep(kind: .violation, consumed: used) }
                 used += taken
                 if phase == .body, remaining == 0 {
@@ -108,7 +110,7 @@ struct ReplyStep {
                     bodyStart: used, bodyCount: piece)
             case .untilEnd:
                 return ReplyStep(
-                    kind: .piece, consumed: count, bodyStart: used, bodyCount: left)
+                    kind: .piece, consumed: bytes.count, bodyStart: used, bodyCount: left)
             case .chunkBody:
                 let piece = min(left, remaining)
                 remaining -= piece
@@ -116,100 +118,86 @@ struct ReplyStep {
                 return ReplyStep(
                     kind: .piece, consumed: used + piece, bodyStart: used, bodyCount: piece)
             case .chunkLine, .chunkEnd, .trailers:
-                let (taken, lineCount) = unsafe takeLine(rest, left, carry: carry)
+                let (taken, verdict) = takeLine(rest)
                 used += taken
-                guard let lineCount else {
-                    if kept < Self.chunkLineBytesMax { continue }
-                    return ReplyStep(kind: .violation, consumed: used)
-                }
-                switch unsafe endOfLine(UnsafePointer(carry), lineCount) {
+                switch verdict {
                 case .goesOn: break
                 case .ended: return ReplyStep(kind: .reply, consumed: used, bodyStart: used)
                 case .wrong: return ReplyStep(kind: .violation, consumed: used)
                 }
             }
         }
-        return ReplyStep(kind: .needMore, consumed: count)
+        return ReplyStep(kind: .needMore, consumed: bytes.count)
     }
 
     // MARK: Heads
 
     /// Consumes the bytes of the head and returns their count; 0 if the head is invalid.
-    private mutating func takeHead(
-        _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>,
-        known: inout KnownHead
-    ) -> Int {
-        if kept == 0 {
-            if let end = unsafe Self.headEnd(bytes, min(count, Self.headBytesMax)) {
-                return unsafe understand(bytes, end, known: &known) ? end : 0
-            }
-            guard count < Self.headBytesMax else { return 0 }
-            unsafe memcpy(carry, bytes, count)
-            kept = count
-            return count
+    private mutating func takeHead(_ bytes: RawSpan, known: inout KnownHead) -> Int {
+        let before = kept.count
+        let added = bytes.extracting(first: Self.headBytesMax - before)
+        if before == 0, let end = Self.headEnd(added) {
+            return understand(added.extracting(first: end), known: &known) ? end : 0
         }
         // The blank line may straddle two reads, so the search is over the joined bytes.
-        let before = kept
-        let added = min(count, Self.headBytesMax - before)
-        unsafe memcpy(carry + before, bytes, added)
-        guard let end = unsafe Self.headEnd(UnsafePointer(carry), before + added) else {
-            kept += added
-            return kept < Self.headBytesMax ? added : 0
+        kept.append(bytes: added)
+        let joined = kept
+        guard let end = Self.headEnd(joined.bytes) else {
+            return kept.count < Self.headBytesMax ? added.count : 0
         }
-        kept = 0
-        guard end > before else { return 0 }
-        guard unsafe understand(UnsafePointer(carry), end, known: &known) else { return 0 }
-        return end - before
+        kept = []
+        return understand(joined.bytes.extracting(first: end), known: &known) ? end - before : 0
     }
 
     /// Where the head ends: after its first empty line.
-    private static func headEnd(_ bytes: UnsafePointer<UInt8>, _ count: Int) -> Int? {
+    private static func headEnd(_ bytes: RawSpan) -> Int? {
         var line = 0
-        while line < count {
-            guard let found = unsafe memchr(bytes + line, 0x0A, count - line) else { return nil }
-            let end = unsafe found - UnsafeMutableRawPointer(mutating: bytes)
+        while let end = bytes.search(for: 0x0A, from: line) {
             if end == line { return end + 1 }
-            if end == line + 1, unsafe bytes[line] == 0x0D { return end + 1 }
+            if end == line + 1, bytes[line] == 0x0D { return end + 1 }
             line = end + 1
         }
         return nil
     }
 
     private mutating func understand(
-        _ head: UnsafePointer<UInt8>, _ count: Int, known: inout KnownHead
+        _ head: RawSpan, known: inout KnownHead
     ) -> Bool {
-        guard count >= 14, unsafe memcmp(head, "HTTP/1.", 7) == 0,
-            unsafe head[8] == 0x20,
-            let code = unsafe Self.number(head + 9, 3, radix: 10)
+        guard head.count >= 14, head.begins(with: "HTTP/1."),
+            head[8] == 0x20,
+            let code = Self.number(head.extracting(9..<12), radix: 10)
         else { return false }
         status = UInt16(code)
         isChunked = false
         var length: Int? = nil
         var line = 0
-        while let found = unsafe memchr(head + line, 0x0A, count - line) {
-            let end = unsafe found - UnsafeMutableRawPointer(mutating: head)
-            if unsafe Self.isField(head + line, end - line, "content-length:") {
+        while let end = head.search(for: 0x0A, from: line) {
+            if Self.isField(head.extracting(line..<end), "content-length:") {
                 var (start, stop) = (line + 15, end)
-                while start < stop, unsafe Self.isSpace(head[start]) { start += 1 }
-                while start < stop, unsafe Self.isSpace(head[stop - 1]) { stop -= 1 }
-                guard let value = unsafe Self.number(head + start, stop - start, radix: 10)
+                while start < stop, Self.isSpace(head[start]) { start += 1 }
+                while start < stop, Self.isSpace(head[stop - 1]) { stop -= 1 }
+                guard let value = Self.number(head.extracting(start..<stop), radix: 10)
                 else { return false }
                 length = value
-            } else if unsafe Self.isField(head + line, end - line, "transfer-encoding:") {
+            } else if Self.isField(head.extracting(line..<end), "transfer-encoding:") {
                 isChunked = true
             }
             line = end + 1
-            if line >= count { break }
         }
         let isBodiless = status < 200 || status == 204 || status == 304
         if isBodiless { length = 0 }
         remaining = length ?? 0
-        phase = isChunked && !isBodiless ? .chunkLine : length == nil ? .untilEnd : .body
+        if isChunked, !isBodiless {
+            phase = .chunkLine
+        } else {
+            phase = length == nil ? .untilEnd : .body
+        }
         // After a protocol switch, all further bytes belong to the new protocol.
         if status == 101 { phase = .untilEnd }
         if phase == .body, status >= 200 {
-            unsafe memcpy(known.bytes, head, count)
-            known.count = count
+            var room = known.text.mutableSpan
+            room.write(head, at: 0)
+            known.count = head.count
             known.bodyCount = remaining
             known.status = status
         }
@@ -220,22 +208,21 @@ struct ReplyStep {
 
     private enum LineVerdict { case goesOn, ended, wrong }
 
-    private mutating func takeLine(
-        _ bytes: UnsafePointer<UInt8>, _ count: Int, carry: UnsafeMutablePointer<UInt8>
-    ) -> (taken: Int, lineCount: Int?) {
-        let found = unsafe memchr(bytes, 0x0A, count)
-        let wanted = unsafe found.map { unsafe $0 - UnsafeMutableRawPointer(mutating: bytes) + 1 }
-        let taken = min(wanted ?? count, Self.chunkLineBytesMax - kept)
-        unsafe memcpy(carry + kept, bytes, taken)
-        kept += taken
-        guard let wanted, taken == wanted else { return (taken, nil) }
-        var line = kept - 1
-        if line > 0, unsafe carry[line - 1] == 0x0D { line -= 1 }
-        kept = 0
-        return (taken, line)
+    private mutating func takeLine(_ bytes: RawSpan) -> (taken: Int, verdict: LineVerdict) {
+        let allowed = bytes.extracting(first: Self.chunkLineBytesMax - kept.count)
+        guard let end = allowed.search(for: 0x0A) else {
+            kept.append(bytes: allowed)
+            return (allowed.count, kept.count < Self.chunkLineBytesMax ? .goesOn : .wrong)
+        }
+        if kept.isEmpty { return (end + 1, endOfLine(bytes.extracting(first: end))) }
+        kept.append(bytes: bytes.extracting(first: end))
+        let joined = kept
+        kept = []
+        return (end + 1, endOfLine(joined.bytes))
     }
 
-    private mutating func endOfLine(_ line: UnsafePointer<UInt8>, _ count: Int) -> LineVerdict {
+    private mutating func endOfLine(_ line: RawSpan) -> LineVerdict {
+        let count = line.last == 0x0D ? line.count - 1 : line.count
         switch phase {
         case .chunkEnd:
             phase = .chunkLine
@@ -246,10 +233,12 @@ struct ReplyStep {
             return .ended
         default:
             var digits = 0
-            while digits < count, unsafe line[digits] != 0x3B, unsafe !Self.isSpace(line[digits]) {
+            while digits < count, line[digits] != 0x3B, !Self.isSpace(line[digits]) {
                 digits += 1
             }
-            guard let size = unsafe Self.number(line, digits, radix: 16) else { return .wrong }
+            guard let size = Self.number(line.extracting(first: digits), radix: 16) else {
+                return .wrong
+            }
             remaining = size
             phase = size == 0 ? .trailers : .chunkBody
             return .goesOn
@@ -259,17 +248,8 @@ struct ReplyStep {
     // MARK: Text
 
     /// Does the line begin with this name, given in lower case with its colon?
-    private static func isField(
-        _ line: UnsafePointer<UInt8>, _ count: Int, _ name: StaticString
-    ) -> Bool {
-        guard count >= name.utf8CodeUnitCount else { return false }
-        for place in 0..<name.utf8CodeUnitCount {
-            let wanted = unsafe name.utf8Start[place]
-            let byte = unsafe line[place]
-            let lower = byte >= 0x41 && byte <= 0x5A ? byte | 0x20 : byte
-            if lower != wanted { return false }
-        }
-        return true
+    private static func isField(_ line: RawSpan, _ name: StaticString) -> Bool {
+        line.extracting(first: name.utf8CodeUnitCount).equalsIgnoringCase(name)
     }
 
     private static func isSpace(_ byte: UInt8) -> Bool {
@@ -277,11 +257,11 @@ struct ReplyStep {
     }
 
     /// Refuses more than 15 digits in either radix: no real length has that many.
-    private static func number(_ text: UnsafePointer<UInt8>, _ count: Int, radix: Int) -> Int? {
-        guard count > 0, count <= 15 else { return nil }
+    private static func number(_ text: RawSpan, radix: Int) -> Int? {
+        guard text.count > 0, text.count <= 15 else { return nil }
         var value = 0
-        for place in 0..<count {
-            let byte = unsafe text[place]
+        for place in 0..<text.count {
+            let byte = text[place]
             let digit: Int
             switch byte {
             case 0x30...0x39: digit = Int(byte) - 0x30

@@ -1,3 +1,4 @@
+import Safety
 /// The outline of one event with its framing, which lets a listener skim the next ones.
 ///
 /// Parsing an event costs about as much as a good server spends on sending it. But the events of a
@@ -11,27 +12,22 @@ struct EventShape {
     private let last: UInt16
 
     /// nil if the event has no stamp.
-    init?(_ event: UnsafePointer<UInt8>, _ count: Int) {
-        guard let place = unsafe Stamp.place(in: event, count) else { return nil }
-        byteCount = count
+    init?(_ event: RawSpan) {
+        guard let place = Stamp.place(in: event) else { return nil }
+        byteCount = event.count
         stampPlace = place
-        (first, last) = unsafe Self.ends(event, count)
+        first = event.integer(at: 0)
+        last = event.integer(at: event.count - 2)
     }
 
     /// The stamp of the event that the bytes begin with, if that event has this shape.
     @inline(__always)
-    func stamp(in bytes: UnsafePointer<UInt8>, _ count: Int) -> Stamp? {
-        guard count >= byteCount, unsafe Self.ends(bytes, byteCount) == (first, last) else {
+    func stamp(in bytes: RawSpan) -> Stamp? {
+        guard bytes.count >= byteCount, bytes.integer(at: 0) == first,
+            bytes.integer(at: byteCount - 2) == last
+        else {
             return nil
         }
-        return unsafe Stamp(at: bytes + stampPlace)
-    }
-
-    @inline(__always)
-    private static func ends(_ bytes: UnsafeRawPointer, _ count: Int) -> (UInt32, UInt16) {
-        unsafe (
-            bytes.loadUnaligned(as: UInt32.self),
-            bytes.loadUnaligned(fromByteOffset: count - 2, as: UInt16.self)
-        )
+        return Stamp(in: bytes, at: stampPlace)
     }
 }

@@ -26,8 +26,7 @@ struct Exchange {
         try secure?.shakeHands(0, fd: fd)
         defer { close(fd) }
         SocketOption.setTimeout(SO_RCVTIMEO, seconds: timeoutSeconds, on: fd)
-        var text = [UInt8](repeating: 0, count: request.count)
-        unsafe request.write(to: &text, key: 0)
+        var text = request.bytes(key: 0)
         text = secure?.encrypted(0, text) ?? text
         _ = unsafe send(fd, text, text.count, Int32(MSG_NOSIGNAL))
         var reply: [UInt8] = []

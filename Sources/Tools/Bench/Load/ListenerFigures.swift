@@ -1,9 +1,7 @@
-import Glibc
-import Synchronization
+import Machine
 
-/// The counters of one listening thread. Other threads read only `progress` until this thread has
-/// ended.
-@safe struct ListenerFigures: ~Copyable, LoadFigures {
+/// The counters of one listening thread.
+struct ListenerFigures: LoadFigures {
     /// Latency from an event's scheduled write until we read it, and until its last byte reached
     /// this machine's TCP stack. The difference is the delay that the generator added.
     var delivery = Histogram()
@@ -72,27 +70,27 @@ import Synchronization
     var cpuNs: UInt64 = 0
     var failure: String? = nil
 
-    /// For each event of the run: how many listeners of this thread received it, and how late the
-    /// last of them was, by our clock and by the kernel's.
-    let heardBy = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
-    let lastNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
-    let lastKernelNs = unsafe EventLog.zeroed(EventLog.eventsMax, of: UInt32.self)
+    /// For each event of the run. `merge` leaves them out.
+    var events: [Reception] = []
 
-    let progress = Atomic<UInt64>(0)
-    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
+    /// How many listeners received an event, and how late the last of them was, by our clock and by
+    /// the kernel's.
+    struct Reception: Zeroable {
+        var heardBy: UInt32 = 0
+        var lastNs: UInt32 = 0
+        var lastKernelNs: UInt32 = 0
+
+        mutating func merge(_ other: Reception) {
+            heardBy += other.heardBy
+            lastNs = max(lastNs, other.lastNs)
+            lastKernelNs = max(lastKernelNs, other.lastKernelNs)
+        }
+    }
 
     /// Latencies of events are kept in units of 64 ns, so that 32 bits hold four and a half minutes.
     static let lastUnitNs: UInt64 = 64
 
-    init() {}
-
-    deinit {
-        unsafe free(heardBy)
-        unsafe free(lastNs)
-        unsafe free(lastKernelNs)
-    }
-
-    mutating func merge(_ other: borrowing ListenerFigures) {
+    mutating func merge(_ other: ListenerFigures) {
         delivery.merge(other.delivery)
         kernelDelivery.merge(other.kernelDelivery)
         readDelay.merge(other.readDelay)
@@ -135,14 +133,5 @@ import Synchronization
         connectNs = max(connectNs, other.connectNs)
         startNs = other.startNs
         endNs = max(endNs, other.endNs)
-    }
-
-    /// Merges another thread's per-event figures for the first `count` events.
-    mutating func mergeEvents(_ other: borrowing ListenerFigures, count: Int) {
-        for event in 0..<count {
-            unsafe heardBy[event] = unsafe heardBy[event] + other.heardBy[event]
-            unsafe lastNs[event] = unsafe max(lastNs[event], other.lastNs[event])
-            unsafe lastKernelNs[event] = unsafe max(lastKernelNs[event], other.lastKernelNs[event])
-        }
     }
 }

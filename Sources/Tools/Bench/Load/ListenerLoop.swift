@@ -1,6 +1,7 @@
 import CMachine
 import Glibc
 import Machine
+import Safety
 import Synchronization
 
 /// One thread that holds event streams and records which events each receives, and when.
@@ -8,6 +9,8 @@ import Synchronization
 /// It calls epoll and recvmsg(2) directly instead of using a driver, to get the kernel's receive
 /// timestamps. The time until arrival counts against the server. The time from arrival to the read
 /// counts against the generator.
+///
+/// It is safe because epoll's events hold only numbers here, and never a pointer.
 @safe struct ListenerLoop: ~Copyable {
     struct Plan: Sendable {
         var thread = 0
@@ -114,32 +117,23 @@ import Synchronization
     private static let connectBurst = 100
     /// The same for HTTP/2, in sockets.
     private static let connectBurstLinks = 8
-    /// `SO_TIMESTAMPNS`, which is also the type of its control message; and the size of a control
-    /// message header.
-    static let timestampNs: Int32 = 35
-    private static let controlHeaderBytes = 16
 
     let plan: Plan
     let peer: Peer
     private let log: EventLog?
-    /// It never changes. As a `let`, it crashes Swift 6.3 when that builds for ThreadSanitizer.
-    var figures: UnsafeMutablePointer<ListenerFigures>
-    let control: UnsafeMutablePointer<RunControl>
+    var figures = ListenerFigures()
+    private let status: ThreadStatus<ListenerFigures>
+    let control: RunControl
     let subscription: SubscriptionText
     let request: RequestTemplate
     let secure: SecureConnections?
     let epollFD: Int32
-    /// Pass a field of these two `inout` through a local pointer, or the ThreadSanitizer build breaks.
-    let slots: UnsafeMutablePointer<Slot>
-    let links: UnsafeMutablePointer<Link>
-    private let slotPages: Pages
-    private let linkPages: Pages
-    private let carryPages: Pages
-    private let idPages: Pages
-    let carries: UnsafeMutablePointer<UInt8>
-    let ids: UnsafeMutablePointer<UInt8>
-    let buffer: UnsafeMutablePointer<UInt8>
-    private let ready: UnsafeMutablePointer<epoll_event>
+    var slots: PagedArray<Slot>
+    var links: PagedArray<Link>
+    var ids: PagedArray<UInt8>
+    private var receptions = PagedArray<ListenerFigures.Reception>.zeroes(EventLog.eventsMax)
+    private var buffer = [UInt8](repeating: 0, count: readBytes)
+    private var ready = unsafe [epoll_event](repeating: epoll_event(), count: eventsPerTurn)
 
     var known = KnownHead()
     var settled = 0
@@ -162,7 +156,7 @@ import Synchronization
 
     static func make(
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
-        figures: UnsafeMutablePointer<ListenerFigures>, control: UnsafeMutablePointer<RunControl>
+        status: ThreadStatus<ListenerFigures>, control: RunControl
     ) throws(SystemError) -> ListenerLoop {
         guard subscription.template.count <= Self.requestBytesMax else {
             throw SystemError("subscribe", E2BIG, hint: "shorten the path or --header")
@@ -171,22 +165,21 @@ import Synchronization
         guard epollFD >= 0 else {
             throw SystemError("epoll_create1", errno, hint: "raise ulimit -n")
         }
-        let slotPages = try Pages(byteCount: plan.listeners * MemoryLayout<Slot>.stride)
-        let linkPages = try Pages(byteCount: plan.links * MemoryLayout<Link>.stride)
-        let carryPages = try Pages(byteCount: plan.links * HTTPReplyReader.headBytesMax)
-        let idPages = try Pages(byteCount: plan.listeners * SubscriptionText.idBytesMax)
-        return unsafe ListenerLoop(
-            plan: plan, peer: peer, log: log, subscription: subscription, figures: figures,
-            control: control, epollFD: epollFD, slotPages: slotPages, linkPages: linkPages,
-            carryPages: carryPages,
-            idPages: idPages)
+        let slots = try PagedArray(count: plan.listeners) { index in
+            let number = index * plan.threads + plan.thread
+            return Slot(key: UInt32(number % plan.keys), isStopped: number >= plan.stoppedFrom)
+        }
+        let links = try PagedArray(count: plan.links) { _ in Link() }
+        return ListenerLoop(
+            plan: plan, peer: peer, log: log, subscription: subscription, status: status,
+            control: control, epollFD: epollFD, slots: slots, links: links)
     }
 
     private init(
         plan: Plan, peer: Peer, log: EventLog?, subscription: SubscriptionText,
-        figures: UnsafeMutablePointer<ListenerFigures>,
-        control: UnsafeMutablePointer<RunControl>, epollFD: Int32, slotPages: consuming Pages,
-        linkPages: consuming Pages, carryPages: consuming Pages, idPages: consuming Pages
+        status: ThreadStatus<ListenerFigures>,
+        control: RunControl, epollFD: Int32, slots: consuming PagedArray<Slot>,
+        links: consuming PagedArray<Link>
     ) {
         self.plan = plan
         self.peer = peer
@@ -198,36 +191,17 @@ import Synchronization
             SecureConnections(
                 $0, host: peer.host, count: plan.links, isHTTP2: isHTTP2, savesMemory: !plan.isBusy)
         }
-        unsafe self.figures = unsafe figures
-        unsafe self.control = unsafe control
+        self.status = status
+        self.control = control
         self.epollFD = epollFD
-        unsafe slots = slotPages.bound(to: Slot.self)
-        unsafe links = linkPages.bound(to: Link.self)
-        unsafe carries = carryPages.bound(to: UInt8.self)
-        unsafe ids = idPages.bound(to: UInt8.self)
-        self.slotPages = slotPages
-        self.linkPages = linkPages
-        self.carryPages = carryPages
-        self.idPages = idPages
-        unsafe buffer = .allocate(capacity: Self.readBytes)
-        unsafe ready = .allocate(capacity: Self.eventsPerTurn)
-        for index in 0..<plan.listeners {
-            let number = index * plan.threads + plan.thread
-            unsafe (slots + index).initialize(
-                to: Slot(key: UInt32(number % plan.keys), isStopped: number >= plan.stoppedFrom))
-        }
-        unsafe links.initialize(repeating: Link(), count: plan.links)
+        self.slots = slots
+        self.links = links
+        ids = .zeroes(plan.listeners * SubscriptionText.idBytesMax)
     }
 
     deinit {
-        for index in 0..<plan.listeners { unsafe slots[index].stream.reset() }
-        for link in 0..<plan.links {
-            if unsafe links[link].fd >= 0 { _ = unsafe close(links[link].fd) }
-            unsafe links[link].webSocket.reset()
-        }
+        for link in 0..<plan.links where links[link].fd >= 0 { close(links[link].fd) }
         close(epollFD)
-        unsafe buffer.deallocate()
-        unsafe ready.deallocate()
     }
 
     // MARK: The run
@@ -247,8 +221,8 @@ import Synchronization
             if isAnswering { isAnswering = wait(forAnswers: members(link).upperBound - burst) }
         }
         if isAnswering { _ = wait(forAnswers: plan.listeners) }
-        unsafe figures.pointee.connectNs = Clock.monotonicNs() - beganNs
-        unsafe figures.pointee.progress.store(0, ordering: .relaxed)
+        figures.connectNs = Clock.monotonicNs() - beganNs
+        status.progress.store(0, ordering: .relaxed)
     }
 
     /// False if the server has stopped answering.
@@ -257,7 +231,7 @@ import Synchronization
         while settled < count {
             let before = settled
             turn()
-            unsafe figures.pointee.progress.store(UInt64(settled), ordering: .relaxed)
+            status.progress.store(UInt64(settled), ordering: .relaxed)
             let nowNs = Clock.monotonicNs()
             if settled > before { deadlineNs = nowNs + Self.settleNs }
             if nowNs >= deadlineNs || Interrupt.hasCome { return false }
@@ -277,22 +251,22 @@ import Synchronization
         while true {
             turn()
             let nowNs = Clock.monotonicNs()
-            if unsafe figures.pointee.startNs == 0, nowNs >= fromNs {
-                unsafe figures.pointee.startNs = fromNs
-                cpuStartNs = ThreadClock.cpuNs()
+            if figures.startNs == 0, nowNs >= fromNs {
+                figures.startNs = fromNs
+                cpuStartNs = Clock.processorNs()
             }
             let count =
-                unsafe plan.isStorm ? figures.pointee.back.count : figures.pointee.received
-            unsafe figures.pointee.progress.store(count, ordering: .relaxed)
-            let isInterrupted = unsafe control.pointee.interrupted.load(ordering: .relaxed)
-            if unsafe figures.pointee.endNs == 0, nowNs >= untilNs || isInterrupted {
-                unsafe figures.pointee.endNs = nowNs
-                unsafe figures.pointee.cpuNs = ThreadClock.cpuNs() - cpuStartNs
+                plan.isStorm ? figures.back.count : figures.received
+            status.progress.store(count, ordering: .relaxed)
+            let isInterrupted = control.interrupted.load(ordering: .relaxed)
+            if figures.endNs == 0, nowNs >= untilNs || isInterrupted {
+                figures.endNs = nowNs
+                figures.cpuNs = Clock.processorNs() - cpuStartNs
             }
             let isOver =
                 plan.writers > 0
-                ? unsafe control.pointee.sendersDone.load(ordering: .acquiring) >= plan.writers
-                : unsafe figures.pointee.endNs > 0
+                ? control.sendersDone.load(ordering: .acquiring) >= plan.writers
+                : figures.endNs > 0
             guard isOver else { continue }
             if deadlineNs == nil {
                 deadlineNs = nowNs + (plan.writers > 0 ? plan.drainNs : 0)
@@ -300,7 +274,7 @@ import Synchronization
                 listen(true)
             }
             if nowNs >= deadlineNs ?? 0 { break }
-            if nowNs >= lookAtNs, unsafe figures.pointee.endNs > 0 {
+            if nowNs >= lookAtNs, figures.endNs > 0 {
                 if isComplete(taken) { break }
                 lookAtNs = nowNs + Self.lookEveryNs
             }
@@ -314,11 +288,8 @@ import Synchronization
     private func takenPerKey() -> [UInt32] {
         var taken = [UInt32](repeating: 0, count: plan.keys)
         guard let log else { return taken }
-        for place in 0..<log.count {
-            let event = unsafe log.events[place]
-            if event.isAcknowledged, event.sentNs >= fromNs, event.sentNs < untilNs {
-                taken[Int(event.key)] += 1
-            }
+        log.forEachAcknowledged(fromNs: fromNs, untilNs: untilNs) { _, event in
+            taken[Int(event.key)] += 1
         }
         return taken
     }
@@ -327,12 +298,12 @@ import Synchronization
     /// state. Both are checked, because a reported skip count may include other events.
     private mutating func isComplete(_ taken: [UInt32]) -> Bool {
         while completeCount < plan.listeners {
-            let slot = unsafe slots[completeCount]
+            let slot = slots[completeCount]
             guard slot.account.unheard(of: taken[Int(slot.key)]).missed == 0,
                 hasLastEvent(completeCount)
             else { return false }
             if plan.outageNs > 0 {
-                let isCut = unsafe links[completeCount / plan.perLink].isCut
+                let isCut = links[completeCount / plan.perLink].isCut
                 guard slot.phase == .open, !isCut else { return false }
             }
             completeCount += 1
@@ -342,29 +313,29 @@ import Synchronization
 
     /// A record's last state always arrives. The last message may be one that `lagged` counts.
     private func hasLastEvent(_ index: Int) -> Bool {
-        let slot = unsafe slots[index]
+        let slot = slots[index]
         if plan.hearsMessages, slot.wasTold { return true }
         return log?.isFinal(slot.account.highest, ofKey: slot.key) ?? true
     }
 
-    private func settleAccounts() {
+    private mutating func settleAccounts() {
+        figures.events = (0..<(log?.count ?? 0)).map { receptions[$0] }
         let taken = takenPerKey()
         for index in 0..<plan.listeners {
-            let slot = unsafe slots + index
-            let key = unsafe slot.pointee.key
-            let unheard = unsafe slot.pointee.account.unheard(of: taken[Int(key)])
+            let key = slots[index].key
+            let unheard = slots[index].account.unheard(of: taken[Int(key)])
             let isFinal = hasLastEvent(index)
-            if unsafe slot.pointee.phase == .open { unsafe figures.pointee.openAtEnd += 1 }
-            if unsafe slot.pointee.isStopped {
-                unsafe figures.pointee.stopped.listeners += 1
-                unsafe figures.pointee.stopped.missed += UInt64(unheard.missed)
-                unsafe figures.pointee.stopped.conflated += UInt64(unheard.conflated)
-                unsafe figures.pointee.stopped.told += slot.pointee.wasTold ? 1 : 0
-                unsafe figures.pointee.stopped.behindAtEnd += isFinal ? 0 : 1
+            if slots[index].phase == .open { figures.openAtEnd += 1 }
+            if slots[index].isStopped {
+                figures.stopped.listeners += 1
+                figures.stopped.missed += UInt64(unheard.missed)
+                figures.stopped.conflated += UInt64(unheard.conflated)
+                figures.stopped.told += slots[index].wasTold ? 1 : 0
+                figures.stopped.behindAtEnd += isFinal ? 0 : 1
             } else {
-                unsafe figures.pointee.missed += UInt64(unheard.missed)
-                unsafe figures.pointee.conflated += UInt64(unheard.conflated)
-                unsafe figures.pointee.behindAtEnd += isFinal ? 0 : 1
+                figures.missed += UInt64(unheard.missed)
+                figures.conflated += UInt64(unheard.conflated)
+                figures.behindAtEnd += isFinal ? 0 : 1
             }
         }
     }
@@ -372,7 +343,7 @@ import Synchronization
     /// Pauses or resumes reading for the listeners that are marked `isStopped`.
     private func listen(_ isListening: Bool) {
         guard plan.http2Streams == nil else { return }
-        for link in 0..<plan.links where unsafe slots[link].isStopped && links[link].fd >= 0 {
+        for link in 0..<plan.links where slots[link].isStopped && links[link].fd >= 0 {
             // Remove the socket from epoll: otherwise a hang-up could still be reported and cause a
             // read.
             watch(link, isListening ? EPOLL_CTL_ADD : EPOLL_CTL_DEL)
@@ -383,12 +354,12 @@ import Synchronization
 
     private mutating func turn() {
         let waitMs = due.isEmpty ? Self.tickMs : 0
-        let count = unsafe epoll_wait(epollFD, ready, Int32(Self.eventsPerTurn), waitMs)
+        let count = unsafe epoll_wait(epollFD, &ready, Int32(Self.eventsPerTurn), waitMs)
         let nowNs = Clock.monotonicNs()
         wallOffsetNs = WallClock.nowNs() &- nowNs
         for place in 0..<Int(max(count, 0)) {
             let link = unsafe Int(ready[place].data.u64)
-            if unsafe links[link].isConnecting { connected(link) } else { readOnce(link) }
+            if links[link].isConnecting { connected(link) } else { readOnce(link) }
         }
         if plan.isBusy, count > 0 { tellWriters() }
         if count > 0, count < Self.eventsPerTurn, due.isEmpty { gather() }
@@ -398,13 +369,13 @@ import Synchronization
     /// Tells the writers how far the slowest listener that reads has come.
     private mutating func tellWriters() {
         var least = UInt32.max
-        for index in 0..<plan.listeners where unsafe slots[index].phase == .open {
-            if unsafe !slots[index].isStopped {
-                least = unsafe min(least, slots[index].account.highest)
+        for index in 0..<plan.listeners where slots[index].phase == .open {
+            if !slots[index].isStopped {
+                least = min(least, slots[index].account.highest)
             }
         }
         guard least != .max, least > reached else { return }
-        unsafe control.pointee.reached.add(Int(least - reached), ordering: .relaxed)
+        control.reached.add(Int(least - reached), ordering: .relaxed)
         reached = least
     }
 
@@ -414,228 +385,194 @@ import Synchronization
     }
 
     private mutating func readOnce(_ link: Int) {
-        var arrivedNs: UInt64 = 0
-        let count = unsafe receive(links[link].fd, arrivedNs: &arrivedNs)
+        let (count, wallNs) = TimedReceive.read(links[link].fd, into: &buffer)
         if count == 0 { return lost(link) }
         if count < 0 {
             if errno != EAGAIN, errno != EINTR { lost(link) }
             return
         }
+        let arrivedNs = wallNs.map { $0 &- wallOffsetNs } ?? 0
         let moment = Moment(nowNs: Clock.monotonicNs(), arrivedNs: arrivedNs)
-        unsafe figures.pointee.bytesIn += UInt64(count)
-        guard let secure else { return unsafe read(link, buffer, count, moment) }
-        unsafe secure.receive(UInt32(link), buffer, count: count)
-        while unsafe links[link].fd >= 0, let plain = unsafe secure.decrypt(UInt32(link)) {
-            unsafe read(link, plain.bytes, plain.count, moment)
-        }
-    }
-
-    /// One recvmsg(2) into the buffer. `arrivedNs` is when the last of the bytes reached the TCP
-    /// stack.
-    private func receive(_ fd: Int32, arrivedNs: inout UInt64) -> Int {
-        unsafe withUnsafeTemporaryAllocation(byteCount: 128, alignment: 8) { room in
-            var vector = unsafe iovec(iov_base: buffer, iov_len: Self.readBytes)
-            return unsafe withUnsafeMutablePointer(to: &vector) { vector in
-                var message = unsafe msghdr()
-                unsafe message.msg_iov = unsafe vector
-                unsafe message.msg_iovlen = 1
-                unsafe message.msg_control = room.baseAddress
-                unsafe message.msg_controllen = room.count
-                let count = unsafe recvmsg(fd, &message, Int32(MSG_DONTWAIT))
-                guard count > 0 else { return count }
-                // A control message is a header (length, level, type) and data. Only the timestamp
-                // was requested.
-                let wanted = Self.controlHeaderBytes + MemoryLayout<timespec>.size
-                if unsafe message.msg_controllen >= wanted,
-                    unsafe room.load(fromByteOffset: 12, as: Int32.self) == Self.timestampNs
-                {
-                    let time = unsafe room.load(
-                        fromByteOffset: Self.controlHeaderBytes, as: timespec.self)
-                    arrivedNs =
-                        UInt64(time.tv_sec) &* 1_000_000_000 &+ UInt64(time.tv_nsec)
-                        &- wallOffsetNs
-                }
-                return count
-            }
+        figures.bytesIn += UInt64(count)
+        let input = buffer
+        let bytes = input.bytes.extracting(first: count)
+        guard let secure else { return read(link, bytes, moment) }
+        secure.receive(UInt32(link), bytes)
+        while links[link].fd >= 0, let (plain, count) = secure.decrypt(UInt32(link)) {
+            read(link, plain.bytes.extracting(first: count), moment)
         }
     }
 
     /// Takes the next bytes of a listener's stream.
     mutating func hear(
-        _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>, _ count: Int, _ moment: Moment
+        _ index: Int, _ bytes: RawSpan, _ moment: Moment
     ) {
-        let slot = unsafe slots + index
         var used = 0
-        while used < count {
-            let rest = unsafe bytes + used
+        while used < bytes.count {
+            let rest = bytes.extracting(droppingFirst: used)
             let skims = plan.isBusy && isBetweenEvents(index)
-            if skims, unsafe !slot.pointee.account.awaitsState, let shape,
-                let stamp = unsafe shape.stamp(in: rest, count - used)
+            if skims, !slots[index].account.awaitsState, let shape,
+                let stamp = shape.stamp(in: rest)
             {
-                unsafe account(slot, index, stamp, isState: false, moment)
+                account(index, stamp, isState: false, moment)
                 used += shape.byteCount
                 continue
             }
             let taken =
                 plan.isWebSocket
-                ? unsafe hearMessage(slot, index, rest, count - used, moment)
-                : unsafe hearEvent(slot, index, rest, count - used, moment)
-            if skims, isBetweenEvents(index) { shape = unsafe EventShape(rest, taken) }
+                ? hearMessage(index, rest, moment)
+                : hearEvent(index, rest, moment)
+            if skims, isBetweenEvents(index) { shape = EventShape(rest.extracting(first: taken)) }
             used += taken
         }
     }
 
     private func isBetweenEvents(_ index: Int) -> Bool {
-        unsafe plan.isWebSocket
+        plan.isWebSocket
             ? links[index].webSocket.isBetweenMessages : slots[index].stream.isBetweenEvents
     }
 
-    private mutating func hearEvent(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
-        _ count: Int, _ moment: Moment
-    ) -> Int {
-        let step = unsafe slot.pointee.stream.next(bytes, count)
-        if let retryMs = step.retryMs { unsafe slot.pointee.retryMs = retryMs }
+    private mutating func hearEvent(_ index: Int, _ bytes: RawSpan, _ moment: Moment) -> Int {
+        let step = slots[index].stream.next(bytes)
+        if let gathered = step.gathered {
+            take(step, in: gathered.bytes, index, moment)
+        } else {
+            take(step, in: bytes, index, moment)
+        }
+        return step.kind == .violation ? bytes.count : step.consumed
+    }
+
+    private mutating func take(
+        _ step: EventStreamReader.Step, in text: RawSpan, _ index: Int, _ moment: Moment
+    ) {
+        if let retryMs = step.retryMs { slots[index].retryMs = retryMs }
         switch step.kind {
         case .needMore: break
         case .idle:
-            if step.hasComment { unsafe figures.pointee.comments += 1 }
-            if step.idCount > 0 { unsafe keep(step.id, step.idCount, index) }
-        case .event:
-            if let data = unsafe step.data {
-                unsafe note(slot, index, LiveMessage(step, data: data), moment)
-            }
-        case .violation:
-            unsafe figures.pointee.violations += 1
-            return count
+            if step.hasComment { figures.comments += 1 }
+            if let id = step.id, !id.isEmpty { keep(text.extracting(id), index) }
+        case .event: note(index, LiveMessage(step, in: text), moment)
+        case .violation: figures.violations += 1
         }
-        return step.consumed
     }
 
-    private mutating func hearMessage(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ bytes: UnsafeMutablePointer<UInt8>,
-        _ count: Int, _ moment: Moment
-    ) -> Int {
-        let link = unsafe links + index
-        let step = unsafe link.pointee.webSocket.next(bytes, count)
+    private mutating func hearMessage(_ index: Int, _ bytes: RawSpan, _ moment: Moment) -> Int {
+        let step = links[index].webSocket.next(bytes)
+        if let gathered = step.gathered {
+            take(step, in: gathered.bytes, index, moment)
+        } else {
+            take(step, in: bytes, index, moment)
+        }
+        return step.kind == .violation ? bytes.count : step.consumed
+    }
+
+    private mutating func take(
+        _ step: WebSocketReader.Step, in text: RawSpan, _ index: Int, _ moment: Moment
+    ) {
+        let data = text.extracting(step.data)
         switch step.kind {
         case .needMore, .close: break
-        case .pong: unsafe figures.pointee.comments += 1
+        case .pong: figures.comments += 1
         case .ping:
-            unsafe figures.pointee.comments += 1
-            if let data = unsafe step.data {
-                // A client's frames are masked; a mask of zeroes leaves the bytes as they are.
-                let head: [UInt8] = [0x8A, 0x80 | UInt8(step.dataCount), 0, 0, 0, 0]
-                let payload = unsafe Array(UnsafeBufferPointer(start: data, count: step.dataCount))
-                send(head + payload, index)
-            }
-        case .message:
-            if let data = unsafe step.data {
-                let message = unsafe LiveMessage(webSocket: data, step.dataCount)
-                unsafe note(slot, index, message, moment)
-            }
-        case .violation:
-            unsafe figures.pointee.violations += 1
-            return count
+            figures.comments += 1
+            // A client's frames are masked; a mask of zeroes leaves the bytes as they are.
+            let head: [UInt8] = [0x8A, 0x80 | UInt8(data.count), 0, 0, 0, 0]
+            send(head + [UInt8](data), index)
+        case .message: note(index, LiveMessage(webSocket: data), moment)
+        case .violation: figures.violations += 1
         }
-        return step.consumed
     }
 
     private mutating func note(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ message: LiveMessage, _ moment: Moment
+        _ index: Int, _ message: LiveMessage, _ moment: Moment
     ) {
-        if message.idCount > 0 { unsafe keep(message.id, message.idCount, index) }
+        if !message.id.isEmpty { keep(message.id, index) }
         switch message.kind {
         case .change:
-            if unsafe slot.pointee.isAway {
-                unsafe slot.pointee.isAway = false
-                unsafe figures.pointee.back.record(moment.nowNs - stormNs)
+            if slots[index].isAway {
+                slots[index].isAway = false
+                figures.back.record(moment.nowNs - stormNs)
             }
         case .following:
             settle(index, isOpen: true)
             return
         case .lagged:
-            unsafe figures.pointee.lagged += 1
+            figures.lagged += 1
             let skipped = message.skipped
-            unsafe figures.pointee.skippedSaid += UInt64(skipped)
-            unsafe slot.pointee.account.lagged(skipped: skipped)
-            unsafe slot.pointee.wasTold = true
+            figures.skippedSaid += UInt64(skipped)
+            slots[index].account.lagged(skipped: skipped)
+            slots[index].wasTold = true
             return
         case .reset:
-            unsafe figures.pointee.resets += 1
-            unsafe slot.pointee.account.reset()
+            figures.resets += 1
+            slots[index].account.reset()
             return
         case .bye:
-            unsafe figures.pointee.byes += 1
+            figures.byes += 1
             return
         }
-        let stamp = unsafe Stamp.find(in: UnsafePointer(message.data), message.dataCount)
-        let isState = unsafe slot.pointee.account.awaitsState && message.isInitial
-        unsafe account(slot, index, stamp, isState: isState, moment)
+        let stamp = Stamp.find(in: message.data)
+        let isState = slots[index].account.awaitsState && message.isInitial
+        account(index, stamp, isState: isState, moment)
     }
 
     @inline(__always)
-    private func account(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: Int, _ stamp: Stamp?, isState: Bool,
+    private mutating func account(
+        _ index: Int, _ stamp: Stamp?, isState: Bool,
         _ moment: Moment
     ) {
-        guard let log, let stamp, stamp.run == log.run, unsafe stamp.key == slot.pointee.key else {
-            unsafe figures.pointee.foreign += 1
+        guard let log, let stamp, stamp.run == log.run, stamp.key == slots[index].key else {
+            figures.foreign += 1
             return
         }
-        unsafe figures.pointee.received += 1
+        figures.received += 1
         let isMeasured = stamp.sentNs >= fromNs && stamp.sentNs < untilNs
-        let newestBefore = unsafe slot.pointee.account.newestEvent
-        let verdict = unsafe slot.pointee.account.noteEvent(
+        let newestBefore = slots[index].account.newestEvent
+        let verdict = slots[index].account.noteEvent(
             stamp, isState: isState, isMeasured: isMeasured)
-        if isState { unsafe figures.pointee.initial += 1 }
+        if isState { figures.initial += 1 }
         guard isMeasured || (isState && verdict == .outOfOrder) else { return }
-        let isStopped = unsafe slot.pointee.isStopped
+        let isStopped = slots[index].isStopped
         switch verdict {
-        case .duplicate where isStopped: unsafe figures.pointee.stopped.duplicates += 1
-        case .duplicate: unsafe figures.pointee.duplicates += 1
-        case .outOfOrder where isStopped: unsafe figures.pointee.stopped.outOfOrder += 1
-        case .outOfOrder: unsafe figures.pointee.outOfOrder += 1
+        case .duplicate where isStopped: figures.stopped.duplicates += 1
+        case .duplicate: figures.duplicates += 1
+        case .outOfOrder where isStopped: figures.stopped.outOfOrder += 1
+        case .outOfOrder: figures.outOfOrder += 1
         case .new, .overtaken, .state: break
         }
         guard verdict != .duplicate, !isState else { return }
         guard !isStopped else {
-            unsafe figures.pointee.stopped.deliveries += 1
+            figures.stopped.deliveries += 1
             return
         }
-        unsafe figures.pointee.deliveries += 1
+        figures.deliveries += 1
         guard !plan.isBusy || index == 0 else { return }
         time(stamp, newestBefore: newestBefore, isNew: verdict == .new, moment, log)
     }
 
-    private func time(
+    private mutating func time(
         _ stamp: Stamp, newestBefore: UInt32, isNew: Bool, _ moment: Moment, _ log: EventLog
     ) {
         let (nowNs, arrivedNs) = (moment.nowNs, moment.arrivedNs)
         let tookNs = nowNs > stamp.sentNs ? nowNs - stamp.sentNs : 0
-        unsafe figures.pointee.delivery.record(tookNs)
-        if tookNs > plan.staleNs { unsafe figures.pointee.stale += 1 }
+        figures.delivery.record(tookNs)
+        if tookNs > plan.staleNs { figures.stale += 1 }
         if isNew {
             // Staleness: the time since the first change after the previously received event.
             let sinceNs = newestBefore > 0 ? log.behindSinceNs(event: newestBefore - 1) : nil
             let sinceOrSentNs = sinceNs ?? stamp.sentNs
-            unsafe figures.pointee.behind.record(
+            figures.behind.record(
                 nowNs > sinceOrSentNs ? nowNs - sinceOrSentNs : 0)
         }
         var kernelNs = tookNs
         if arrivedNs > 0 {
             kernelNs = arrivedNs > stamp.sentNs ? min(arrivedNs - stamp.sentNs, tookNs) : 0
-            unsafe figures.pointee.kernelDelivery.record(kernelNs)
-            unsafe figures.pointee.readDelay.record(nowNs > arrivedNs ? nowNs - arrivedNs : 0)
+            figures.kernelDelivery.record(kernelNs)
+            figures.readDelay.record(nowNs > arrivedNs ? nowNs - arrivedNs : 0)
         }
         guard stamp.event < EventLog.eventsMax else { return }
-        let event = Int(stamp.event)
-        let heardBy = unsafe figures.pointee.heardBy + event
-        unsafe heardBy.pointee += 1
-        let last = unsafe figures.pointee.lastNs + event
-        unsafe last.pointee = unsafe max(last.pointee, Self.units(tookNs))
-        let lastKernel = unsafe figures.pointee.lastKernelNs + event
-        unsafe lastKernel.pointee = unsafe max(lastKernel.pointee, Self.units(kernelNs))
+        receptions[Int(stamp.event)].merge(
+            .init(heardBy: 1, lastNs: Self.units(tookNs), lastKernelNs: Self.units(kernelNs)))
     }
 
     private static func units(_ ns: UInt64) -> UInt32 {
@@ -644,13 +581,14 @@ import Synchronization
 
     /// Saves the event id from which the listener resumes after a reconnect. A skimmed event's id
     /// is not read, so the listeners of a busy topic don't resume.
-    private func keep(_ id: UnsafePointer<UInt8>?, _ count: Int, _ index: Int) {
-        guard !plan.isBusy, let id = unsafe id, count <= SubscriptionText.idBytesMax else {
-            unsafe slots[index].idCount = 0
+    private mutating func keep(_ id: RawSpan, _ index: Int) {
+        guard !plan.isBusy, id.count <= SubscriptionText.idBytesMax else {
+            slots[index].idCount = 0
             return
         }
-        unsafe slots[index].idCount = UInt16(count)
-        unsafe memcpy(ids + index * SubscriptionText.idBytesMax, id, count)
+        slots[index].idCount = UInt16(id.count)
+        var room = ids.mutableSpan
+        room.write(id, at: index * SubscriptionText.idBytesMax)
     }
 }
 

@@ -7,14 +7,14 @@ typealias Listeners = LoadThreads<ListenerFigures>
 extension Listeners {
     static func start(
         plans: [ListenerLoop.Plan], peer: Peer, log: EventLog?, request: SubscriptionText,
-        cpus: [Int], control: UnsafeMutablePointer<RunControl>
+        cpus: [Int], control: RunControl
     ) throws(SystemError) -> Listeners {
         var listeners = Listeners(count: plans.count)
         for (place, plan) in plans.enumerated() {
-            let start = unsafe ListenerStart(
+            let start = ListenerStart(
                 plan: plan, peer: peer, log: log, request: request,
                 cpu: cpus.isEmpty ? nil : cpus[place % cpus.count],
-                figures: listeners.figures + place, control: control)
+                status: listeners.statuses[place], control: control)
             listeners.threads.append(
                 ThreadHandle(try Thread.start(name: "listener \(place)") { start.run() }))
         }
@@ -23,9 +23,7 @@ extension Listeners {
 
     /// Streams answered with 200, once all threads are ready.
     var connectedSoFar: UInt64 {
-        var sum: UInt64 = 0
-        for place in 0..<count { sum += unsafe figures[place].connected }
-        return sum
+        figures.reduce(0) { $0 + $1.connected }
     }
 
     /// Records the latency of the slowest listener, for each measured event that all listeners
@@ -34,62 +32,61 @@ extension Listeners {
         _ log: EventLog, listenersOfKey: [UInt32], fromNs: UInt64, untilNs: UInt64,
         ours: inout Histogram, kernel: inout Histogram
     ) -> (measured: UInt64, complete: UInt64) {
-        var all = ListenerFigures()
-        for place in 0..<count { unsafe all.mergeEvents(figures[place], count: log.count) }
+        let threads = figures.map { $0.events }
         var measured: UInt64 = 0
         var complete: UInt64 = 0
-        for place in 0..<log.count {
-            let event = unsafe log.events[place]
-            guard event.isAcknowledged, event.sentNs >= fromNs, event.sentNs < untilNs else {
-                continue
-            }
+        log.forEachAcknowledged(fromNs: fromNs, untilNs: untilNs) { number, event in
+            var all = ListenerFigures.Reception()
+            for thread in threads where number < thread.count { all.merge(thread[number]) }
             measured += 1
             let audience = listenersOfKey[Int(event.key)]
-            guard audience > 0, unsafe all.heardBy[place] >= audience else { continue }
+            guard audience > 0, all.heardBy >= audience else { return }
             complete += 1
-            unsafe ours.record(UInt64(all.lastNs[place]) * ListenerFigures.lastUnitNs)
-            unsafe kernel.record(UInt64(all.lastKernelNs[place]) * ListenerFigures.lastUnitNs)
+            ours.record(UInt64(all.lastNs) * ListenerFigures.lastUnitNs)
+            kernel.record(UInt64(all.lastKernelNs) * ListenerFigures.lastUnitNs)
         }
         return (measured, complete)
     }
 
     var busiest: Double {
         var most = 0.0
-        for place in 0..<count {
-            let spanNs = unsafe figures[place].endNs &- figures[place].startNs
-            guard unsafe figures[place].endNs > 0, spanNs > 0 else { continue }
-            most = unsafe max(most, Double(figures[place].cpuNs) / Double(spanNs))
+        for thread in figures {
+            let spanNs = thread.endNs &- thread.startNs
+            guard thread.endNs > 0, spanNs > 0 else { continue }
+            most = max(most, Double(thread.cpuNs) / Double(spanNs))
         }
         return most
     }
 }
 
 /// The arguments of a listening thread.
-@safe private struct ListenerStart: @unchecked Sendable {
+private struct ListenerStart: Sendable {
     let plan: ListenerLoop.Plan
     let peer: Peer
     let log: EventLog?
     let request: SubscriptionText
     let cpu: Int?
-    let figures: UnsafeMutablePointer<ListenerFigures>
-    let control: UnsafeMutablePointer<RunControl>
+    let status: ThreadStatus<ListenerFigures>
+    let control: RunControl
 
     func run() {
         do throws(SystemError) {
             if let cpu { try Thread.pin(cpu: cpu) }
-            var loop = unsafe try ListenerLoop.make(
-                plan: plan, peer: peer, log: log, subscription: request, figures: figures,
+            var loop = try ListenerLoop.make(
+                plan: plan, peer: peer, log: log, subscription: request, status: status,
                 control: control)
             try loop.connect()
-            unsafe control.pointee.ready.add(1, ordering: .releasing)
-            if let startNs = unsafe control.pointee.waitForStart() { loop.run(startNs: startNs) }
+            status.figures = loop.figures
+            control.ready.add(1, ordering: .releasing)
+            if let startNs = control.waitForStart() { loop.run(startNs: startNs) }
+            status.figures = loop.figures
         } catch {
-            unsafe figures.pointee.failure = "\(error)"
-            unsafe control.pointee.ready.add(1, ordering: .releasing)
+            status.figures.failure = "\(error)"
+            control.ready.add(1, ordering: .releasing)
         }
         // Without writers, the main thread waits for the listeners to finish instead.
         if plan.writers == 0 {
-            unsafe control.pointee.sendersDone.add(1, ordering: .releasing)
+            control.sendersDone.add(1, ordering: .releasing)
         }
     }
 }

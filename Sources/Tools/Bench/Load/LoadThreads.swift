@@ -1,36 +1,37 @@
+import Machine
+import Synchronization
+
 /// What the main thread reads of the figures of any load thread.
-protocol LoadFigures: ~Copyable {
+protocol LoadFigures: Sendable {
     init()
-    mutating func merge(_ other: borrowing Self)
-    var progressSoFar: UInt64 { get }
-    var failure: String? { get }
+    mutating func merge(_ other: Self)
+    var failure: String? { get set }
+}
+
+/// What a load thread shows the main thread.
+final class ThreadStatus<Figures: LoadFigures>: Sendable {
+    let progress = Atomic<UInt64>(0)
+    private let latest = Guarded(Figures())
+
+    /// The thread counts into a copy of its own. It stores that here once it has connected, and
+    /// at its end.
+    var figures: Figures {
+        get { latest.withLock { $0 } }
+        set { latest.withLock { $0 = newValue } }
+    }
 }
 
 /// Threads that each count into figures of their own.
-@safe struct LoadThreads<Figures: LoadFigures & ~Copyable>: ~Copyable {
-    let count: Int
-    let figures: UnsafeMutablePointer<Figures>
+struct LoadThreads<Figures: LoadFigures>: ~Copyable {
+    let statuses: [ThreadStatus<Figures>]
     var threads: [ThreadHandle] = []
 
-    init(count: Int) {
-        self.count = count
-        unsafe figures = .allocate(capacity: count)
-        for place in 0..<count { unsafe (figures + place).initialize(to: Figures()) }
-    }
+    init(count: Int) { statuses = (0..<count).map { _ in ThreadStatus() } }
 
-    deinit {
-        unsafe figures.deinitialize(count: count)
-        unsafe figures.deallocate()
-    }
+    var figures: [Figures] { statuses.map { $0.figures } }
 
     /// Replies or events counted so far.
-    var progress: UInt64 {
-        var sum: UInt64 = 0
-        for place in 0..<count {
-            sum += unsafe figures[place].progressSoFar
-        }
-        return sum
-    }
+    var progress: UInt64 { statuses.reduce(0) { $0 + $1.progress.load(ordering: .relaxed) } }
 
     /// Waits until all threads have ended.
     mutating func join() {
@@ -38,17 +39,8 @@ protocol LoadFigures: ~Copyable {
         threads = []
     }
 
-    var failure: String? {
-        for place in 0..<count {
-            if let failure = unsafe figures[place].failure { return failure }
-        }
-        return nil
-    }
+    var failure: String? { figures.compactMap { $0.failure }.first }
 
-    /// The combined counters of all threads. Call this after `join`.
-    func merged() -> Figures {
-        var all = Figures()
-        for place in 0..<count { unsafe all.merge(figures[place]) }
-        return all
-    }
+    /// The combined counters of all threads.
+    func merged() -> Figures { figures.reduce(into: Figures()) { $0.merge($1) } }
 }

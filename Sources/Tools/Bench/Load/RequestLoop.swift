@@ -1,17 +1,18 @@
 import Glibc
 import Machine
+import Safety
 import Synchronization
 
 /// One thread that sends requests and times the replies, in a closed or an open loop.
 ///
-/// It is built like the server, so that it is never the slower of the two: connections are slots of
-/// plain data, requests are prepared once, replies are recognised by their head, nothing is
+/// It is built like the server, so that it is never the slower of the two: connections are slots in
+/// one table, requests are prepared once, replies are recognised by their head, nothing is
 /// allocated. A closed loop sends the next batch of a connection when the last one is answered; an
 /// open loop sends when `Arrivals` says so, on any free connection, and counts latency from that
 /// scheduled time, even if no connection was free.
-@safe struct RequestLoop: ~Copyable {
+struct RequestLoop: ~Copyable {
     /// One request that has no reply yet.
-    struct Pending {
+    struct Pending: Zeroable {
         var startNs: UInt64
         /// The number of the published event, if this request publishes one.
         var event: UInt32
@@ -20,17 +21,17 @@ import Synchronization
 
     struct Slot {
         enum State: UInt8 { case none, open, closing }
-        var state: State
+        var state = State.none
         /// The driver has a send of this socket in flight.
-        var isSending: Bool
+        var isSending = false
         /// The replies have arrived, but the driver has not yet reported the send's completion.
-        var isFreeAfterSend: Bool
-        var owed: Int32
-        var next: Int32
-        var freeNs: UInt64
-        var sentNs: UInt64
-        var http: HTTPReplyReader
-        var resp: RESPReplyReader
+        var isFreeAfterSend = false
+        var owed: Int32 = 0
+        var next: Int32 = 0
+        var freeNs: UInt64 = 0
+        var sentNs: UInt64 = 0
+        var http = HTTPReplyReader()
+        var resp = RESPReplyReader()
     }
 
     /// How often connections are checked for overdue replies.
@@ -38,36 +39,29 @@ import Synchronization
     /// How often a paced writer looks at its listeners, and how long it waits for a lost event.
     private static let paceNs: UInt64 = 100_000
     private static let paceNsMax: UInt64 = 1_000_000_000
-    private static let carryBytes = HTTPReplyReader.headBytesMax
 
     private let plan: LoadPlan
     private let peer: Peer
     private let driver: Driver
     private let secure: SecureConnections?
-    /// It never changes. As a `let`, it crashes Swift 6.3 when that builds for ThreadSanitizer.
-    private var figures: UnsafeMutablePointer<ThreadFigures>
-    private let control: UnsafeMutablePointer<RunControl>
+    private(set) var figures = ThreadFigures()
+    private let status: ThreadStatus<ThreadFigures>
+    private let control: RunControl
     private let events: EventLog?
 
     private let read: RequestTemplate
     private let write: RequestTemplate
     /// A request is a read if a random 32-bit number is below this bound.
     private let readBound: UInt64
-    /// A whole prepared batch of requests, if the requests never vary.
-    private let constant: UnsafeMutablePointer<UInt8>?
+    /// A whole prepared batch of requests, if the requests never vary; otherwise empty.
+    private let constant: PagedArray<UInt8>
 
-    private let slots: UnsafeMutablePointer<Slot>
-    private let pending: UnsafeMutablePointer<Pending>
-    private let out: UnsafeMutablePointer<UInt8>
+    private var slots: PagedArray<Slot>
+    private var pending: PagedArray<Pending>
+    private var out: PagedArray<UInt8>
     private let outBytes: Int
-    private let carries: UnsafeMutablePointer<UInt8>
-    private let idle: UnsafeMutablePointer<UInt32>
+    private var idle: PagedArray<UInt32>
     private var idleCount = 0
-    private let slotPages: Pages
-    private let pendingPages: Pages
-    private let outPages: Pages
-    private let carryPages: Pages
-    private let idlePages: Pages
 
     private var known = KnownHead()
     private var random: Random
@@ -87,60 +81,40 @@ import Synchronization
     static func make(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        figures: UnsafeMutablePointer<ThreadFigures>, control: UnsafeMutablePointer<RunControl>
+        status: ThreadStatus<ThreadFigures>, control: RunControl
     ) throws(SystemError) -> RequestLoop {
         let batchBytes = plan.pipeline * max(read.count, write.count)
         let outBytes = peer.tls != nil ? SecureConnections.room(for: batchBytes) : batchBytes
-        let slotPages = try Pages(byteCount: plan.connections * MemoryLayout<Slot>.stride)
-        let pendingPages = try Pages(
-            byteCount: plan.connections * plan.pipeline * MemoryLayout<Pending>.stride)
-        let outPages = try Pages(byteCount: plan.connections * outBytes)
-        let carryPages = try Pages(byteCount: plan.connections * carryBytes)
-        let idlePages = try Pages(byteCount: plan.connections * 4)
-        return unsafe RequestLoop(
+        let slots = try PagedArray(count: plan.connections) { _ in Slot() }
+        let out = try PagedArray<UInt8>(count: plan.connections * outBytes)
+        return RequestLoop(
             plan: plan, peer: peer, driver: driver, read: read, write: write, events: events,
-            figures: figures, control: control, outBytes: outBytes, slotPages: slotPages,
-            pendingPages: pendingPages, outPages: outPages, carryPages: carryPages,
-            idlePages: idlePages)
+            status: status, control: control, outBytes: outBytes, slots: slots, out: out)
     }
 
     private init(
         plan: LoadPlan, peer: Peer, driver: Driver, read: consuming RequestTemplate,
         write: consuming RequestTemplate, events: EventLog?,
-        figures: UnsafeMutablePointer<ThreadFigures>, control: UnsafeMutablePointer<RunControl>,
-        outBytes: Int, slotPages: consuming Pages, pendingPages: consuming Pages,
-        outPages: consuming Pages, carryPages: consuming Pages, idlePages: consuming Pages
+        status: ThreadStatus<ThreadFigures>, control: RunControl,
+        outBytes: Int, slots: consuming PagedArray<Slot>, out: consuming PagedArray<UInt8>
     ) {
         self.plan = plan
         self.peer = peer
         self.driver = driver
         secure = peer.tls.map { SecureConnections($0, host: peer.host, count: plan.connections) }
-        unsafe self.figures = unsafe figures
-        unsafe self.control = unsafe control
+        self.status = status
+        self.control = control
         self.events = events
         readBound = UInt64(plan.readShare * 0x1p32)
-        var constant: UnsafeMutablePointer<UInt8>? = nil
-        if read.isConstant, plan.readShare >= 1 {
-            let block = UnsafeMutablePointer<UInt8>.allocate(capacity: plan.pipeline * read.count)
-            for place in 0..<plan.pipeline {
-                unsafe memcpy(block + place * read.count, read.bytes, read.count)
-            }
-            unsafe constant = unsafe block
-        }
-        unsafe self.constant = unsafe constant
+        let request = read.isConstant && plan.readShare >= 1 ? read.bytes(key: 0) : []
+        constant = PagedArray(copying: Array(repeatElement(request, count: plan.pipeline).joined()))
         self.read = read
         self.write = write
-        unsafe slots = slotPages.bound(to: Slot.self)
-        unsafe pending = pendingPages.bound(to: Pending.self)
-        unsafe out = outPages.bound(to: UInt8.self)
-        unsafe carries = carryPages.bound(to: UInt8.self)
-        unsafe idle = idlePages.bound(to: UInt32.self)
+        self.slots = slots
+        self.out = out
+        pending = .zeroes(plan.connections * plan.pipeline)
+        idle = .zeroes(plan.connections)
         self.outBytes = outBytes
-        self.slotPages = slotPages
-        self.pendingPages = pendingPages
-        self.outPages = outPages
-        self.carryPages = carryPages
-        self.idlePages = idlePages
         let own = plan.seed &+ UInt64(plan.thread) &* 0x1_0000_0001
         random = Random(seed: own)
         keys = KeyChoice(
@@ -151,8 +125,6 @@ import Synchronization
             startNs: 0, random: Random(seed: ~own))
     }
 
-    deinit { unsafe constant?.deallocate() }
-
     // MARK: The run
 
     /// Makes all connections. Throws only when the first cannot be made: the target is wrong then,
@@ -160,7 +132,7 @@ import Synchronization
     mutating func connect() throws(SystemError) {
         for index in 0..<plan.connections {
             do throws(SystemError) {
-                try open(UInt32(index))
+                try open(index)
             } catch {
                 if index == 0 { throw error }
             }
@@ -179,15 +151,15 @@ import Synchronization
         var nowNs = waitForStart(startNs)
         sweepAtNs = nowNs + Self.sweepNs
         beginMeasuringIfDue(nowNs)
-        for index in 0..<plan.connections where unsafe slots[index].state == .open {
-            isFree(UInt32(index), nowNs)
+        for index in 0..<plan.connections where slots[index].state == .open {
+            markFree(index, nowNs)
         }
         while true {
             if plan.rate != nil { nowNs = sendDue(nowNs) } else { sendPaced(nowNs) }
             let batch = unsafe driver.wait(timeoutNs: waitNs(nowNs))
             for place in 0..<batch.count { unsafe act(on: batch[place]) }
             nowNs = Clock.monotonicNs()
-            unsafe figures.pointee.progress.store(figures.pointee.replied, ordering: .relaxed)
+            status.progress.store(figures.replied, ordering: .relaxed)
             beginMeasuringIfDue(nowNs)
             if nowNs >= sweepAtNs { sweep(nowNs) }
             if hasEnded(nowNs) { break }
@@ -206,8 +178,8 @@ import Synchronization
     private mutating func beginMeasuringIfDue(_ nowNs: UInt64) {
         guard !isMeasuring, nowNs >= fromNs else { return }
         isMeasuring = true
-        unsafe figures.pointee.startNs = fromNs
-        cpuStartNs = ThreadClock.cpuNs()
+        figures.startNs = fromNs
+        cpuStartNs = Clock.processorNs()
     }
 
     /// How long the loop may wait for completions before other work is due.
@@ -220,14 +192,14 @@ import Synchronization
     }
 
     private mutating func hasEnded(_ nowNs: UInt64) -> Bool {
-        if unsafe control.pointee.interrupted.load(ordering: .relaxed), untilNs > nowNs {
+        if control.interrupted.load(ordering: .relaxed), untilNs > nowNs {
             untilNs = nowNs
         }
         if isSending {
             guard nowNs >= untilNs || isSpent else { return false }
             isSending = false
-            unsafe figures.pointee.endNs = min(nowNs, untilNs)
-            unsafe figures.pointee.cpuNs = ThreadClock.cpuNs() - cpuStartNs
+            figures.endNs = min(nowNs, untilNs)
+            figures.cpuNs = Clock.processorNs() - cpuStartNs
         }
         let isBehind = plan.rate != nil && arrivals.nextNs < untilNs && !isSpent
         if owedTotal == 0, !isBehind {
@@ -240,8 +212,8 @@ import Synchronization
     }
 
     private mutating func endByNumber(_ nowNs: UInt64) {
-        unsafe figures.pointee.endNs = nowNs
-        unsafe figures.pointee.cpuNs = ThreadClock.cpuNs() - cpuStartNs
+        figures.endNs = nowNs
+        figures.cpuNs = Clock.processorNs() - cpuStartNs
     }
 
     private var isSpent: Bool { plan.requestsMax.map { begun >= $0 } ?? false }
@@ -249,15 +221,15 @@ import Synchronization
     /// Records the wait of unanswered requests as their latency. Omitting them would flatter the
     /// server.
     private mutating func finish(_ nowNs: UInt64) {
-        for index in 0..<plan.connections where unsafe slots[index].owed > 0 {
-            unsafe figures.pointee.unfinished += UInt64(slots[index].owed)
-            giveUp(UInt32(index), nowNs)
+        for index in 0..<plan.connections where slots[index].owed > 0 {
+            figures.unfinished += UInt64(slots[index].owed)
+            giveUp(index, nowNs)
         }
         while plan.rate != nil, arrivals.nextNs < untilNs, !isSpent {
             if arrivals.nextNs >= fromNs {
-                unsafe figures.pointee.reads.record(nowNs - arrivals.nextNs)
-                unsafe figures.pointee.unfinished += 1
-                unsafe figures.pointee.intended += 1
+                figures.reads.record(nowNs - arrivals.nextNs)
+                figures.unfinished += 1
+                figures.intended += 1
             }
             arrivals.advance()
             begun += 1
@@ -267,130 +239,126 @@ import Synchronization
     // MARK: Completions
 
     private mutating func act(on completion: Completion) {
+        let index = Int(completion.index)
         switch completion.kind {
         case .received: received(completion)
-        case .sent: sent(completion.index, completion.result)
-        case .ended: ended(completion.index)
+        case .sent: sent(index, completion.result)
+        case .ended: ended(index)
         case .closed:
-            unsafe slots[Int(completion.index)].state = .none
-            if isSending || plan.rate != nil { reopen(completion.index) }
+            slots[index].state = .none
+            if isSending || plan.rate != nil { reopen(index) }
         case .woken, .accepted, .acceptStopped: break
         }
     }
 
     private mutating func received(_ completion: Completion) {
-        let slot = unsafe slots + Int(completion.index)
-        let bytes = unsafe UnsafePointer(driver.bytes(ofBuffer: completion.buffer))
-        let count = Int(completion.result)
+        let index = Int(completion.index)
+        // The driver lends the buffer until it is recycled.
+        let start = unsafe driver.bytes(ofBuffer: completion.buffer)
+        let bytes = unsafe RawSpan(unsafeBuffer: .init(start: start, count: Int(completion.result)))
         if let secure {
-            unsafe secure.receive(completion.index, bytes, count: count)
-            while unsafe slot.pointee.state == .open,
-                let plain = unsafe secure.decrypt(completion.index)
+            secure.receive(completion.index, bytes)
+            while slots[index].state == .open, let (plain, count) = secure.decrypt(completion.index)
             {
-                unsafe take(slot, completion.index, plain.bytes, plain.count)
+                take(index, plain.bytes.extracting(first: count))
             }
-        } else if unsafe slot.pointee.state == .open {
-            unsafe take(slot, completion.index, bytes, count)
+        } else if slots[index].state == .open {
+            take(index, bytes)
         }
         driver.recycle(completion.buffer)
     }
 
     private mutating func take(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: UInt32, _ bytes: UnsafePointer<UInt8>,
-        _ count: Int
+        _ index: Int, _ bytes: RawSpan
     ) {
         let nowNs = Clock.monotonicNs()
-        unsafe figures.pointee.bytesIn &+= UInt64(count)
-        let carry = unsafe carries + Int(index) * Self.carryBytes
+        figures.bytesIn &+= UInt64(bytes.count)
         var used = 0
-        while used < count {
+        while used < bytes.count {
+            let rest = bytes.extracting(droppingFirst: used)
             let step: ReplyStep
             if plan.language == .http {
-                unsafe step = slot.pointee.http.next(
-                    bytes + used, count - used, carry: carry, known: &known)
+                step = slots[index].http.next(
+                    rest, known: &known)
             } else {
-                unsafe step = slot.pointee.resp.next(bytes + used, count - used, carry: carry)
+                step = slots[index].resp.next(rest)
             }
             used += step.consumed
             switch step.kind {
             case .needMore, .piece: continue
             case .reply:
-                guard unsafe slot.pointee.owed > 0 else { return violated(index) }
-                if unsafe answered(slot, index, nowNs) { continue }
+                guard slots[index].owed > 0 else { return violated(index) }
+                if answered(index, nowNs) { continue }
                 // The body says why, and so does the line of a RESP error.
-                let start = plan.language == .http ? step.bodyStart : 0
-                let size = plan.language == .http ? step.bodyCount : step.consumed
-                let text = unsafe UnsafeBufferPointer(
-                    start: bytes + used - step.consumed + start, count: size)
-                let status = unsafe Int(slot.pointee.http.status)
-                if unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next) - 1].isWrite {
-                    unsafe refusedWrite(status: status, Array(text))
+                let text = rest.extracting(plan.language == .http ? step.body : 0..<step.consumed)
+                let status = Int(slots[index].http.status)
+                if pending[index * plan.pipeline + Int(slots[index].next) - 1].isWrite {
+                    refusedWrite(status: status, Array(text))
                 } else {
-                    unsafe figures.pointee.refusedReads.add(status: status, body: Array(text))
+                    figures.refusedReads.add(status: status, body: Array(text))
                 }
             case .violation: return violated(index)
             }
         }
-        if unsafe slot.pointee.owed == 0, unsafe slot.pointee.next > 0 {
-            unsafe slot.pointee.next = 0
-            isFree(index, nowNs)
+        if slots[index].owed == 0, slots[index].next > 0 {
+            slots[index].next = 0
+            markFree(index, nowNs)
         }
     }
 
     /// Stops the run if a refusal of a write will last. A server that is busy may recover.
-    private func refusedWrite(status: Int, _ text: [UInt8]) {
-        unsafe figures.pointee.refusedWrites.add(status: status, body: text)
+    private mutating func refusedWrite(status: Int, _ text: [UInt8]) {
+        figures.refusedWrites.add(status: status, body: text)
         let lasts =
             plan.language == .http ? status != 429 && (status < 500 || status == 507) : !hasWritten
-        guard lasts, unsafe figures.pointee.failure == nil else { return }
+        guard lasts, figures.failure == nil else { return }
         let hint = status == 401 ? "; give --user or --header" : ""
-        unsafe figures.pointee.failure =
+        figures.failure =
             "a write was \(Refusal(status: status, body: text).text)" + hint
-        unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+        control.interrupted.store(true, ordering: .relaxed)
     }
 
     /// Returns false if the request was refused.
     @inline(__always)
     private mutating func answered(
-        _ slot: UnsafeMutablePointer<Slot>, _ index: UInt32, _ nowNs: UInt64
+        _ index: Int, _ nowNs: UInt64
     ) -> Bool {
-        let request = unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next)]
-        unsafe slot.pointee.next &+= 1
-        unsafe slot.pointee.owed &-= 1
+        let request = pending[index * plan.pipeline + Int(slots[index].next)]
+        slots[index].next &+= 1
+        slots[index].owed &-= 1
         owedTotal &-= 1
-        if nowNs >= fromNs, nowNs < untilNs { unsafe figures.pointee.replied &+= 1 }
+        if nowNs >= fromNs, nowNs < untilNs { figures.replied &+= 1 }
         let digit: Int
         if plan.language == .http {
-            digit = unsafe min(Int(slot.pointee.http.status) / 100, 5)
+            digit = min(Int(slots[index].http.status) / 100, 5)
         } else {
-            digit = unsafe slot.pointee.resp.isError ? 5 : 2
-            if unsafe slot.pointee.resp.isNil { unsafe figures.pointee.absent &+= 1 }
+            digit = slots[index].resp.isError ? 5 : 2
+            if slots[index].resp.isNil { figures.absent &+= 1 }
         }
         if request.startNs >= fromNs, request.startNs < untilNs {
-            unsafe figures.pointee.statuses[digit] &+= 1
+            figures.statuses[digit] &+= 1
             if request.isWrite {
-                unsafe figures.pointee.writes.record(nowNs &- request.startNs)
+                figures.writes.record(nowNs &- request.startNs)
             } else {
-                unsafe figures.pointee.reads.record(nowNs &- request.startNs)
+                figures.reads.record(nowNs &- request.startNs)
             }
         }
         guard request.isWrite else {
-            return unsafe digit == 2 || slot.pointee.http.status == 404
-                || slot.pointee.http.status == 304
+            return digit == 2 || slots[index].http.status == 404
+                || slots[index].http.status == 304
         }
         events?.answered(request.event, isSuccess: digit == 2)
         if digit == 2 { hasWritten = true }
         return digit == 2
     }
 
-    private mutating func sent(_ index: UInt32, _ result: Int32) {
-        let slot = unsafe slots + Int(index)
-        unsafe slot.pointee.isSending = false
-        guard unsafe slot.pointee.state == .open else { return }
+    private mutating func sent(_ index: Int, _ result: Int32) {
+        slots[index].isSending = false
+        guard slots[index].state == .open else { return }
         if result < 0 { return ended(index) }
-        if unsafe slot.pointee.isFreeAfterSend {
-            unsafe slot.pointee.isFreeAfterSend = false
-            isFree(index, Clock.monotonicNs())
+        if slots[index].isFreeAfterSend {
+            slots[index].isFreeAfterSend = false
+            markFree(index, Clock.monotonicNs())
         }
     }
 
@@ -398,15 +366,14 @@ import Synchronization
 
     /// Marks a connection as free. It sends its next batch at once in a closed loop of requests,
     /// otherwise when one is due.
-    private mutating func isFree(_ index: UInt32, _ nowNs: UInt64) {
-        let slot = unsafe slots + Int(index)
-        if unsafe slot.pointee.isSending {
-            unsafe slot.pointee.isFreeAfterSend = true
+    private mutating func markFree(_ index: Int, _ nowNs: UInt64) {
+        if slots[index].isSending {
+            slots[index].isFreeAfterSend = true
             return
         }
         if plan.rate != nil || events != nil {
-            unsafe slot.pointee.freeNs = nowNs
-            unsafe idle[idleCount] = index
+            slots[index].freeNs = nowNs
+            idle[idleCount] = UInt32(index)
             idleCount += 1
             return
         }
@@ -415,14 +382,14 @@ import Synchronization
 
     /// Sends the next events of a closed loop, unless they would be too far ahead of the listeners.
     private mutating func sendPaced(_ nowNs: UInt64) {
-        while idleCount > 0, let sent = events?.countSoFar,
+        while idleCount > 0, let sent = events?.count,
             sent + plan.pipeline < EventLog.eventsMax
         {
-            let index = unsafe idle[idleCount - 1]
+            let index = Int(idle[idleCount - 1])
             if let threads = plan.pacingThreads,
-                unsafe nowNs < slots[Int(index)].freeNs + Self.paceNsMax
+                nowNs < slots[index].freeNs + Self.paceNsMax
             {
-                let ahead = unsafe sent - control.pointee.reached.load(ordering: .relaxed) / threads
+                let ahead = sent - control.reached.load(ordering: .relaxed) / threads
                 guard ahead <= (plan.connections * plan.threads - 1) * plan.pipeline else { return }
             }
             idleCount -= 1
@@ -430,16 +397,16 @@ import Synchronization
         }
     }
 
-    private mutating func sendBatch(_ index: UInt32, _ nowNs: UInt64) {
+    private mutating func sendBatch(_ index: Int, _ nowNs: UInt64) {
         guard isSending, nowNs < untilNs else { return }
         var count = plan.pipeline
         if let limit = plan.requestsMax {
             guard begun < limit else { return }
             count = min(count, Int(limit - begun))
         }
-        let first = unsafe pending + Int(index) * plan.pipeline
-        for place in 0..<count { unsafe first[place].startNs = nowNs }
-        if nowNs >= fromNs { unsafe figures.pointee.intended &+= UInt64(count) }
+        let first = index * plan.pipeline
+        for place in 0..<count { pending[first + place].startNs = nowNs }
+        if nowNs >= fromNs { figures.intended &+= UInt64(count) }
         send(index, count, nowNs)
     }
 
@@ -449,19 +416,18 @@ import Synchronization
         var nowNs = earlierNs
         while idleCount > 0, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs, !isSpent {
             idleCount -= 1
-            let index = unsafe idle[idleCount]
+            let index = Int(idle[idleCount])
             // Every connection in the idle list is open, because `close` removes its entry.
-            let slot = unsafe slots + Int(index)
-            let first = unsafe pending + Int(index) * plan.pipeline
+            let first = index * plan.pipeline
             var count = 0
             while count < plan.pipeline, arrivals.nextNs <= nowNs, arrivals.nextNs < untilNs,
                 plan.requestsMax.map({ begun + UInt64(count) < $0 }) ?? true
             {
-                unsafe first[count].startNs = arrivals.nextNs
+                pending[first + count].startNs = arrivals.nextNs
                 if arrivals.nextNs >= fromNs {
-                    unsafe figures.pointee.intended &+= 1
-                    let readyNs = unsafe max(arrivals.nextNs, slot.pointee.freeNs)
-                    unsafe figures.pointee.lateness.record(nowNs > readyNs ? nowNs - readyNs : 0)
+                    figures.intended &+= 1
+                    let readyNs = max(arrivals.nextNs, slots[index].freeNs)
+                    figures.lateness.record(nowNs > readyNs ? nowNs - readyNs : 0)
                 }
                 arrivals.advance()
                 count += 1
@@ -472,53 +438,53 @@ import Synchronization
         return nowNs
     }
 
-    private mutating func send(_ index: UInt32, _ count: Int, _ nowNs: UInt64) {
-        let slot = unsafe slots + Int(index)
+    private mutating func send(_ index: Int, _ count: Int, _ nowNs: UInt64) {
         begun &+= UInt64(count)
         owedTotal &+= count
-        unsafe slot.pointee.owed = Int32(count)
-        unsafe slot.pointee.next = 0
-        unsafe slot.pointee.sentNs = nowNs
-        var bytes: UnsafeMutablePointer<UInt8>
-        var byteCount = 0
-        if let constant = unsafe constant {
-            unsafe bytes = unsafe constant
-            byteCount = count * read.count
-            let first = unsafe pending + Int(index) * plan.pipeline
-            for place in 0..<count { unsafe first[place].isWrite = false }
-        } else {
-            unsafe bytes = unsafe out + Int(index) * outBytes
-            unsafe byteCount = render(index, count, to: bytes)
-        }
+        slots[index].owed = Int32(count)
+        slots[index].next = 0
+        slots[index].sentNs = nowNs
+        let isConstant = constant.count > 0
+        let start = index * outBytes
+        var byteCount = isConstant ? count * read.count : render(index, count, at: start)
         if let secure {
-            let target = unsafe out + Int(index) * outBytes
-            byteCount = unsafe secure.encrypt(index, bytes, count: byteCount, into: target)
-            unsafe bytes = unsafe target
+            if isConstant {
+                secure.encrypt(UInt32(index), constant.bytes.extracting(first: byteCount))
+            } else {
+                secure.encrypt(UInt32(index), out.bytes.extracting(start..<start + byteCount))
+            }
+            let range = start..<start + outBytes
+            var room = out.mutableSpan
+            byteCount = secure.takeRecords(UInt32(index), into: &room, range)
         }
-        if unsafe !driver.send(index, UnsafePointer(bytes), count: byteCount) {
-            unsafe slot.pointee.isSending = true
+        // The driver reads these bytes until the send completes. Neither table ever moves.
+        let bytes = unsafe isConstant && secure == nil ? constant.base : out.base + start
+        if unsafe !driver.send(UInt32(index), bytes, count: byteCount) {
+            slots[index].isSending = true
         }
     }
 
     private mutating func render(
-        _ index: UInt32, _ count: Int, to bytes: UnsafeMutablePointer<UInt8>
+        _ index: Int, _ count: Int, at start: Int
     ) -> Int {
         var used = 0
         for place in 0..<count {
-            let request = unsafe pending + Int(index) * plan.pipeline + place
+            let request = index * plan.pipeline + place
             let key = keys.next(&random)
             let reads = readBound > 0 && (readBound >> 32 > 0 || random.next() >> 32 < readBound)
-            unsafe request.pointee.isWrite = !reads
+            pending[request].isWrite = !reads
             if reads {
-                unsafe read.write(to: bytes + used, key: key)
+                out.write(read, at: start + used, key: key)
                 used += read.count
                 continue
             }
-            unsafe write.write(to: bytes + used, key: key)
+            out.write(write, at: start + used, key: key)
             if let events, write.stampPlace >= 0 {
-                let stamp = unsafe events.next(key: key, sentNs: request.pointee.startNs)
-                unsafe request.pointee.event = stamp.event
-                unsafe stamp.write(to: bytes + used + write.stampPlace)
+                let stamp = events.next(key: key, sentNs: pending[request].startNs)
+                pending[request].event = stamp.event
+                let stampPlace = start + used + write.stampPlace
+                var room = out.mutableSpan
+                stamp.write(to: &room, at: stampPlace)
             }
             used += write.count
         }
@@ -527,80 +493,75 @@ import Synchronization
 
     // MARK: Connections
 
-    private mutating func open(_ index: UInt32) throws(SystemError) {
+    private mutating func open(_ index: Int) throws(SystemError) {
         let fd: Int32
         do throws(SystemError) {
-            fd = try peer.connect(number: plan.thread * plan.connections + Int(index))
-            try secure?.shakeHands(index, fd: fd)
+            fd = try peer.connect(number: plan.thread * plan.connections + index)
+            try secure?.shakeHands(UInt32(index), fd: fd)
         } catch {
-            unsafe figures.pointee.connectFailures += 1
+            figures.connectFailures += 1
             throw error
         }
-        unsafe slots[Int(index)] = Slot(
-            state: .open, isSending: false, isFreeAfterSend: false, owed: 0, next: 0, freeNs: 0,
-            sentNs: 0, http: HTTPReplyReader(), resp: RESPReplyReader())
+        slots[index] = Slot(state: .open)
         openCount += 1
-        driver.open(index, fd: fd)
-        driver.receive(index)
+        driver.open(UInt32(index), fd: fd)
+        driver.receive(UInt32(index))
     }
 
     /// If the connect fails, the next sweep retries it.
-    private mutating func reopen(_ index: UInt32) {
+    private mutating func reopen(_ index: Int) {
         do throws(SystemError) {
             try open(index)
-            isFree(index, Clock.monotonicNs())
+            markFree(index, Clock.monotonicNs())
         } catch {}
     }
 
     /// Handles a connection that the server closed or that broke. This completes a reply that has
     /// no length.
-    private mutating func ended(_ index: UInt32) {
-        let slot = unsafe slots + Int(index)
-        guard unsafe slot.pointee.state == .open else { return }
-        if plan.language == .http, unsafe slot.pointee.http.endsWithConnection,
-            unsafe slot.pointee.owed > 0
+    private mutating func ended(_ index: Int) {
+        guard slots[index].state == .open else { return }
+        if plan.language == .http, slots[index].http.endsWithConnection,
+            slots[index].owed > 0
         {
-            _ = unsafe answered(slot, index, Clock.monotonicNs())
+            _ = answered(index, Clock.monotonicNs())
         }
-        unsafe figures.pointee.disconnects += 1
-        unsafe figures.pointee.lost += UInt64(slot.pointee.owed)
+        figures.disconnects += 1
+        figures.lost += UInt64(slots[index].owed)
         close(index)
     }
 
-    private mutating func violated(_ index: UInt32) {
-        unsafe figures.pointee.violations += 1
-        unsafe figures.pointee.lost += UInt64(slots[Int(index)].owed)
+    private mutating func violated(_ index: Int) {
+        figures.violations += 1
+        figures.lost += UInt64(slots[index].owed)
         close(index)
     }
 
-    private mutating func close(_ index: UInt32) {
-        let slot = unsafe slots + Int(index)
+    private mutating func close(_ index: Int) {
         giveUp(index, Clock.monotonicNs())
-        for place in 0..<idleCount where unsafe idle[place] == index {
+        for place in 0..<idleCount where idle[place] == index {
             idleCount -= 1
-            unsafe idle[place] = idle[idleCount]
+            idle[place] = idle[idleCount]
             break
         }
-        unsafe slot.pointee.state = .closing
+        slots[index].state = .closing
         openCount -= 1
-        driver.close(index)
+        driver.close(UInt32(index))
     }
 
     /// Abandons a connection's pending requests. Their wait so far counts as their latency.
-    private mutating func giveUp(_ index: UInt32, _ nowNs: UInt64) {
-        let slot = unsafe slots + Int(index)
-        while unsafe slot.pointee.owed > 0 {
-            let request = unsafe pending[Int(index) * plan.pipeline + Int(slot.pointee.next)]
+    private mutating func giveUp(_ index: Int, _ nowNs: UInt64) {
+        while slots[index].owed > 0 {
+            let request = pending[index * plan.pipeline + Int(slots[index].next)]
             if request.startNs >= fromNs, request.startNs < untilNs {
                 let waitedNs = nowNs > request.startNs ? nowNs - request.startNs : 0
                 if request.isWrite {
-                    unsafe figures.pointee.writes.record(waitedNs)
+                    figures.writes.record(waitedNs)
                 } else {
-                    unsafe figures.pointee.reads.record(waitedNs)
+                    figures.reads.record(waitedNs)
                 }
             }
-            unsafe slot.pointee.next += 1
-            unsafe slot.pointee.owed -= 1
+            slots[index].next += 1
+            slots[index].owed -= 1
             owedTotal -= 1
         }
     }
@@ -608,23 +569,32 @@ import Synchronization
     private mutating func sweep(_ nowNs: UInt64) {
         sweepAtNs = nowNs + Self.sweepNs
         for index in 0..<plan.connections {
-            let slot = unsafe slots + index
-            if unsafe slot.pointee.state == .none, isSending {
-                reopen(UInt32(index))
+            if slots[index].state == .none, isSending {
+                reopen(index)
                 continue
             }
-            guard unsafe slot.pointee.state == .open, unsafe slot.pointee.owed > 0 else { continue }
-            guard unsafe nowNs > slot.pointee.sentNs + plan.timeoutNs else { continue }
-            unsafe figures.pointee.timedOut += UInt64(slot.pointee.owed)
-            close(UInt32(index))
+            guard slots[index].state == .open, slots[index].owed > 0 else { continue }
+            guard nowNs > slots[index].sentNs + plan.timeoutNs else { continue }
+            figures.timedOut += UInt64(slots[index].owed)
+            close(index)
         }
         // A run with a request limit has no deadline that would end it without its server.
         let isCutOff =
             plan.requestsMax != nil && isSending
-            && (0..<plan.connections).allSatisfy { unsafe slots[$0].state == .none }
-        if isCutOff { unsafe figures.pointee.failure = "the server takes no more connections" }
+            && (0..<plan.connections).allSatisfy { slots[$0].state == .none }
+        if isCutOff { figures.failure = "the server takes no more connections" }
         if isCutOff || Interrupt.hasCome {
-            unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+            control.interrupted.store(true, ordering: .relaxed)
         }
+    }
+}
+
+extension PagedArray<UInt8> {
+    @inline(__always)
+    fileprivate mutating func write(
+        _ request: borrowing RequestTemplate, at place: Int, key: UInt32
+    ) {
+        var room = mutableSpan
+        request.write(to: &room, at: place, key: key)
     }
 }

@@ -1,8 +1,9 @@
-import Glibc
+import Safety
+import Machine
 
 /// A request prepared once: sending it is a copy and, where it has a key or a stamp, overwriting a
 /// few digits of fixed width.
-@safe struct RequestTemplate: ~Copyable {
+struct RequestTemplate: ~Copyable {
     /// `key00000042`: every key has the same length, so every request for one has too.
     static let keyDigits = 8
     static let keysMax = 99_999_999
@@ -11,7 +12,7 @@ import Glibc
     /// The placeholder for words in a prepared value: a byte that requests never contain otherwise.
     private static let wordsMark: UInt8 = 0x01
 
-    let bytes: UnsafeMutablePointer<UInt8>
+    private let text: PagedArray<UInt8>
     let count: Int
     /// The offsets of the key's digits and of the stamp, or -1.
     let keyPlace: Int
@@ -22,8 +23,7 @@ import Glibc
 
     private init(_ text: [UInt8], isStamped: Bool, isText: Bool = true) {
         count = text.count
-        unsafe bytes = .allocate(capacity: max(text.count, 1))
-        for (place, byte) in text.enumerated() { unsafe bytes[place] = byte }
+        self.text = PagedArray(copying: text)
         let key = Self.place(of: Array(Self.keySample.utf8), in: text)
         keyPlace = key.map { $0 + Self.keySample.utf8.count - Self.keyDigits } ?? -1
         let zeroes = [UInt8](repeating: 0x30, count: Stamp.byteCount - 4)
@@ -32,8 +32,6 @@ import Glibc
         wordsPlace = isText ? text.firstIndex(of: Self.wordsMark) ?? -1 : -1
         stampPlace = isStamped ? Self.place(of: Array("ntb1".utf8) + zeroes, in: text) ?? -1 : -1
     }
-
-    deinit { unsafe bytes.deallocate() }
 
     var isConstant: Bool { keyPlace < 0 && stampPlace < 0 && wordsPlace < 0 }
 
@@ -91,12 +89,20 @@ import Glibc
         return bytes
     }
 
+    /// The request for a key.
+    func bytes(key: UInt32) -> [UInt8] {
+        var request = [UInt8](repeating: 0, count: count)
+        var room = request.mutableSpan
+        write(to: &room, at: 0, key: key)
+        return request
+    }
+
     /// Copies the request to `place` with its key filled in.
     @inline(__always)
-    func write(to place: UnsafeMutablePointer<UInt8>, key: UInt32) {
-        unsafe memcpy(place, bytes, count)
+    func write(to room: inout MutableSpan<UInt8>, at place: Int, key: UInt32) {
+        room.write(text.bytes, at: place)
         if wordsPlace >= 0 {
-            unsafe Words.shared.fill(place + wordsPlace, wordsCount, seed: UInt64(key))
+            Words.shared.fill(&room, at: place + wordsPlace, count: wordsCount, seed: UInt64(key))
         }
         guard keyPlace >= 0 else { return }
         var rest = key
@@ -105,7 +111,7 @@ import Glibc
         while rest > 0 {
             digit -= 1
             let next = rest / 10
-            unsafe place[keyPlace + digit] = 0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
+            room[place + keyPlace + digit] = 0x30 + UInt8(truncatingIfNeeded: rest - next * 10)
             rest = next
         }
     }

@@ -3,17 +3,20 @@ import COpenSSL
 import Glibc
 import Machine
 import NodeAccess
+import Safety
 
 /// TLS for the connections of one thread. The handshake blocks, as the connect before it
 /// does. After it the caller moves the bytes.
+///
+/// It is safe because it owns its sessions, and gives OpenSSL each buffer with its true length.
 @safe final class SecureConnections {
     /// The most that one TLS record carries.
     private static let recordBytesMax = 16 * 1024
 
     private let client: TLSClient
     private let savesMemory: Bool
-    private let sessions: UnsafeMutableBufferPointer<OpaquePointer?>
-    private let plain = UnsafeMutablePointer<UInt8>.allocate(capacity: recordBytesMax)
+    private var sessions: [OpaquePointer?]
+    private var plain = [UInt8](repeating: 0, count: recordBytesMax)
 
     /// With `savesMemory`, an idle connection gives up OpenSSL's two buffers of 16 KiB.
     init(
@@ -22,14 +25,12 @@ import NodeAccess
     ) {
         client = TLSClient(options, host: host, offer: isHTTP2 ? "h2" : nil)
         self.savesMemory = savesMemory
-        unsafe sessions = .allocate(capacity: count)
-        unsafe sessions.initialize(repeating: nil)
+        unsafe sessions = unsafe Array(repeating: nil, count: count)
     }
 
     deinit {
         for index in unsafe 0..<sessions.count { unsafe SSL_free(sessions[index]) }
-        unsafe sessions.deallocate()
-        unsafe plain.deallocate()
+
     }
 
     /// The room that this many bytes need once they are encrypted.
@@ -38,7 +39,7 @@ import NodeAccess
     /// Closes the socket if the handshake fails.
     func shakeHands(_ index: UInt32, fd: Int32) throws(SystemError) {
         do throws(AccessFailure) {
-            let session = unsafe try client.shakeHands(on: fd)
+            let session = try unsafe client.shakeHands(on: fd)
             if savesMemory {
                 unsafe SSL_ctrl(session, SSL_CTRL_MODE, Int(SSL_MODE_RELEASE_BUFFERS), nil)
             }
@@ -51,42 +52,51 @@ import NodeAccess
         }
     }
 
-    /// Returns how many bytes are to be sent. `target` may be `bytes`, and has `room(for: count)`.
-    func encrypt(
-        _ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int,
-        into target: UnsafeMutablePointer<UInt8>
-    ) -> Int {
-        let session = unsafe sessions[Int(index)]
-        unsafe SSL_write(session, bytes, Int32(count))
-        let room = Int32(Self.room(for: count))
-        return max(0, Int(unsafe BIO_read(SSL_get_wbio(session), target, room)))
+    /// Encrypts the bytes. `takeRecords` has the result.
+    func encrypt(_ index: UInt32, _ bytes: RawSpan) {
+        unsafe SSL_write(session(index), bytes.unsafeBuffer.baseAddress, Int32(bytes.count))
+    }
+
+    /// Moves the bytes that are to be sent into `range`, and returns their count.
+    func takeRecords(_ index: UInt32, into room: inout MutableSpan<UInt8>, _ range: Range<Int>)
+        -> Int
+    {
+        invariant(range.lowerBound >= 0 && range.upperBound <= room.count, "no room for records")
+        let count = unsafe room.withUnsafeMutableBytes {
+            unsafe BIO_read(
+                SSL_get_wbio(session(index)), $0.baseAddress! + range.lowerBound, Int32(range.count)
+            )
+        }
+        return max(0, Int(count))
     }
 
     /// The TLS records that carry the bytes.
     func encrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
+        encrypt(index, bytes.bytes)
         var records = [UInt8](repeating: 0, count: Self.room(for: bytes.count))
-        let count = unsafe encrypt(index, bytes, count: bytes.count, into: &records)
+        var room = records.mutableSpan
+        let count = takeRecords(index, into: &room, room.indices)
         return Array(records[..<count])
     }
 
     /// The plain text that these bytes from the socket complete.
     func decrypted(_ index: UInt32, _ bytes: [UInt8]) -> [UInt8] {
-        unsafe receive(index, bytes, count: bytes.count)
+        receive(index, bytes.bytes)
         var text: [UInt8] = []
-        while let plain = unsafe decrypt(index) {
-            text += unsafe Array(UnsafeBufferPointer(start: plain.bytes, count: plain.count))
-        }
+        while let plain = decrypt(index) { text += plain.buffer[..<plain.count] }
         return text
     }
 
-    func receive(_ index: UInt32, _ bytes: UnsafePointer<UInt8>, count: Int) {
-        unsafe BIO_write(SSL_get_rbio(sessions[Int(index)]), bytes, Int32(count))
+    func receive(_ index: UInt32, _ bytes: RawSpan) {
+        unsafe BIO_write(
+            SSL_get_rbio(session(index)), bytes.unsafeBuffer.baseAddress, Int32(bytes.count))
     }
 
-    /// Decrypts the next complete TLS record. The bytes are valid until the next call.
-    func decrypt(_ index: UInt32) -> (bytes: UnsafeMutablePointer<UInt8>, count: Int)? {
-        let count = unsafe SSL_read(sessions[Int(index)], plain, Int32(Self.recordBytesMax))
-        guard count > 0 else { return nil }
-        return unsafe (plain, Int(count))
+    /// Decrypts the next complete TLS record. The buffer is reused unless the caller still has it.
+    func decrypt(_ index: UInt32) -> (buffer: [UInt8], count: Int)? {
+        let count = unsafe SSL_read(session(index), &plain, Int32(Self.recordBytesMax))
+        return count > 0 ? (plain, Int(count)) : nil
     }
+
+    private func session(_ index: UInt32) -> OpaquePointer { unsafe sessions[Int(index)]! }
 }

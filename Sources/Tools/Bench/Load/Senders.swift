@@ -96,14 +96,14 @@ extension Senders {
     /// Starts a thread for each plan. They connect, report ready, and wait for the control's start.
     static func start(
         plans: [LoadPlan], texts: RequestTexts, peer: Peer, maker: DriverMaker, events: EventLog?,
-        cpus: [Int], control: UnsafeMutablePointer<RunControl>
+        cpus: [Int], control: RunControl
     ) throws(SystemError) -> Senders {
         var senders = Senders(count: plans.count)
         for (place, plan) in plans.enumerated() {
-            let start = unsafe SenderStart(
+            let start = SenderStart(
                 plan: plan, texts: texts, peer: peer, maker: maker, events: events,
                 cpu: cpus.isEmpty ? nil : cpus[place % cpus.count],
-                figures: senders.figures + place, control: control)
+                status: senders.statuses[place], control: control)
             senders.threads.append(
                 ThreadHandle(try Thread.start(name: "sender \(place)") { start.run() }))
         }
@@ -113,10 +113,10 @@ extension Senders {
     /// The processor share of the busiest thread.
     var busiest: Double {
         var most = 0.0
-        for place in 0..<count {
-            let spanNs = unsafe figures[place].endNs &- figures[place].startNs
+        for thread in figures {
+            let spanNs = thread.endNs &- thread.startNs
             guard spanNs > 0 else { continue }
-            most = unsafe max(most, Double(figures[place].cpuNs) / Double(spanNs))
+            most = max(most, Double(thread.cpuNs) / Double(spanNs))
         }
         return most
     }
@@ -135,15 +135,15 @@ final class ThreadHandle: Sendable {
 }
 
 /// The arguments of a sending thread.
-@safe private struct SenderStart: @unchecked Sendable {
+private struct SenderStart: Sendable {
     let plan: LoadPlan
     let texts: RequestTexts
     let peer: Peer
     let maker: DriverMaker
     let events: EventLog?
     let cpu: Int?
-    let figures: UnsafeMutablePointer<ThreadFigures>
-    let control: UnsafeMutablePointer<RunControl>
+    let status: ThreadStatus<ThreadFigures>
+    let control: RunControl
 
     func run() {
         do throws(SystemError) {
@@ -152,18 +152,20 @@ final class ThreadHandle: Sendable {
             let waker = try Waker.make()
             defer { waker.close() }
             let driver = try maker.make(sockets: plan.connections, waker: waker)
-            defer { driver.destroy() }
-            var loop = unsafe try RequestLoop.make(
+            defer { unsafe driver.destroy() }
+            var loop = try RequestLoop.make(
                 plan: plan, peer: peer, driver: driver, read: texts.read, write: texts.write,
-                events: events, figures: figures, control: control)
+                events: events, status: status, control: control)
             try loop.connect()
-            unsafe control.pointee.ready.add(1, ordering: .releasing)
-            if let startNs = unsafe control.pointee.waitForStart() { loop.run(startNs: startNs) }
+            status.figures = loop.figures
+            control.ready.add(1, ordering: .releasing)
+            if let startNs = control.waitForStart() { loop.run(startNs: startNs) }
+            status.figures = loop.figures
         } catch {
-            unsafe figures.pointee.failure = "\(error)"
-            unsafe control.pointee.ready.add(1, ordering: .releasing)
+            status.figures.failure = "\(error)"
+            control.ready.add(1, ordering: .releasing)
         }
-        unsafe control.pointee.sendersDone.add(1, ordering: .releasing)
+        control.sendersDone.add(1, ordering: .releasing)
     }
 }
 
@@ -189,12 +191,6 @@ extension RunControl {
 
 /// The calling thread's own clock.
 enum ThreadClock {
-    /// The CPU time that the calling thread has used.
-    static func cpuNs() -> UInt64 {
-        var time = timespec()
-        unsafe clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time)
-        return UInt64(time.tv_sec) &* 1_000_000_000 &+ UInt64(time.tv_nsec)
-    }
 
     /// Reduces the timer slack: by default the kernel coalesces wake-ups within 50 us. If the
     /// kernel refuses, the effect shows in the reported lateness.

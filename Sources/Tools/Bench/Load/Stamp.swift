@@ -1,4 +1,4 @@
-import Glibc
+import Safety
 
 /// A marker in each published value. It tells a listener which event this is, how old it is, and
 /// whether it belongs to this run.
@@ -8,6 +8,7 @@ import Glibc
 struct Stamp: Equatable {
     /// `ntb1`, five numbers of eight hexadecimal digits, one of sixteen.
     static let byteCount = 4 + 5 * 8 + 16
+    private static var mark: StaticString { "ntb1" }
 
     /// Distinguishes this run's events from values that an earlier run left in the server.
     var run: UInt32
@@ -22,42 +23,39 @@ struct Stamp: Equatable {
     /// The scheduled send time, on this machine's monotonic clock.
     var sentNs: UInt64
 
-    func write(to place: UnsafeMutablePointer<UInt8>) {
-        unsafe memcpy(place, "ntb1", 4)
-        unsafe Self.writeHex(UInt64(run), digits: 8, to: place + 4)
-        unsafe Self.writeHex(UInt64(event), digits: 8, to: place + 12)
-        unsafe Self.writeHex(UInt64(key), digits: 8, to: place + 20)
-        unsafe Self.writeHex(UInt64(sequence), digits: 8, to: place + 28)
-        unsafe Self.writeHex(UInt64(settled), digits: 8, to: place + 36)
-        unsafe Self.writeHex(sentNs, digits: 16, to: place + 44)
+    func write(to room: inout MutableSpan<UInt8>, at place: Int) {
+        room.write(Self.mark.bytes, at: place)
+        Self.writeHex(UInt64(run), digits: 8, to: &room, at: place + 4)
+        Self.writeHex(UInt64(event), digits: 8, to: &room, at: place + 12)
+        Self.writeHex(UInt64(key), digits: 8, to: &room, at: place + 20)
+        Self.writeHex(UInt64(sequence), digits: 8, to: &room, at: place + 28)
+        Self.writeHex(UInt64(settled), digits: 8, to: &room, at: place + 36)
+        Self.writeHex(sentNs, digits: 16, to: &room, at: place + 44)
     }
 
     /// The first stamp in the text, or nil when there is none.
-    static func find(in text: UnsafePointer<UInt8>, _ count: Int) -> Stamp? {
-        unsafe place(in: text, count).flatMap { unsafe Stamp(at: text + $0) }
+    static func find(in text: RawSpan) -> Stamp? {
+        guard let place = place(in: text) else { return nil }
+        return Stamp(in: text, at: place)
     }
 
-    static func place(in text: UnsafePointer<UInt8>, _ count: Int) -> Int? {
+    static func place(in text: RawSpan) -> Int? {
         var start = 0
-        while start + byteCount <= count {
-            guard
-                let found = unsafe memchr(
-                    text + start, Int32(UInt8(ascii: "n")), count - byteCount - start + 1)
-            else { return nil }
-            let place = unsafe found - UnsafeMutableRawPointer(mutating: text)
-            if unsafe Stamp(at: text + place) != nil { return place }
+        let starts = text.extracting(droppingLast: byteCount - 1)
+        while let place = starts.search(for: UInt8(ascii: "n"), from: start) {
+            if Stamp(in: text, at: place) != nil { return place }
             start = place + 1
         }
         return nil
     }
 
     private static func writeHex(
-        _ value: UInt64, digits: Int, to place: UnsafeMutablePointer<UInt8>
+        _ value: UInt64, digits: Int, to room: inout MutableSpan<UInt8>, at place: Int
     ) {
         var rest = value
         for index in stride(from: digits - 1, through: 0, by: -1) {
             let digit = UInt8(rest & 15)
-            unsafe place[index] = digit < 10 ? 0x30 + digit : 0x57 + digit
+            room[place + index] = digit < 10 ? 0x30 + digit : 0x57 + digit
             rest >>= 4
         }
     }
@@ -66,12 +64,13 @@ struct Stamp: Equatable {
 extension Stamp {
     /// Reads `byteCount` bytes; nil if they are no stamp.
     @inline(__always)
-    init?(at text: UnsafePointer<UInt8>) {
-        guard unsafe memcmp(text, "ntb1", 4) == 0,
-            let run = unsafe Self.hex(text + 4), let event = unsafe Self.hex(text + 12),
-            let key = unsafe Self.hex(text + 20), let sequence = unsafe Self.hex(text + 28),
-            let settled = unsafe Self.hex(text + 36), let high = unsafe Self.hex(text + 44),
-            let low = unsafe Self.hex(text + 52)
+    init?(in bytes: RawSpan, at place: Int) {
+        let text = bytes.extracting(place..<place + Self.byteCount)
+        guard text.begins(with: Self.mark),
+            let run = Self.hex(text, at: 4), let event = Self.hex(text, at: 12),
+            let key = Self.hex(text, at: 20), let sequence = Self.hex(text, at: 28),
+            let settled = Self.hex(text, at: 36), let high = Self.hex(text, at: 44),
+            let low = Self.hex(text, at: 52)
         else { return nil }
         self.init(
             run: run, event: event, key: key, sequence: sequence, settled: settled,
@@ -80,9 +79,9 @@ extension Stamp {
 
     /// Reads eight hexadecimal digits at once.
     @inline(__always)
-    private static func hex(_ text: UnsafePointer<UInt8>) -> UInt32? {
+    private static func hex(_ text: RawSpan, at place: Int) -> UInt32? {
         let ones: UInt64 = 0x0101_0101_0101_0101
-        let word = unsafe UInt64(bigEndian: UnsafeRawPointer(text).loadUnaligned(as: UInt64.self))
+        let word = UInt64(bigEndian: text.integer(at: place))
         // Letters have bit 6 set, and "a" is 0x61.
         var value: UInt64 = ((word & (15 &* ones)) &+ 9 &* ((word >> 6) & ones)) & (15 &* ones)
         // They were digits if writing the values gives the same bytes.

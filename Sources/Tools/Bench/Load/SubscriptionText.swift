@@ -1,4 +1,4 @@
-import Glibc
+import Safety
 
 /// A listener's subscribe request: for the first connection, and for resuming from the last event
 /// id.
@@ -74,96 +74,73 @@ struct SubscriptionText: Sendable {
 }
 
 /// A received event, from either an event stream or the JSON object of a WebSocket message.
-@safe struct LiveMessage {
+struct LiveMessage: ~Escapable {
     enum Kind { case change, reset, lagged, bye, following }
 
-    var kind = Kind.change
-    var data: UnsafeMutablePointer<UInt8>
-    var dataCount: Int
-    var id: UnsafePointer<UInt8>? = nil
-    var idCount = 0
+    let kind: Kind
+    let data: RawSpan
+    /// Empty if the event has none.
+    let id: RawSpan
 
     /// Any other name counts as a change, including the event names of other servers.
-    private static func kind(_ name: UnsafePointer<UInt8>?, _ count: Int) -> Kind {
-        guard let name = unsafe name else { return .change }
-        if unsafe equal(name, count, "lagged") { return .lagged }
-        if unsafe equal(name, count, "reset") { return .reset }
-        if unsafe equal(name, count, "bye") { return .bye }
-        if unsafe equal(name, count, "following") { return .following }
+    private static func kind(_ name: RawSpan) -> Kind {
+        if name.equals("lagged") { return .lagged }
+        if name.equals("reset") { return .reset }
+        if name.equals("bye") { return .bye }
+        if name.equals("following") { return .following }
         return .change
     }
 
-    init(_ step: EventStreamReader.Step, data: UnsafeMutablePointer<UInt8>) {
-        unsafe self.data = unsafe data
-        dataCount = step.dataCount
-        unsafe id = unsafe step.id
-        idCount = step.idCount
-        kind = unsafe Self.kind(step.name, step.nameCount)
+    @_lifetime(copy text)
+    init(_ step: EventStreamReader.Step, in text: RawSpan) {
+        kind = Self.kind(text.extracting(step.name))
+        data = text.extracting(step.data)
+        id = text.extracting(step.id ?? 0..<0)
     }
 
     /// `{"id":"…","event":"Updated",…}`: the two members are expected at the start, in this order.
-    init(webSocket data: UnsafeMutablePointer<UInt8>, _ count: Int) {
-        unsafe self.data = unsafe data
-        dataCount = count
-        var place = 1
-        if let value = unsafe Self.member("\"id\":\"", data, count, at: place) {
-            unsafe id = unsafe UnsafePointer(data + value.start)
-            idCount = value.count
-            place = value.start + value.count + 2
-        }
-        if let value = unsafe Self.member("\"event\":\"", data, count, at: place) {
-            kind = unsafe Self.kind(data + value.start, value.count)
-        }
+    @_lifetime(copy text)
+    init(webSocket text: RawSpan) {
+        let idRange = Self.member("\"id\":\"", in: text, at: 1)
+        let namePlace = idRange.map { $0.upperBound + 2 } ?? 1
+        let nameRange = Self.member("\"event\":\"", in: text, at: namePlace)
+        kind = Self.kind(text.extracting(nameRange ?? 0..<0))
+        data = text
+        id = text.extracting(idRange ?? 0..<0)
     }
 
     /// The number of events that a `lagged` message reports as skipped.
     var skipped: UInt32 {
-        guard let place = unsafe Self.place(of: "\"skipped\":", data, dataCount) else { return 0 }
+        guard let place = place(of: "\"skipped\":") else { return 0 }
         var value: UInt32 = 0
         var digit = place + 10
-        while digit < dataCount, unsafe data[digit] == 0x20 { digit += 1 }
-        while digit < dataCount, unsafe data[digit] >= 0x30, unsafe data[digit] <= 0x39,
-            value < 100_000_000
-        {
-            value = unsafe value * 10 + UInt32(data[digit] - 0x30)
+        while digit < data.count, data[digit] == 0x20 { digit += 1 }
+        while digit < data.count, data[digit] >= 0x30, data[digit] <= 0x39, value < 100_000_000 {
+            value = value * 10 + UInt32(data[digit] - 0x30)
             digit += 1
         }
         return value
     }
 
     /// Whether this is the initial state that a stream begins with, rather than a change.
-    var isInitial: Bool { unsafe Self.place(of: "\"initial\":true", data, dataCount) != nil }
+    var isInitial: Bool { place(of: "\"initial\":true") != nil }
 
-    private static func member(
-        _ name: StaticString, _ text: UnsafeMutablePointer<UInt8>, _ count: Int, at place: Int
-    ) -> (start: Int, count: Int)? {
+    private static func member(_ name: StaticString, in text: RawSpan, at place: Int) -> Range<Int>?
+    {
         let start = place + name.utf8CodeUnitCount
-        guard start < count,
-            unsafe memcmp(text + place, name.utf8Start, name.utf8CodeUnitCount) == 0,
-            let end = unsafe memchr(text + start, 0x22, count - start)
+        guard text.extracting(droppingFirst: place).begins(with: name),
+            let end = text.search(for: 0x22, from: start)
         else { return nil }
-        return unsafe (start, end - UnsafeMutableRawPointer(text) - start)
+        return start..<end
     }
 
-    private static func equal(
-        _ text: UnsafePointer<UInt8>, _ count: Int, _ word: StaticString
-    ) -> Bool {
-        unsafe count == word.utf8CodeUnitCount && memcmp(text, word.utf8Start, count) == 0
-    }
-
-    /// Finds `word` in the text. `word` must begin with a quotation mark, which the search looks
+    /// Finds `word` in the data. `word` must begin with a quotation mark, which the search looks
     /// for first.
-    private static func place(
-        of word: StaticString, _ text: UnsafeMutablePointer<UInt8>, _ count: Int
-    ) -> Int? {
-        let wordCount = word.utf8CodeUnitCount
+    private func place(of word: StaticString) -> Int? {
         var start = 0
-        while start + wordCount <= count {
-            let left = count - wordCount - start + 1
-            guard let found = unsafe memchr(text + start, 0x22, left) else { return nil }
-            start = unsafe found - UnsafeMutableRawPointer(text)
-            if unsafe memcmp(found, word.utf8Start, wordCount) == 0 { return start }
-            start += 1
+        while let place = data.search(for: 0x22, from: start) {
+            if data.extracting(droppingFirst: place).begins(with: word) { return place }
+            start = place + 1
         }
         return nil
     }

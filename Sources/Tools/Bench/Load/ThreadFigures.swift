@@ -1,8 +1,7 @@
 import Synchronization
 
-/// The counters of one sending thread. The main thread reads only `progress` until this thread has
-/// ended.
-struct ThreadFigures: ~Copyable, LoadFigures {
+/// The counters of one sending thread.
+struct ThreadFigures: LoadFigures {
     /// Latency from the scheduled send time to the reply, for requests scheduled in the measured
     /// period.
     var reads = Histogram()
@@ -40,10 +39,7 @@ struct ThreadFigures: ~Copyable, LoadFigures {
     /// Why the thread could not start, or why it stopped the run.
     var failure: String? = nil
 
-    let progress = Atomic<UInt64>(0)
-    var progressSoFar: UInt64 { progress.load(ordering: .relaxed) }
-
-    mutating func merge(_ other: borrowing ThreadFigures) {
+    mutating func merge(_ other: ThreadFigures) {
         reads.merge(other.reads)
         writes.merge(other.writes)
         lateness.merge(other.lateness)
@@ -66,7 +62,7 @@ struct ThreadFigures: ~Copyable, LoadFigures {
 }
 
 /// State shared between the main thread and the load threads. Times are on the monotonic clock.
-struct RunControl: ~Copyable {
+final class RunControl: Sendable {
     /// Threads that have their connections, or have failed to make them.
     let ready = Atomic<Int>(0)
     /// The start time: 0 until all threads are ready, `.max` if the run is cancelled.

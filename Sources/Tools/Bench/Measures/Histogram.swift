@@ -4,7 +4,7 @@
 /// all values would give, whatever their number; minimum, maximum, count and sum are exact.
 /// Histograms of several threads or runs are merged by adding their buckets; averaging their
 /// percentiles would be wrong. Recording touches one counter and allocates nothing.
-@safe struct Histogram: ~Copyable {
+struct Histogram {
     /// 128 buckets for each power of two.
     private static let detailBits = 7
     /// Nanoseconds up to 73 minutes. Longer values are counted in the last bucket.
@@ -12,33 +12,24 @@
     static let bucketCount = ((valueBits - detailBits) << detailBits) + (1 << detailBits)
     private static let valueMax = UInt64(1) << valueBits - 1
 
-    private let buckets: UnsafeMutablePointer<UInt64>
+    private var buckets = [UInt64](repeating: 0, count: bucketCount)
     private(set) var count: UInt64 = 0
     private(set) var sum: Double = 0
     private(set) var maximum: UInt64 = 0
     private var least = UInt64.max
 
-    init() {
-        unsafe buckets = .allocate(capacity: Self.bucketCount)
-        unsafe buckets.initialize(repeating: 0, count: Self.bucketCount)
-    }
-
-    deinit { unsafe buckets.deallocate() }
-
     @inline(__always)
     mutating func record(_ value: UInt64) {
-        let bucket = unsafe buckets + Self.bucket(of: value)
-        unsafe bucket.pointee &+= 1
+        buckets[Self.bucket(of: value)] &+= 1
         count &+= 1
         sum += Double(value)
         if value > maximum { maximum = value }
         if value < least { least = value }
     }
 
-    mutating func merge(_ other: borrowing Histogram) {
+    mutating func merge(_ other: Histogram) {
         for index in 0..<Self.bucketCount {
-            let bucket = unsafe buckets + index
-            unsafe bucket.pointee &+= unsafe other.buckets[index]
+            buckets[index] &+= other.buckets[index]
         }
         count &+= other.count
         sum += other.sum
@@ -58,7 +49,7 @@
         guard rank < count else { return maximum }
         var seen: UInt64 = 0
         for index in 0..<Self.bucketCount {
-            seen &+= unsafe buckets[index]
+            seen &+= buckets[index]
             if seen >= rank {
                 let range = Self.values(ofBucket: index)
                 return min(
@@ -72,7 +63,7 @@
     /// The non-empty buckets, each with its lowest value and its count.
     var occupied: [(value: UInt64, count: UInt64)] {
         (0..<Self.bucketCount).compactMap { index in
-            let count = unsafe buckets[index]
+            let count = buckets[index]
             return count == 0 ? nil : (Self.values(ofBucket: index).lowerBound, count)
         }
     }

@@ -1,10 +1,10 @@
-import Glibc
+import Safety
 
 /// Realistic text from a vocabulary. As in natural language, the k-th word has a frequency of about
 /// 1/k. A word with its space averages seven bytes, so 348 bytes are fifty words. Random letters
 /// would not compress, and one text for all records would compress to nothing. Both would distort
 /// the results for storage.
-@safe final class Words: Sendable {
+final class Words: Sendable {
     /// Each word is drawn with 12 random bits, so the rarest words occur about once in 4096.
     private static let drawBits = 12
     private static let wordCount = 1500
@@ -89,7 +89,8 @@ import Glibc
 
     /// Fills `count` bytes with words, and truncates the last one. The same seed gives the same
     /// text.
-    func fill(_ place: UnsafeMutablePointer<UInt8>, _ count: Int, seed: UInt64) {
+    func fill(_ room: inout MutableSpan<UInt8>, at place: Int, count: Int, seed: UInt64) {
+        let text = bytes
         var random = Random(seed: seed)
         var bits: UInt64 = 0
         var left = 0
@@ -104,10 +105,7 @@ import Glibc
             left -= Self.drawBits
             let start = Int(starts[word])
             let length = min(Int(starts[word + 1]) - start, count - used)
-            unsafe bytes.withUnsafeBufferPointer { bytes in
-                guard let base = bytes.baseAddress else { return }
-                unsafe memcpy(place + used, base + start, length)
-            }
+            room.write(text.bytes.extracting(start..<start + length), at: place + used)
             used += length
         }
     }

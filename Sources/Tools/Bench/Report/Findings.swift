@@ -10,7 +10,7 @@ extension Report {
     private static let latenessShareMax = 0.2
     private static let strangersShareMax = 0.1
 
-    mutating func add(_ figures: borrowing ThreadFigures, settings: Settings) {
+    mutating func add(_ figures: ThreadFigures, settings: Settings) {
         let seconds = Double(figures.endNs &- figures.startNs) / 1e9
         if settings.publishes {
             add(Latency("publish", figures.writes))
@@ -101,7 +101,7 @@ extension Report {
     }
 
     mutating func addGenerator(
-        _ senders: borrowing Senders, _ figures: borrowing ThreadFigures, settings: Settings,
+        _ senders: borrowing Senders, _ figures: ThreadFigures, settings: Settings,
         watch: Watch
     ) {
         let busiest = senders.busiest
@@ -112,7 +112,7 @@ extension Report {
     }
 
     /// Checks whether the generator itself was the bottleneck.
-    mutating func judge(busiest: Double, figures: borrowing ThreadFigures, isOpen: Bool) {
+    mutating func judge(busiest: Double, figures: ThreadFigures, isOpen: Bool) {
         if busiest > Self.busyShareMax {
             var text =
                 "the generator used \(Cells.decimals(busiest * 100, 0)) % of a processor and may "

@@ -6,7 +6,7 @@ extension Report {
     private static let readDelayShareMax = 0.2
 
     mutating func add(
-        _ heard: borrowing ListenerFigures, log: EventLog?, listeners: borrowing Listeners,
+        _ heard: ListenerFigures, log: EventLog?, listeners: borrowing Listeners,
         settings: Settings
     ) {
         add(Latency("delivery", heard.delivery))
@@ -63,7 +63,7 @@ extension Report {
         add("stopped.out_of_order", stopped.outOfOrder, "")
     }
 
-    mutating func addStreams(_ heard: borrowing ListenerFigures, asked: Int) {
+    mutating func addStreams(_ heard: ListenerFigures, asked: Int) {
         add("streams", heard.connected, "opened, of \(asked)")
         add("streams_at_end", heard.openAtEnd, "still open, or open again")
         add(
@@ -92,7 +92,7 @@ extension Report {
         }
     }
 
-    mutating func addListening(_ heard: borrowing ListenerFigures, busiest: Double) {
+    mutating func addListening(_ heard: ListenerFigures, busiest: Double) {
         add(
             "listening.cpu", busiest * 100, .percent, "of the busiest listening thread's processor")
         add(Latency("own read delay", heard.readDelay))

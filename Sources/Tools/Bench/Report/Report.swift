@@ -15,7 +15,7 @@ struct Report {
         /// The raw buckets, so that results of several runs can be merged without loss.
         let buckets: [(value: UInt64, count: UInt64)]
 
-        init(_ name: String, _ histogram: borrowing Histogram) {
+        init(_ name: String, _ histogram: Histogram) {
             self.name = name
             count = histogram.count
             mean = histogram.mean

@@ -31,7 +31,7 @@ struct Watch {
 
     /// Returns when all senders are done.
     mutating func follow(
-        _ control: UnsafeMutablePointer<RunControl>, threads: Int, progress: () -> UInt64
+        _ control: RunControl, threads: Int, progress: () -> UInt64
     ) {
         let untilNs =
             settings.requests == nil ? fromNs + UInt64(settings.durationMs) * 1_000_000 : .max
@@ -42,7 +42,7 @@ struct Watch {
         var shownCount: UInt64 = 0
         while true {
             let nowNs = Clock.monotonicNs()
-            let isDone = unsafe control.pointee.sendersDone.load(ordering: .acquiring) >= threads
+            let isDone = control.sendersDone.load(ordering: .acquiring) >= threads
             if beganNs == nil, nowNs >= fromNs {
                 first = ServerFigures.read(pid: settings.pid, cgroup: settings.cgroup)
                 busyAtStart = strangers(first)
@@ -63,7 +63,7 @@ struct Watch {
             }
             if isDone { break }
             if Interrupt.hasCome {
-                unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+                control.interrupted.store(true, ordering: .relaxed)
             }
             if nowNs > shownNs + Self.showEveryNs {
                 let count = progress()

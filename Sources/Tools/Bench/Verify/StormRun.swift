@@ -23,10 +23,9 @@ struct StormRun {
         settings.durationMs = Self.durationMs
         let (peer, maker) = try Bench.reach(settings)
         let run = PushRun(settings: settings, peer: peer, maker: maker, headers: settings.headers)
-        let control = unsafe RequestRun.control()
-        defer { unsafe control.deallocate() }
-        var listeners = unsafe try run.open(nil, control)
-        unsafe RequestRun.begin(control)
+        let control = RunControl()
+        var listeners = try run.open(nil, control)
+        RequestRun.begin(control)
         var report = Report(command: "storm", target: settings.target, label: settings.label)
         report.conditions = run.conditions
         var failure: RunError?
@@ -40,7 +39,7 @@ struct StormRun {
             report.add("restart", readyMs, .ms, "from the node's start until /ready")
             let before = ServerFigures.read(pid: Int(node.pid), cgroup: nil)
             try readAsOthers(settings, peer, maker, &report) {
-                unsafe control.pointee.stormNs.store(readyNs, ordering: .releasing)
+                control.stormNs.store(readyNs, ordering: .releasing)
                 let leastNs = Clock.monotonicNs() + Self.othersNsMin
                 while listeners.progress < settings.listeners || Clock.monotonicNs() < leastNs,
                     Clock.monotonicNs() < readyNs + Self.patienceNs, !Interrupt.hasCome
@@ -56,7 +55,7 @@ struct StormRun {
         } catch {
             failure = error
         }
-        unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+        control.interrupted.store(true, ordering: .relaxed)
         listeners.join()
         if let failure { throw failure }
         let heard = listeners.merged()
@@ -89,13 +88,12 @@ struct StormRun {
         settings.drainMs = max(settings.drainMs, settings.timeoutMs)
         let run = RequestRun(
             settings: settings, peer: peer, maker: maker, headers: settings.headers)
-        let control = unsafe RequestRun.control()
-        defer { unsafe control.deallocate() }
+        let control = RunControl()
         let texts = RequestTexts(settings: settings, headers: settings.headers)
-        var senders = unsafe try run.start([run.plan(thread: 0)], texts, nil, control)
-        unsafe RequestRun.begin(control)
+        var senders = try run.start([run.plan(thread: 0)], texts, nil, control)
+        RequestRun.begin(control)
         if senders.failure == nil { storm() }
-        unsafe control.pointee.interrupted.store(true, ordering: .relaxed)
+        control.interrupted.store(true, ordering: .relaxed)
         senders.join()
         if let failure = senders.failure { throw RunError(failure) }
         let sent = senders.merged()
