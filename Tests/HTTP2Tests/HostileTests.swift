@@ -148,7 +148,7 @@ private struct Repeatable: RandomNumberGenerator {
     }
 
     @Test func `more streams than allowed are refused, and the client may ask again`() {
-        var limits = HTTP2Session.Limits()
+        var limits = HTTP2Limits()
         limits.streamsMax = 3
         let pair = Pair(limits)
         pair.take(preface)

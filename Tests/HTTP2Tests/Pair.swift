@@ -48,7 +48,7 @@ final class Pair {
     /// Carried out when a request has come, as a node does in the middle of its events.
     var answer: ((Line) -> Void)?
 
-    init(_ limits: HTTP2Session.Limits = .init()) { session = HTTP2Session(limits) }
+    init(_ limits: HTTP2Limits = .init()) { session = HTTP2Session(limits) }
 
     deinit { session.free() }
 

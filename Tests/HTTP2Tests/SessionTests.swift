@@ -60,7 +60,7 @@ import Testing
     }
 
     @Test func `a head that is too long reaches its reader without an end`() {
-        var limits = HTTP2Session.Limits()
+        var limits = HTTP2Limits()
         limits.headBytesMax = 2000
         let pair = Pair(limits)
         let long = String(repeating: "x", count: 900)

@@ -1,5 +1,6 @@
 internal import CNghttp2
 internal import Glibc
+import Safety
 
 /// The callbacks of nghttp2. Each only records an event or copies bytes, and runs no node code.
 enum Callbacks {
@@ -62,8 +63,8 @@ enum Callbacks {
         guard let frame = unsafe frame, unsafe isRequest(frame) else { return 0 }
         let session = unsafe session(data)
         unsafe session.pointee.request.take(
-            UnsafeBufferPointer(start: name, count: nameCount),
-            UnsafeBufferPointer(start: value, count: valueCount),
+            RawSpan(unsafeBuffer: .init(start: name, count: nameCount)),
+            RawSpan(unsafeBuffer: .init(start: value, count: valueCount)),
             most: session.pointee.limits.headBytesMax)
         let isMuch = unsafe session.pointee.text.count > SessionState.textBytesMax
         return isMuch ? NGHTTP2_ERR_PAUSE.rawValue : 0
@@ -78,7 +79,7 @@ enum Callbacks {
         switch nghttp2_frame_type(UInt32(head.type)) {
         case NGHTTP2_HEADERS where unsafe isRequest(frame):
             guard let stream = unsafe stream(handle, head.stream_id) else { return 0 }
-            unsafe requestReceived(session, stream, ends: ends)
+            unsafe session.pointee.requestReceived(stream, ends: ends)
             return 0
         case NGHTTP2_HEADERS, NGHTTP2_DATA:
             if !ends, head.length == 0 { unsafe session.pointee.countIdleFrame() }
@@ -99,32 +100,6 @@ enum Callbacks {
     private static let frameRefused: nghttp2_on_invalid_frame_recv_callback = { _, _, _, data in
         unsafe session(data).pointee.countIdleFrame()
         return 0
-    }
-
-    private static func requestReceived(
-        _ session: UnsafeMutablePointer<SessionState>, _ stream: UnsafeMutablePointer<StreamState>,
-        ends: Bool
-    ) {
-        let request = unsafe session.pointee.request
-        if request.isForged {
-            unsafe session.pointee.countIdleFrame()
-            unsafe nghttp2_submit_rst_stream(
-                session.pointee.handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), stream.pointee.id,
-                NGHTTP2_PROTOCOL_ERROR.rawValue)
-            return
-        }
-        unsafe stream.pointee.isToHead = request.isToHead
-        unsafe stream.pointee.isTunnel = request.isTunnel
-        let framing: StreamState.Framing =
-            if request.isTunnel { .tunnel } else if ends { .none } else if request.hasLength {
-                .length
-            } else { .chunks }
-        unsafe stream.pointee.framing = framing
-        unsafe session.pointee.announce(stream)
-        unsafe session.pointee.addText(stream) { request.write(into: &$0, framing: framing) }
-        if ends, request.isTunnel {
-            unsafe session.pointee.events.append(.init(kind: .ended, stream: stream))
-        }
     }
 
     private static let dataReceived: nghttp2_on_data_chunk_recv_callback = {

@@ -1,3 +1,4 @@
+import Safety
 /// Reads the HTTP/1.1 reply that the node writes for a stream, so that it can be sent as HTTP/2.
 ///
 /// The head is buffered until it is complete, and the body's framing is removed. The node wrote the
@@ -29,8 +30,12 @@ struct ReplyReader {
     mutating func begin(_ body: Body) {
         switch body {
         case .none, .length(0): place = .done
-        case .length(let count): (place, left) = (.length, count)
-        case .chunks: (place, left) = (.chunkHead, 0)
+        case .length(let count):
+            place = .length
+            left = count
+        case .chunks:
+            place = .chunkHead
+            left = 0
         case .rest: place = .rest
         }
     }
@@ -39,7 +44,8 @@ struct ReplyReader {
 
     /// Advances `start` past any framing and returns the number of payload bytes there. Returns 0
     /// if the input is used up or the body is complete.
-    mutating func payload(_ bytes: UnsafePointer<UInt8>, _ start: inout Int, end: Int) -> Int {
+    mutating func payload(_ bytes: RawSpan, _ start: inout Int) -> Int {
+        let end = bytes.count
         while start < end {
             switch place {
             case .rest: return end - start
@@ -50,7 +56,7 @@ struct ReplyReader {
                 left -= 1
                 if left == 0 { place = .chunkHead }
             case .chunkHead:
-                let byte = unsafe bytes[start]
+                let byte = bytes[start]
                 start += 1
                 if let digit = Self.digit(byte) {
                     left = left << 4 | UInt64(digit)
@@ -58,7 +64,7 @@ struct ReplyReader {
                     place = left == 0 ? .trailer : .chunk
                 }
             case .trailer, .trailerField:
-                let byte = unsafe bytes[start]
+                let byte = bytes[start]
                 start += 1
                 if byte == 0x0A {
                     place = place == .trailer ? .done : .trailer
@@ -74,7 +80,13 @@ struct ReplyReader {
     mutating func took(_ count: Int) {
         guard place == .length || place == .chunk else { return }
         left -= UInt64(count)
-        if left == 0 { (place, left) = place == .length ? (.done, 0) : (.chunkEnd, 2) }
+        guard left == 0 else { return }
+        if place == .length {
+            place = .done
+        } else {
+            place = .chunkEnd
+            left = 2
+        }
     }
 
     static func digit(_ byte: UInt8) -> UInt8? {
@@ -99,55 +111,50 @@ struct ReplyHead {
     private(set) var fields: [Field] = []
 
     /// Returns false if the bytes are not a valid reply head.
-    mutating func read(_ bytes: UnsafeMutableBufferPointer<UInt8>, isToHead: Bool) -> Bool {
+    mutating func read(_ bytes: inout MutableSpan<UInt8>, isToHead: Bool) -> Bool {
         fields.removeAll(keepingCapacity: true)
         body = .rest
         // HTTP/1.1 200 OK
-        guard bytes.count >= 13, unsafe bytes[8] == 0x20 else { return false }
+        guard bytes.count >= 13, bytes[8] == 0x20 else { return false }
         status = 0
         for place in 9..<12 {
-            guard unsafe (0x30...0x39).contains(bytes[place]) else { return false }
-            status = unsafe status * 10 + Int(bytes[place] - 0x30)
+            guard (0x30...0x39).contains(bytes[place]) else { return false }
+            status = status * 10 + Int(bytes[place] - 0x30)
         }
         var place = 12
-        while place < bytes.count, unsafe bytes[place] != 0x0A { place += 1 }
+        while place < bytes.count, bytes[place] != 0x0A { place += 1 }
         place += 1
-        while place < bytes.count, unsafe bytes[place] != 0x0D {
+        while place < bytes.count, bytes[place] != 0x0D {
             let start = place
-            while place < bytes.count, unsafe bytes[place] != 0x3A {
-                if unsafe (0x41...0x5A).contains(bytes[place]) { unsafe bytes[place] |= 0x20 }
+            while place < bytes.count, bytes[place] != 0x3A {
+                if (0x41...0x5A).contains(bytes[place]) { bytes[place] |= 0x20 }
                 place += 1
             }
             let name = start..<place
             place += 1
-            while place < bytes.count, unsafe bytes[place] == 0x20 { place += 1 }
+            while place < bytes.count, bytes[place] == 0x20 { place += 1 }
             let valueStart = place
-            while place < bytes.count, unsafe bytes[place] != 0x0D { place += 1 }
+            while place < bytes.count, bytes[place] != 0x0D { place += 1 }
             guard place + 1 < bytes.count else { return false }
-            unsafe take(Field(name: name, value: valueStart..<place), bytes)
+            unsafe take(Field(name: name, value: valueStart..<place), bytes.span.bytes)
             place += 2
         }
         if isToHead || status == 204 || status == 304 { body = .none }
         return true
     }
 
-    private mutating func take(_ field: Field, _ bytes: UnsafeMutableBufferPointer<UInt8>) {
-        func isNamed(_ text: StaticString) -> Bool {
-            field.name.count == text.utf8CodeUnitCount
-                && field.name.allSatisfy {
-                    unsafe bytes[$0] == text.utf8Start[$0 - field.name.lowerBound]
-                }
-        }
-        switch field.name.count {
+    private mutating func take(_ field: Field, _ bytes: RawSpan) {
+        let name = bytes.extracting(field.name)
+        switch name.count {
         // HTTP/2 forbids connection-specific fields (RFC 9113, 8.2.2).
-        case 10 where isNamed("connection") || isNamed("keep-alive"): return
-        case 7 where isNamed("upgrade"): return
-        case 20 where isNamed("sec-websocket-accept"): return
-        case 17 where isNamed("transfer-encoding"):
+        case 10 where name.equals("connection") || name.equals("keep-alive"): return
+        case 7 where name.equals("upgrade"): return
+        case 20 where name.equals("sec-websocket-accept"): return
+        case 17 where name.equals("transfer-encoding"):
             body = .chunks
             return
-        case 14 where isNamed("content-length"):
-            body = .length(field.value.reduce(0) { unsafe $0 &* 10 &+ UInt64(bytes[$1] &- 0x30) })
+        case 14 where name.equals("content-length"):
+            body = .length(field.value.reduce(0) { $0 &* 10 &+ UInt64(bytes[$1] &- 0x30) })
         default: break
         }
         fields.append(field)

@@ -1,3 +1,4 @@
+import Safety
 /// The head of an HTTP/1.1 request, written as the fields of an HTTP/2 request arrive.
 ///
 /// nghttp2 has checked names and values, and that pseudo-fields come first and only once. This type
@@ -38,39 +39,33 @@ struct RequestText {
     }
 
     mutating func take(
-        _ name: UnsafeBufferPointer<UInt8>, _ value: UnsafeBufferPointer<UInt8>, most: Int
+        _ name: RawSpan, _ value: RawSpan, most: Int
     ) {
         // Keep the fields up to the limit, so that the HTTP parser sees an oversized head and
         // refuses it.
         guard !isTooLong else { return }
         isTooLong = count > most
-        if unsafe name.first == 0x3A {
-            isForged = unsafe isForged || value.contains { $0 <= 0x20 || $0 == 0x7F }
-            if unsafe isNamed(name, ":method") { unsafe method += value }
-            if unsafe isNamed(name, ":path") { unsafe path += value }
-            if unsafe isNamed(name, ":authority") { unsafe authority += value }
-            if unsafe isNamed(name, ":protocol") { unsafe upgrade += value }
+        if name.first == 0x3A {
+            isForged = isForged || value.contains { $0 <= 0x20 || $0 == 0x7F }
+            if name.equals(":method") { method.append(bytes: value) }
+            if name.equals(":path") { path.append(bytes: value) }
+            if name.equals(":authority") { authority.append(bytes: value) }
+            if name.equals(":protocol") { upgrade.append(bytes: value) }
             return
         }
-        isForged = unsafe isForged || value.contains { $0 == 0x0D || $0 == 0x0A || $0 == 0 }
-        if unsafe isNamed(name, "cookie") {
+        isForged = isForged || value.contains { $0 == 0x0D || $0 == 0x0A || $0 == 0 }
+        if name.equals("cookie") {
             if !cookies.isEmpty { cookies.append(static: "; ") }
-            unsafe cookies += value
+            cookies.append(bytes: value)
             return
         }
         // `:authority` already gives the host.
-        if unsafe isNamed(name, "host"), !authority.isEmpty { return }
-        if unsafe isNamed(name, "content-length") { hasLength = true }
-        unsafe fields += name
+        if name.equals("host"), !authority.isEmpty { return }
+        if name.equals("content-length") { hasLength = true }
+        fields.append(bytes: name)
         fields.append(static: ": ")
-        unsafe fields += value
+        fields.append(bytes: value)
         fields.append(static: "\r\n")
-    }
-
-    private func isNamed(_ name: UnsafeBufferPointer<UInt8>, _ text: StaticString) -> Bool {
-        unsafe name.count == text.utf8CodeUnitCount
-            && name.elementsEqual(
-                UnsafeBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
     }
 
     /// An oversized head is written without its end, so that the HTTP parser's limit refuses it.

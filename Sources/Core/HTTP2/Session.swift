@@ -12,76 +12,19 @@ import Safety
 /// produces the connection's output. Each stream has at most one `send` in flight.
 ///
 /// This struct is a handle: its copies refer to the same session. One thread at a time may use it.
-@safe public struct HTTP2Session {
+/// No copy, and none of its streams, may be used after `free`.
+@unsafe public struct HTTP2Session {
     let state: UnsafeMutablePointer<SessionState>
 
-    public struct Limits: Sendable {
-        /// The most concurrent streams. Further streams are refused, and the client retries.
-        public var streamsMax = 1000
-        /// A longer head is cut here, and the HTTP parser then refuses it.
-        public var headBytesMax = 16 * 1024
-        /// What `HTTP2Stream.sendHeartbeat` sends.
-        public var heartbeat: StaticString = ""
-        /// Whether HPACK may remember fields. Its tables take about 4 KB of a browser's connection.
-        public var hasFieldTables = true
-
-        public init() {}
-    }
-
-    /// The flow-control windows for one stream and for the whole connection.
-    static let streamWindowBytes = 256 * 1024
-    static let windowBytes = 1 << 20
-
-    /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
-    /// fills with old dates.
-    private static let replyTableBytes = 512
-
-    public init(_ limits: Limits, frameBuffer: HTTP2FrameBuffer = HTTP2FrameBuffer()) {
-        let made = UnsafeMutablePointer<SessionState>.allocate(capacity: 1)
-        unsafe made.initialize(to: SessionState(limits: limits, frameBuffer: frameBuffer))
-        unsafe state = unsafe made
-        var session: OpaquePointer?
-        var options: OpaquePointer?
-        unsafe nghttp2_option_new(&options)
-        unsafe nghttp2_option_set_no_auto_window_update(options, 1)
-        unsafe nghttp2_option_set_no_closed_streams(options, 1)
-        unsafe nghttp2_option_set_max_outbound_ack(options, 100)
-        unsafe nghttp2_option_set_max_deflate_dynamic_table_size(
-            options, limits.hasFieldTables ? Self.replyTableBytes : 0)
-        let result = unsafe frameBuffer.lend { allocator in
-            unsafe nghttp2_session_server_new3(&session, Callbacks.shared, made, options, allocator)
-        }
-        unsafe nghttp2_option_del(options)
-        invariant(result == 0, "out of memory for an HTTP/2 connection")
-        unsafe made.pointee.handle = unsafe session.unsafelyUnwrapped
-        var settings = [
-            nghttp2_settings_entry(
-                settings_id: Int32(NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS.rawValue),
-                value: UInt32(limits.streamsMax)),
-            nghttp2_settings_entry(
-                settings_id: Int32(NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE.rawValue),
-                value: UInt32(Self.streamWindowBytes)),
-            nghttp2_settings_entry(
-                settings_id: Int32(NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE.rawValue),
-                value: UInt32(limits.headBytesMax)),
-            nghttp2_settings_entry(
-                settings_id: Int32(NGHTTP2_SETTINGS_ENABLE_CONNECT_PROTOCOL.rawValue), value: 1),
-        ]
-        if !limits.hasFieldTables {
-            settings.append(
-                nghttp2_settings_entry(
-                    settings_id: Int32(NGHTTP2_SETTINGS_HEADER_TABLE_SIZE.rawValue), value: 0))
-        }
-        unsafe nghttp2_submit_settings(
-            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
-        unsafe nghttp2_session_set_local_window_size(
-            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), 0, Int32(Self.windowBytes))
+    public init(_ limits: HTTP2Limits, frameBuffer: HTTP2FrameBuffer = HTTP2FrameBuffer()) {
+        unsafe state = .allocate(capacity: 1)
+        unsafe state.initialize(
+            to: SessionState(limits: limits, frameBuffer: frameBuffer, at: state))
     }
 
     /// Ends the session and frees its streams: no event comes for them any more.
     public func free() {
-        unsafe nghttp2_session_del(state.pointee.handle)
-        unsafe state.pointee.freeBlocks()
+
         unsafe state.deinitialize(count: 1)
         unsafe state.deallocate()
     }
@@ -127,7 +70,7 @@ import Safety
     }
 
     /// The next stream event, in order.
-    public func next() -> HTTP2Event? { unsafe SessionState.next(state) }
+    public func next() -> HTTP2Event? { unsafe state.pointee.next() }
 
     // MARK: Out
 
@@ -156,7 +99,7 @@ import Safety
             count += part
             if part < made {
                 // Another session may use the frame buffer next.
-                unsafe state.pointee.unwritten = unsafe ArraySlice(
+                unsafe state.pointee.unwritten = ArraySlice(
                     UnsafeBufferPointer(start: frame + part, count: made - part))
             }
         }
@@ -195,16 +138,7 @@ import Safety
 
     /// The memory that the session has beyond that of an idle one and of its open streams: unfinished
     /// fields, which Huffman's code may double, and tables that keep their largest size.
-    public var extraBytes: Int {
-        let gone = unsafe state.pointee.streamCountMost - streamCount
-        return unsafe 2 * state.pointee.fieldBytes
-            + (isWithinHead ? state.pointee.limits.headBytesMax : 0)
-            + (gone > Self.goneStreamsFree ? gone * Self.goneStreamBytes : 0)
-    }
-
-    private static var goneStreamBytes: Int { 96 }
-    /// A browser has at most about this many requests in flight.
-    private static var goneStreamsFree: Int { 100 }
+    public var extraBytes: Int { unsafe state.pointee.extraBytes }
 
     /// Call this when the connection is lost. `.gone` follows for each open stream. Undelivered
     /// input is dropped, because its buffer may have been reused.
@@ -222,7 +156,7 @@ import Safety
 }
 
 /// An event on one stream of a connection.
-@safe public enum HTTP2Event {
+@unsafe public enum HTTP2Event {
     /// Text of an HTTP/1.1 request, or bytes of its body. In a stream's first event, `line` is not
     /// set yet. The bytes are valid until the next call of `next`.
     case received(HTTP2Stream, UnsafeRawBufferPointer)
@@ -234,4 +168,17 @@ import Safety
     case gone(HTTP2Stream)
     /// The stream's `close` has completed. Its handle is no longer valid.
     case closed(line: UInt32)
+}
+
+public struct HTTP2Limits: Sendable {
+    /// The most concurrent streams. Further streams are refused, and the client retries.
+    public var streamsMax = 1000
+    /// A longer head is cut here, and the HTTP parser then refuses it.
+    public var headBytesMax = 16 * 1024
+    /// What `HTTP2Stream.sendHeartbeat` sends.
+    public var heartbeat: StaticString = ""
+    /// Whether HPACK may remember fields. Its tables take about 4 KB of a browser's connection.
+    public var hasFieldTables = true
+
+    public init() {}
 }

@@ -1,8 +1,13 @@
 internal import CNghttp2
 internal import Glibc
+import Safety
 
 /// What a session keeps between calls, and where nghttp2's callbacks write.
-@safe struct SessionState {
+///
+/// It is safe because it owns nghttp2's session and the streams' memory, and gives out a stream
+/// only as a pointer.
+@safe struct SessionState: ~Copyable {
+    /// It is safe because it only stores its pointers, and each use of them is marked.
     @safe struct Event {
         enum Kind: UInt8 {
             case received, ended, sent, gone, closed
@@ -27,12 +32,19 @@ internal import Glibc
 
     /// Streams are allocated this many at a time.
     static let streamsPerBlock = 10
+    /// The flow-control windows for one stream and for the whole connection.
+    static let streamWindowBytes = 256 * 1024
+    static let windowBytes = 1 << 20
 
-    let limits: HTTP2Session.Limits
+    /// The table that compresses replies' fields. It holds those of a usual reply; a larger one
+    /// fills with old dates.
+    private static let replyTableBytes = 512
+
+    let limits: HTTP2Limits
     let frameBuffer: HTTP2FrameBuffer
     var line: UInt32 = 0
     var heartbeatDueMs = UInt64.max
-    var handle: OpaquePointer
+    let handle: OpaquePointer
     private(set) var blocks: [UnsafeMutablePointer<StreamState>] = unsafe []
     private var freePlaces: [UnsafeMutablePointer<StreamState>] = unsafe []
     /// The first parts of replies' heads, by stream.
@@ -68,12 +80,64 @@ internal import Glibc
     /// Nothing more is read from the peer.
     var isRefused = false
 
-    init(limits: HTTP2Session.Limits, frameBuffer: HTTP2FrameBuffer) {
+    /// The value must be stored at `place`, where the callbacks look for it.
+    init(limits: HTTP2Limits, frameBuffer: HTTP2FrameBuffer, at place: UnsafeMutableRawPointer) {
         self.limits = limits
         self.frameBuffer = frameBuffer
-        // A placeholder until nghttp2 has created the session.
-        unsafe handle = unsafe OpaquePointer(bitPattern: 8).unsafelyUnwrapped
+        var session: OpaquePointer?
+        var options: OpaquePointer?
+        unsafe nghttp2_option_new(&options)
+        unsafe nghttp2_option_set_no_auto_window_update(options, 1)
+        unsafe nghttp2_option_set_no_closed_streams(options, 1)
+        unsafe nghttp2_option_set_max_outbound_ack(options, 100)
+        unsafe nghttp2_option_set_max_deflate_dynamic_table_size(
+            options, limits.hasFieldTables ? Self.replyTableBytes : 0)
+        let result = unsafe frameBuffer.lend { allocator in
+            unsafe nghttp2_session_server_new3(
+                &session, Callbacks.shared, place, options, allocator)
+        }
+        unsafe nghttp2_option_del(options)
+        invariant(result == 0, "out of memory for an HTTP/2 connection")
+        unsafe handle = session!
+        var settings = [
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS.rawValue),
+                value: UInt32(limits.streamsMax)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE.rawValue),
+                value: UInt32(Self.streamWindowBytes)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE.rawValue),
+                value: UInt32(limits.headBytesMax)),
+            nghttp2_settings_entry(
+                settings_id: Int32(NGHTTP2_SETTINGS_ENABLE_CONNECT_PROTOCOL.rawValue), value: 1),
+        ]
+        if !limits.hasFieldTables {
+            settings.append(
+                nghttp2_settings_entry(
+                    settings_id: Int32(NGHTTP2_SETTINGS_HEADER_TABLE_SIZE.rawValue), value: 0))
+        }
+        unsafe nghttp2_submit_settings(
+            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), settings, settings.count)
+        unsafe nghttp2_session_set_local_window_size(
+            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), 0, Int32(Self.windowBytes))
     }
+
+    deinit {
+        unsafe nghttp2_session_del(handle)
+        unsafe blocks.forEach { unsafe $0.deallocate() }
+    }
+
+    var extraBytes: Int {
+        let gone = streamCountMost - streamCount
+        return 2 * fieldBytes
+            + (unfinishedCount > 0 ? limits.headBytesMax : 0)
+            + (gone > Self.goneStreamsFree ? gone * Self.goneStreamBytes : 0)
+    }
+
+    private static var goneStreamBytes: Int { 96 }
+    /// A browser has at most about this many requests in flight.
+    private static var goneStreamsFree: Int { 100 }
 
     mutating func add(_ stream: StreamState) -> UnsafeMutablePointer<StreamState> {
         if unsafe freePlaces.isEmpty {
@@ -104,10 +168,10 @@ internal import Glibc
         }
     }
 
-    mutating func freeBlocks() {
+    private mutating func freeBlocks() {
         for index in unsafe blocks.indices { unsafe blocks[index].deallocate() }
-        unsafe blocks = unsafe []
-        unsafe freePlaces = unsafe []
+        unsafe blocks = []
+        unsafe freePlaces = []
     }
 
     /// Announces a stream whose request head is complete.
@@ -139,40 +203,40 @@ internal import Glibc
         if idleFrames < 0 { isHostile = true }
     }
 
-    static func next(_ state: UnsafeMutablePointer<SessionState>) -> HTTP2Event? {
-        unsafe state.pointee.settleFlow()
-        while unsafe state.pointee.place < state.pointee.events.count {
-            let event = unsafe state.pointee.events[state.pointee.place]
-            unsafe state.pointee.place += 1
+    mutating func next() -> HTTP2Event? {
+        settleFlow()
+        while place < events.count {
+            let event = events[place]
+            place += 1
             let stream = unsafe HTTP2Stream(state: event.stream)
             if event.kind == .closed {
                 let line = unsafe event.stream.pointee.line
-                unsafe state.pointee.free(event.stream)
-                if line != .max { return .closed(line: line) }
+                unsafe free(event.stream)
+                if line != .max { return unsafe .closed(line: line) }
                 continue
             }
-            unsafe state.pointee.lastStream = unsafe event.stream.pointee.id
-            unsafe state.pointee.lastFlow = event.flow
+            unsafe lastStream = event.stream.pointee.id
+            lastFlow = event.flow
             if unsafe event.stream.pointee.isReleased {
-                unsafe state.pointee.settleFlow()
+                settleFlow()
                 continue
             }
             switch event.kind {
             case .received:
                 let start =
                     unsafe event.bytes
-                    ?? state.pointee.text.withUnsafeBufferPointer {
+                    ?? text.withUnsafeBufferPointer {
                         unsafe UnsafePointer($0.baseAddress.unsafelyUnwrapped + event.start)
                     }
                 return unsafe .received(
                     stream, UnsafeRawBufferPointer(start: start, count: event.count))
-            case .ended: return .ended(stream)
-            case .sent: return .sent(stream)
-            case .gone: return .gone(stream)
+            case .ended: return unsafe .ended(stream)
+            case .sent: return unsafe .sent(stream)
+            case .gone: return unsafe .gone(stream)
             case .closed: continue
             }
         }
-        unsafe state.pointee.forgetEvents()
+        forgetEvents()
         return nil
     }
 
@@ -201,12 +265,38 @@ internal import Glibc
     private mutating func forgetEvents() {
         place = 0
         if streamCount + unfinishedCount == 0, unsafe blocks.count > 1 { freeBlocks() }
-        (events, text, reply) = ([], [], ReplyHead())
+        events = []
+        text = []
+        reply = ReplyHead()
         unsafe lines = unsafe []
         if unfinishedCount == 0 { request = RequestText() }
     }
 
     // MARK: What nghttp2 reports
+
+    mutating func requestReceived(
+        _ stream: UnsafeMutablePointer<StreamState>,
+        ends: Bool
+    ) {
+        let request = request
+        if request.isForged {
+            countIdleFrame()
+            unsafe reset(stream.pointee.id, NGHTTP2_PROTOCOL_ERROR)
+            return
+        }
+        unsafe stream.pointee.isToHead = request.isToHead
+        unsafe stream.pointee.isTunnel = request.isTunnel
+        let framing: StreamState.Framing =
+            if request.isTunnel { .tunnel } else if ends { .none } else if request.hasLength {
+                .length
+            } else { .chunks }
+        unsafe stream.pointee.framing = framing
+        unsafe announce(stream)
+        unsafe addText(stream) { request.write(into: &$0, framing: framing) }
+        if ends, request.isTunnel {
+            unsafe events.append(.init(kind: .ended, stream: stream))
+        }
+    }
 
     mutating func add(_ stream: UnsafeMutablePointer<StreamState>, _ text: StaticString) {
         unsafe addText(stream) { $0.append(static: text) }
@@ -224,7 +314,6 @@ internal import Glibc
 
 extension [UInt8] {
     mutating func append(static text: StaticString) {
-        unsafe append(
-            contentsOf: UnsafeBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+        append(bytes: text.bytes)
     }
 }

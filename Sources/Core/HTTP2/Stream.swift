@@ -3,7 +3,9 @@ internal import Glibc
 import Safety
 
 /// One HTTP/2 request and its reply, both as HTTP/1.1 text.
-@safe public struct HTTP2Stream {
+///
+/// This struct is a handle. No copy may be used after `.closed`, or after the session is freed.
+@unsafe public struct HTTP2Stream {
     let state: UnsafeMutablePointer<StreamState>
 
     /// The owner's number for this stream.
@@ -22,7 +24,7 @@ import Safety
             unsafe !state.pointee.isGone
         else { return }
         unsafe state.pointee.owesHeartbeat = true
-        resumeBody()
+        unsafe resumeBody()
     }
 
     /// Sends text of the reply. Until `.sent`, the bytes must stay valid and no other send may
@@ -30,21 +32,25 @@ import Safety
     public func send(_ bytes: UnsafePointer<UInt8>, count: Int) {
         unsafe invariant(state.pointee.pending == nil, "a stream has one send in flight")
         guard unsafe !state.pointee.isGone, count > 0 else { return }
-        unsafe state.pointee.pending = unsafe bytes
+        unsafe state.pointee.pending = bytes
         unsafe state.pointee.pendingCount = UInt32(count)
-        if unsafe !state.pointee.hasHead { readHead() }
-        resumeBody()
+        if unsafe !state.pointee.hasHead {
+            let text = unsafe RawSpan(unsafeBuffer: .init(start: bytes, count: count))
+            let used = unsafe session.pointee.readHead(of: &state.pointee, from: text)
+            unsafe state.pointee.skipPending(used)
+        }
+        unsafe resumeBody()
     }
 
     /// Marks the reply as complete, even if its body would otherwise end only with the connection.
     public func finishSending() {
         guard unsafe !state.pointee.isGone else { return }
-        guard unsafe state.pointee.hasHead else { return reset(NGHTTP2_INTERNAL_ERROR) }
+        guard unsafe state.pointee.hasHead else { return unsafe reset(NGHTTP2_INTERNAL_ERROR) }
         if unsafe state.pointee.reader.goesToTheEnd {
             unsafe state.pointee.reader.end()
-            resumeBody()
+            unsafe resumeBody()
         } else if unsafe !state.pointee.reader.isDone {
-            reset(NGHTTP2_INTERNAL_ERROR)
+            unsafe reset(NGHTTP2_INTERNAL_ERROR)
         }
     }
 
@@ -53,7 +59,7 @@ import Safety
 
     public func receive() {
         unsafe state.pointee.isPaused = false
-        returnCredit()
+        unsafe session.pointee.returnCredit(state.pointee.id)
     }
 
     /// Abandons the stream; `.closed` follows. The bytes of a pending send are no longer read.
@@ -61,9 +67,10 @@ import Safety
         guard unsafe !state.pointee.isReleased else { return }
         if unsafe !state.pointee.isGone {
             unsafe reset(state.pointee.isComplete ? NGHTTP2_NO_ERROR : NGHTTP2_CANCEL)
-            unsafe nghttp2_session_set_stream_user_data(session, state.pointee.id, nil)
+            unsafe nghttp2_session_set_stream_user_data(
+                session.pointee.handle, state.pointee.id, nil)
         }
-        returnCredit()
+        unsafe session.pointee.returnCredit(state.pointee.id)
         unsafe state.pointee.isReleased = true
         unsafe state.pointee.pending = nil
         unsafe state.pointee.owner.pointee.events.append(.init(kind: .closed, stream: state))
@@ -71,143 +78,21 @@ import Safety
 
     // MARK: Parts
 
-    private var session: OpaquePointer { unsafe state.pointee.owner.pointee.handle }
-
-    private func returnCredit() {
-        let (owner, id) = unsafe (state.pointee.owner, state.pointee.id)
-        guard unsafe !owner.pointee.unconsumed.isEmpty,
-            let count = unsafe owner.pointee.unconsumed.removeValue(forKey: id)
-        else { return }
-        unsafe nghttp2_session_consume(session, id, count)
-    }
+    private var session: UnsafeMutablePointer<SessionState> { unsafe state.pointee.owner }
 
     private func reset(_ code: nghttp2_error_code) {
-        unsafe nghttp2_submit_rst_stream(
-            session, UInt8(NGHTTP2_FLAG_NONE.rawValue), state.pointee.id, code.rawValue)
+        unsafe session.pointee.reset(state.pointee.id, code)
     }
 
-    /// Tells nghttp2 that there may be more of the body, or that it has ended.
     private func resumeBody() {
-        if unsafe state.pointee.isDeferred {
-            unsafe state.pointee.isDeferred = false
-            unsafe nghttp2_session_resume_data(session, state.pointee.id)
-        } else if unsafe state.pointee.isResting {
-            unsafe state.pointee.isResting = false
-            var provider = unsafe nghttp2_data_provider()
-            unsafe provider.read_callback = unsafe Callbacks.readBody
-            let result = unsafe nghttp2_submit_data(
-                session, UInt8(NGHTTP2_FLAG_END_STREAM.rawValue), state.pointee.id, &provider)
-            if result != 0 { reset(NGHTTP2_INTERNAL_ERROR) }
-        } else if unsafe !state.pointee.hasBody || state.pointee.reader.isDone {
-            // nghttp2 will never read these bytes.
-            unsafe StreamState.dropPending(state)
-        }
-    }
-
-    /// Takes the reply's head from the pending bytes. Earlier sends may have brought part of it.
-    private func readHead() {
-        let (owner, id) = unsafe (state.pointee.owner, state.pointee.id)
-        while let bytes = unsafe state.pointee.pending, unsafe state.pointee.pendingCount > 0,
-            unsafe !state.pointee.hasHead
-        {
-            var head = unsafe owner.pointee.partialHeads.removeValue(forKey: id) ?? []
-            let part = unsafe UnsafeBufferPointer(
-                start: bytes, count: Int(state.pointee.pendingCount))
-            let end = unsafe Self.endOfHead(head, part)
-            let count = end.map { $0 - head.count } ?? part.count
-            unsafe head += part[..<count]
-            unsafe state.pointee.skipPending(count)
-            if end == nil {
-                unsafe owner.pointee.partialHeads[id] = head
-            } else {
-                submit(&head)
-            }
-        }
-    }
-
-    /// The offset after the head's closing empty line, counted from the start of `before`.
-    private static func endOfHead(
-        _ before: [UInt8], _ part: UnsafeBufferPointer<UInt8>
-    ) -> Int? {
-        let total = before.count + part.count
-        func byte(_ place: Int) -> UInt8 {
-            unsafe place < before.count ? before[place] : part[place - before.count]
-        }
-        var place = max(3, before.count)
-        while place < total {
-            if byte(place) == 0x0A, byte(place - 1) == 0x0D, byte(place - 2) == 0x0A,
-                byte(place - 3) == 0x0D
-            {
-                return place + 1
-            }
-            place += 1
-        }
-        return nil
-    }
-
-    private func submit(_ head: inout [UInt8]) {
-        let owner = unsafe state.pointee.owner
-        let isToHead = unsafe state.pointee.isToHead
-        let isTunnel = unsafe state.pointee.isTunnel
-        let id = unsafe state.pointee.id
-        let result = unsafe head.withUnsafeMutableBufferPointer { bytes -> Int32 in
-            guard unsafe owner.pointee.reply.read(bytes, isToHead: isToHead) else { return -1 }
-            var status = unsafe owner.pointee.reply.status
-            // In HTTP/2, an upgraded protocol is sent as an ordinary body (RFC 8441, 5).
-            if status == 101, isTunnel { status = 200 }
-            let isInformal = status < 200
-            let start = unsafe bytes.baseAddress.unsafelyUnwrapped
-            var digits: (UInt8, UInt8, UInt8) = (
-                UInt8(0x30 + status / 100), UInt8(0x30 + status / 10 % 10),
-                UInt8(0x30 + status % 10)
-            )
-            return unsafe withUnsafeMutableBytes(of: &digits) { digits in
-                unsafe owner.pointee.lines.removeAll(keepingCapacity: true)
-                unsafe owner.pointee.lines.append(
-                    Self.line(
-                        UnsafeMutablePointer(mutating: StaticString(":status").utf8Start), 7,
-                        digits.baseAddress.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self), 3)
-                )
-                for field in unsafe owner.pointee.reply.fields {
-                    unsafe owner.pointee.lines.append(
-                        Self.line(
-                            start + field.name.lowerBound, field.name.count,
-                            start + field.value.lowerBound, field.value.count))
-                }
-                if isInformal {
-                    return unsafe nghttp2_submit_headers(
-                        owner.pointee.handle, UInt8(NGHTTP2_FLAG_NONE.rawValue), id, nil,
-                        owner.pointee.lines, owner.pointee.lines.count, nil)
-                }
-                unsafe state.pointee.hasHead = true
-                unsafe state.pointee.reader.begin(owner.pointee.reply.body)
-                guard unsafe !state.pointee.reader.isDone else {
-                    return unsafe nghttp2_submit_response(
-                        owner.pointee.handle, id, owner.pointee.lines, owner.pointee.lines.count,
-                        nil)
-                }
-                unsafe state.pointee.hasBody = true
-                var provider = unsafe nghttp2_data_provider()
-                unsafe provider.read_callback = unsafe Callbacks.readBody
-                return unsafe nghttp2_submit_response(
-                    owner.pointee.handle, id, owner.pointee.lines, owner.pointee.lines.count,
-                    &provider)
-            }
-        }
-        if result != 0 { reset(NGHTTP2_INTERNAL_ERROR) }
-    }
-
-    private static func line(
-        _ name: UnsafeMutablePointer<UInt8>, _ nameCount: Int,
-        _ value: UnsafeMutablePointer<UInt8>, _ valueCount: Int
-    ) -> nghttp2_nv {
-        unsafe nghttp2_nv(
-            name: name, value: value, namelen: nameCount, valuelen: valueCount,
-            flags: UInt8(NGHTTP2_NV_FLAG_NONE.rawValue))
+        let isRead = unsafe session.pointee.resumeBody(of: &state.pointee)
+        if !isRead { unsafe StreamState.dropPending(state) }
     }
 }
 
 /// A node may have a million of these, so the fields are ordered to leave no gaps: 40 bytes.
+///
+/// It is safe because only the functions that take a pointer read through `owner` or `pending`.
 @safe struct StreamState {
     /// The HTTP/1.1 framing of the request's body.
     enum Framing {
@@ -226,7 +111,7 @@ import Safety
     var pendingCount: UInt32 = 0
 
     init(owner: UnsafeMutablePointer<SessionState>, id: Int32) {
-        unsafe self.owner = unsafe owner
+        unsafe self.owner = owner
         self.id = id
     }
 
@@ -292,7 +177,7 @@ import Safety
     }
 
     mutating func skipPending(_ count: Int) {
-        unsafe pending = unsafe pending?.advanced(by: count)
+        unsafe pending = pending?.advanced(by: count)
         pendingCount -= UInt32(count)
     }
 
@@ -321,8 +206,9 @@ import Safety
         }
         while let bytes = unsafe stream.pointee.pending {
             var start = 0
-            let payload = unsafe stream.pointee.reader.payload(
-                bytes, &start, end: Int(stream.pointee.pendingCount))
+            let text = unsafe RawSpan(
+                unsafeBuffer: .init(start: bytes, count: Int(stream.pointee.pendingCount)))
+            let payload = unsafe stream.pointee.reader.payload(text, &start)
             let part = min(payload, count - copied)
             unsafe stream.pointee.skipPending(start + part)
             if payload == 0 { unsafe dropPending(stream) }

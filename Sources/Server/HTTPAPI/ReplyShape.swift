@@ -40,7 +40,7 @@ extension ReplyShape {
     /// The compression that an Accept-Encoding field prefers.
     @inlinable
     public init(accepting field: UnsafeRawBufferPointer) {
-        switch unsafe ContentCoding.preferred(by: field) {
+        switch unsafe ContentCoding.preferred(by: field.bytes) {
         case .identity: self = []
         case .gzip: self = .gzip
         case .zstd: self = .zstd

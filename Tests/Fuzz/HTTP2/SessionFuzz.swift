@@ -9,7 +9,7 @@ func fuzzSession(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     let form = Int(start[1]) % replies.count
     let preface = Array("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".utf8)
     let bytes = preface + Array(UnsafeBufferPointer(start: start + 2, count: count - 2))
-    let session = HTTP2Session(HTTP2Session.Limits())
+    let session = HTTP2Session(HTTP2Limits())
     var lines: [[UInt8]] = []
     let reply = replies[form]
     reply.withUnsafeBufferPointer { reply in

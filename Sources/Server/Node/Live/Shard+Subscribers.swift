@@ -109,7 +109,7 @@ extension Shard {
         if format != .webSocket, listener.dialect != .poll,
             let carrier = transport.carrier(of: line), case .http2(let session) = carrier.session
         {
-            if session.heartbeatDueMs == .max { session.heartbeatDueMs = beatMs }
+            if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
             unsafe stream.pointee.flags.insert(.sharesBeat)
         }
         unsafe stream.pointee.scheduleBeat(atMs: beatMs)
@@ -259,7 +259,7 @@ extension Shard {
         if transport.hasSocket(line) {
             KernelBuffers.limitAll(of: transport.fd(of: line), to: Subscribers.sendBufferBytes)
         } else if let carrier = transport.carrier(of: line),
-            case .http2(let session) = carrier.session, session.heartbeatDueMs == .max
+            case .http2(let session) = carrier.session, unsafe session.heartbeatDueMs == .max
         {
             // This is the first listener on a socket that may carry downloads too.
             KernelBuffers.limitUnsent(of: transport.fd(of: line), to: Subscribers.unsentBytesMax)
@@ -392,9 +392,9 @@ extension Shard {
     /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
     /// and share one send.
     mutating func beatStreams(of session: HTTP2Session) {
-        guard session.heartbeatDueMs <= turn.nowMs else { return }
+        guard unsafe session.heartbeatDueMs <= turn.nowMs else { return }
         var hasListeners = false
-        session.forEachStream { carried, index in
+        unsafe session.forEachStream { carried, index in
             let line = transport.line(index)
             guard line.state == .open, case .events(let number) = line.stream else { return }
             let stream = unsafe live.subscribers.slots.place(number).pointee
@@ -405,9 +405,9 @@ extension Shard {
                 stream.flags.isDisjoint(with: [.ended, .headWaits])
             else { return }
             if stream.flags.contains(.isUnended) { return sendHeartbeat(number) }
-            carried.sendHeartbeat()
+            unsafe carried.sendHeartbeat()
         }
-        session.heartbeatDueMs = hasListeners ? turn.nowMs + settings.heartbeatMs : .max
+        unsafe session.heartbeatDueMs = hasListeners ? turn.nowMs + settings.heartbeatMs : .max
     }
 
     // MARK: Ending

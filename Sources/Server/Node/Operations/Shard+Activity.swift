@@ -112,7 +112,9 @@ extension Shard {
     mutating func recordEnding(_ line: Line, because reason: String) {
         guard line.state == .open else { return }
         if case .http2(let session) = line.session {
-            return session.forEachStream { recordEnding(transport.line($1), because: reason) }
+            return unsafe session.forEachStream {
+                recordEnding(transport.line($1), because: reason)
+            }
         }
         if let socket = line.webSocket {
             guard http.sockets[socket].ending.stage == .open else { return }

@@ -6,7 +6,7 @@ import Wire
 /// Settings that are fixed at start. Each shard has a copy, so that the hot path reads only its own
 /// memory.
 @safe struct ShardSettings {
-    var http2 = HTTP2Session.Limits()
+    var http2 = HTTP2Limits()
     var limits = HTTPLimits()
     var idleTimeoutMs: UInt64 = 75_000
     /// How long a stream or WebSocket may be silent before it gets a heartbeat.

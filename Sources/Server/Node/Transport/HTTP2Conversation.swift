@@ -14,7 +14,7 @@ enum HTTP2Conversation: Conversation {
         let used = unsafe session.receive(part, nowMs: shard.turn.nowMs)
         // Handle the events first, even if the client is refused. They point into this buffer,
         // which the next connection will reuse.
-        shard.takeStreamEvents(line, session)
+        unsafe shard.takeStreamEvents(line, session)
         shard.transport.awaitFrames(of: line.number)
         // A refused client gets a frame that says why. Then the session is over, which ends the connection.
         return used ?? count
@@ -22,12 +22,12 @@ enum HTTP2Conversation: Conversation {
 
     static func rest(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
-        guard shard.countMemory(of: session, on: line) else { return shard.close(line) }
+        guard unsafe shard.countMemory(of: session, on: line) else { return shard.close(line) }
         // A send has a deadline of its own, and a refused connection keeps its first one.
         if line.isSending || line.flags.contains(.refused) { return }
-        guard session.isWithinHead else {
-            if session.streamCount > 0, session.heartbeatDueMs != .max {
-                let dueMs = max(session.heartbeatDueMs, shard.turn.nowMs)
+        guard unsafe session.isWithinHead else {
+            if unsafe session.streamCount > 0, unsafe session.heartbeatDueMs != .max {
+                let dueMs = unsafe max(session.heartbeatDueMs, shard.turn.nowMs)
                 return shard.setDeadline(line, .beat, after: dueMs - shard.turn.nowMs)
             }
             return shard.setDeadline(line, .idle, after: shard.settings.idleTimeoutMs)
@@ -42,31 +42,31 @@ enum HTTP2Conversation: Conversation {
     /// incomplete head blocks all streams.
     static func expire(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
-        let isStuck = line.deadlineMeaning == .head && session.isWithinHead
+        let isStuck = unsafe line.deadlineMeaning == .head && session.isWithinHead
         if line.deadlineMeaning == .beat {
             // The heartbeats are made with this turn's frames.
             shard.transport.awaitFrames(of: line.number)
             return rest(line, in: &shard)
         }
-        if session.streamCount > 0, !isStuck, !line.flags.contains(.refused) {
+        if unsafe session.streamCount > 0, !isStuck, !line.flags.contains(.refused) {
             return rest(line, in: &shard)
         }
-        session.terminate()
+        unsafe session.terminate()
         shard.transport.awaitFrames(of: line.number)
         shard.setDeadline(line, .linger, after: ShardSettings.lingerMs)
     }
 
     static func drain(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
-        session.goAway(isFinal: true)
+        unsafe session.goAway(isFinal: true)
         shard.transport.awaitFrames(of: line.number)
     }
 
     static func close(_ line: Line, in shard: inout Shard) {
         guard case .http2(let session) = line.session else { return }
-        session.end()
-        shard.takeStreamEvents(line, session)
-        session.free()
+        unsafe session.end()
+        unsafe shard.takeStreamEvents(line, session)
+        unsafe session.free()
         shard.transport.carrierMemory[line.number] = nil
         line.session = .unknown
     }

@@ -66,7 +66,7 @@ extension Transport {
         case .stream:
             let stream = streams[Int(line.number)]!
             unsafe stream.send(bytes, count: count)
-            awaitFrames(of: stream.carrier)
+            unsafe awaitFrames(of: stream.carrier)
             return false
         case .guest(let flow):
             flow.post(
@@ -87,24 +87,24 @@ extension Transport {
             _ = flushEncrypted(line, layer)
         case .stream:
             let stream = streams[Int(line.number)]!
-            stream.finishSending()
-            awaitFrames(of: stream.carrier)
+            unsafe stream.finishSending()
+            unsafe awaitFrames(of: stream.carrier)
         case .guest: awaitFrames(of: line.number)
         }
     }
 
     mutating func pause(_ line: Line) {
-        if let stream = stream(of: line) {
-            return stream.pause()
+        if let stream = unsafe stream(of: line) {
+            return unsafe stream.pause()
         }
         if let flow = flow(of: line) { return flow.isPaused = true }
         driver.pause(line.number)
     }
 
     mutating func receive(_ line: Line) {
-        if let stream = stream(of: line) {
-            stream.receive()
-            return awaitFrames(of: stream.carrier)
+        if let stream = unsafe stream(of: line) {
+            unsafe stream.receive()
+            return unsafe awaitFrames(of: stream.carrier)
         }
         if let flow = flow(of: line) {
             flow.isPaused = false
@@ -117,9 +117,9 @@ extension Transport {
     func awaitClient(_ line: Line) { driver.awaitClient(line.number) }
 
     mutating func close(_ line: Line) {
-        if let stream = stream(of: line) {
-            stream.close()
-            return awaitFrames(of: stream.carrier)
+        if let stream = unsafe stream(of: line) {
+            unsafe stream.close()
+            return unsafe awaitFrames(of: stream.carrier)
         }
         if flow(of: line) != nil { return awaitFrames(of: line.number) }
         driver.close(line.number)
@@ -136,14 +136,14 @@ extension Transport {
     mutating func dropLayer(_ line: Line) {
         guard let layer = line.layer else { return }
         line.layer = nil
-        if layer == streamLayer { return streams[Int(line.number)] = nil }
+        if layer == streamLayer { return unsafe streams[Int(line.number)] = nil }
         layers.remove(layer)
     }
 
     /// The socket of a line, for asking the kernel about addresses and buffers. For an HTTP/2
     /// stream this is its carrier's socket, and for a guest -1.
     func fd(of line: Line) -> Int32 {
-        if let stream = stream(of: line) { return driver.fd(of: stream.carrier) }
+        if let stream = unsafe stream(of: line) { return unsafe driver.fd(of: stream.carrier) }
         return flow(of: line) == nil ? driver.fd(of: line.number) : -1
     }
 
@@ -206,25 +206,27 @@ extension Transport {
     // MARK: HTTP/2
 
     mutating func attach(_ stream: HTTP2Stream, to line: Line) {
-        while streams.count <= line.number { streams.append(nil) }
-        streams[Int(line.number)] = stream
+        while unsafe streams.count <= line.number { unsafe streams.append(nil) }
+        unsafe streams[Int(line.number)] = unsafe stream
         line.layer = streamLayer
-        stream.line = line.number
+        unsafe stream.line = line.number
     }
 
     /// The HTTP/2 stream of a line; nil for other lines.
     @inline(__always)
     func stream(of line: Line) -> HTTP2Stream? {
         guard line.layer == streamLayer else { return nil }
-        return streams[Int(line.number)]
+        return unsafe streams[Int(line.number)]
     }
 
     func isStream(_ number: UInt32) -> Bool {
-        number < streams.count && streams[Int(number)] != nil
+        unsafe number < streams.count && streams[Int(number)] != nil
     }
 
     /// The HTTP/2 connection that carries a line; nil if the line is no stream.
-    func carrier(of line: Line) -> Line? { stream(of: line).map { self.line($0.carrier) } }
+    func carrier(of line: Line) -> Line? {
+        unsafe stream(of: line).map { unsafe self.line($0.carrier) }
+    }
 
     /// Queues an HTTP/2 connection that has frames to send or stream events, or a guest. It is
     /// handled before the turn ends.

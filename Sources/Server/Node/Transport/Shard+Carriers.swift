@@ -21,9 +21,9 @@ extension Shard {
         limits.heartbeat = EventStream.heartbeat
         // Browsers come over TLS, each on a socket of its own. A proxy's many requests repay the tables.
         limits.hasFieldTables = !transport.isSecure(line)
-        let session = HTTP2Session(limits, frameBuffer: transport.frameBuffer)
-        session.line = line.number
-        line.session = .http2(session)
+        let session = unsafe HTTP2Session(limits, frameBuffer: transport.frameBuffer)
+        unsafe session.line = line.number
+        line.session = unsafe .http2(session)
         metrics.counters.sessionBytes &+= UInt64(MemoryCheck.Allowance.http2Session)
         return true
     }
@@ -31,7 +31,7 @@ extension Shard {
     /// Counts a session's extra memory in the share of its address. False: it does not fit. A proxy
     /// carries many clients, so its connection always stays.
     mutating func countMemory(of session: HTTP2Session, on line: Line) -> Bool {
-        let (bytes, known) = (session.extraBytes, transport.carrierMemory[line.number])
+        let (bytes, known) = unsafe (session.extraBytes, transport.carrierMemory[line.number])
         let more = bytes - (known?.count ?? 0)
         guard more > 0 else {
             if more < 0 { known?.shrink(by: -more) }
@@ -46,23 +46,23 @@ extension Shard {
 
     /// Handles the stream events of an HTTP/2 connection.
     mutating func takeStreamEvents(_ carrier: Line, _ session: HTTP2Session) {
-        while let event = session.next() {
-            switch event {
+        while let event = unsafe session.next() {
+            switch unsafe event {
             case .received(let stream, let bytes):
-                guard let line = line(of: stream, on: carrier) else {
-                    stream.close()
+                guard let line = unsafe line(of: stream, on: carrier) else {
+                    unsafe stream.close()
                     continue
                 }
                 unsafe received(line, bytes.bytes)
             case .ended(let stream):
-                if let number = stream.line { peerEnded(transport.line(number), result: 0) }
+                if let number = unsafe stream.line { peerEnded(transport.line(number), result: 0) }
             case .sent(let stream):
-                if let number = stream.line { sent(transport.line(number), result: 0) }
+                if let number = unsafe stream.line { sent(transport.line(number), result: 0) }
             case .gone(let stream):
-                if let number = stream.line {
+                if let number = unsafe stream.line {
                     close(transport.line(number))
                 } else {
-                    stream.close()
+                    unsafe stream.close()
                 }
             case .closed(let number): closed(transport.line(number))
             }
@@ -72,7 +72,7 @@ extension Shard {
     /// The line of a stream, created when its first bytes arrive. nil: the node accepts no more
     /// connections.
     private mutating func line(of stream: HTTP2Stream, on carrier: Line) -> Line? {
-        if let number = stream.line { return transport.line(number) }
+        if let number = unsafe stream.line { return transport.line(number) }
         guard carrier.state == .open else { return nil }
         carrier.turnRequests &-= 1
         // This head is complete, so the next one gets the full timeout.
@@ -82,7 +82,7 @@ extension Shard {
         // A stream burdens its shard as much as a socket does.
         nodeState.shardConnections[number].add(1, ordering: .relaxed)
         guard let line = admit(on: transport.fd(of: carrier), carrier: carrier) else { return nil }
-        transport.attach(stream, to: line)
+        unsafe transport.attach(stream, to: line)
         line.session = .http
         line.flags.formUnion(carrier.flags.intersection([.needsTLS, .operations, .logsRefusals]))
         return line
@@ -100,21 +100,21 @@ extension Shard {
                 continue
             }
             guard line.state == .open, case .http2(let session) = line.session else { continue }
-            produceFrames(line, session)
+            unsafe produceFrames(line, session)
             flush(line)
         }
     }
 
     private mutating func produceFrames(_ line: Line, _ session: HTTP2Session) {
-        beatStreams(of: session)
-        takeStreamEvents(line, session)
+        unsafe beatStreams(of: session)
+        unsafe takeStreamEvents(line, session)
         // A write without output may still unblock a stream, so stop only after two in a row.
         var idleCalls = 0
         while line.state == .open, line.blockCount < ShardSettings.frameBlocksMax, idleCalls < 2,
-            session.hasOutput
+            unsafe session.hasOutput
         {
             let count = unsafe session.write(into: transport.frameRoom.memory)
-            takeStreamEvents(line, session)
+            unsafe takeStreamEvents(line, session)
             guard count > 0 else {
                 idleCalls += 1
                 continue
@@ -124,8 +124,8 @@ extension Shard {
                 rebasing: transport.frameRoom.memory[..<count])
             guard unsafe append(line, frames.bytes) else { return close(line) }
         }
-        guard line.state == .open, !session.hasOutput else { return }
-        if session.isOver || acceptsNoMoreRequests && session.streamCount == 0 {
+        guard line.state == .open, unsafe !session.hasOutput else { return }
+        if unsafe session.isOver || acceptsNoMoreRequests && session.streamCount == 0 {
             line.flags.insert(.closeAfterReply)
         }
         settle(line)

@@ -60,7 +60,7 @@ struct Transport: ~Copyable {
     /// HTTP/2 connections with frames to send.
     var carriers: IndexQueue
     /// The HTTP/2 stream of each line that has `streamLayer`.
-    var streams: [HTTP2Stream?] = []
+    var streams: [HTTP2Stream?] = unsafe []
     /// The `extraBytes` of the HTTP/2 connections that have any.
     var carrierMemory: [UInt32: HeldBytes] = [:]
     var layers: Slab<Layer>
