@@ -84,15 +84,15 @@ extension Store {
 
     /// The classes of events that `notify-keyspace-events` selects.
     public var keyEvents: KeyEventClasses {
-        KeyEventClasses(rawValue: unsafe shared.pointee.keyEvents.load(ordering: .relaxed))
+        KeyEventClasses(rawValue: unsafe shared.keyEvents.load(ordering: .relaxed))
     }
 
     /// Whether keyspace notifications are on. Every write checks this and `hasTrackers`.
     @inlinable @inline(__always)
-    public var notifies: Bool { unsafe shared.pointee.keyEvents.load(ordering: .relaxed) != 0 }
+    public var notifies: Bool { unsafe shared.keyEvents.load(ordering: .relaxed) != 0 }
 
     @inlinable @inline(__always)
-    public var hasTrackers: Bool { unsafe shared.pointee.trackers.load(ordering: .relaxed) != 0 }
+    public var hasTrackers: Bool { unsafe shared.trackers.load(ordering: .relaxed) != 0 }
 
     var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
 

@@ -72,7 +72,7 @@ extension Store {
     @inline(always)
     private mutating func appendToJournal(_ change: Change) {
         // An expiry is not journaled, because it follows from the record's own expiry time.
-        guard change.position > 0, let journal = unsafe journal else {
+        guard change.position > 0, let journal else {
             if change.kind == .expired { counts.expired &+= 1 }
             return
         }
@@ -90,7 +90,7 @@ extension Store {
             if journalRange.last == 0 { journalRange.first = change.position }
             journalRange.last = change.position
         }
-        unsafe journal.pointee.append(record)
+        unsafe journal.value.append(record)
     }
 
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.
@@ -122,14 +122,14 @@ extension Store {
                 command.value.kind.hasMembers && inserted > MemberBuffer.flatBytesMin
                 ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
         }
-        guard let journal = unsafe journal else { return false }
-        return unsafe journal.pointee.hasRoom(bytes + JournalRecord.overheadBytesMax)
+        guard let journal else { return false }
+        return unsafe journal.value.hasRoom(bytes + JournalRecord.overheadBytesMax)
     }
 
     /// Whether the journal has room for `count` changes together, with `valueBytes` bytes of values.
     public mutating func hasJournalRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
-        guard let journal = unsafe journal else { return false }
-        return unsafe journal.pointee.hasRoom(Self.journalBytes(changes: count) + valueBytes)
+        guard let journal else { return false }
+        return unsafe journal.value.hasRoom(Self.journalBytes(changes: count) + valueBytes)
     }
 
     /// The most journal space that changes take, besides the values that they write.

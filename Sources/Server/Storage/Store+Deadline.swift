@@ -20,10 +20,10 @@ extension Store {
                     due = earlier(due, monotonicMs(atWallMs: presenceMs))
                 }
             }
-            guard let journal = unsafe journal else { return due }
+            guard let journal else { return due }
             // Requests that continued after the commit point may have written to the journal.
-            if unsafe journal.pointee.hasUnwritten { return 0 }
-            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.pointee.nextDueMs)
+            if unsafe journal.value.hasUnwritten { return 0 }
+            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.value.nextDueMs)
         }
     }
 

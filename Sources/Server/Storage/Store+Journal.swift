@@ -16,12 +16,10 @@ extension Store {
         if durability.policy == .always { commitPoint.waitForDisk(until: .max) }
         // Everything that was read is durable: it was synced before this run began.
         commitPoint.synced(0, keyspace.clock.last)
-        let kept = UnsafeMutablePointer<ShardJournal>.allocate(capacity: 1)
-        unsafe kept.initialize(
-            to: ShardJournal(
+        journal = Immortal(
+            ShardJournal(
                 writer, durability.runFiles, disk: durability.disk, policy: durability.policy,
                 workers: durability.workers, waker: waker))
-        unsafe journal = unsafe kept
         registry.update(&tables)
         noteStrongTables(evicts: evicts)
         for table in ReservedTable.count..<TableNumber(tables.count)
@@ -31,24 +29,24 @@ extension Store {
         if keyspace.count(of: ReservedTable.logs) > 0 { scheduleSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
-        unsafe snapshot.number = durability.signals.pointee.number.load(
+        unsafe snapshot.number = durability.signals.number.load(
             ordering: .relaxed)
     }
 
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.
     public mutating func writeJournal() -> Bool {
-        guard let journal = unsafe journal else { return true }
-        guard unsafe journal.pointee.write(at: nowMs) else { return false }
-        unsafe commitPoint.wrote(journal.pointee.writer.written, keyspace.clock.last)
+        guard let journal else { return true }
+        guard unsafe journal.value.write(at: nowMs) else { return false }
+        unsafe commitPoint.wrote(journal.value.writer.written, keyspace.clock.last)
         return true
     }
 
     /// Collects the work that the disk's workers have finished.
     public mutating func readDiskWork() {
-        guard let journal = unsafe journal, unsafe journal.pointee.hasFinishedWork else {
+        guard let journal, unsafe journal.value.hasFinishedWork else {
             return
         }
-        if let (position, stamp) = unsafe journal.pointee.takeFinished() {
+        if let (position, stamp) = unsafe journal.value.takeFinished() {
             commitPoint.synced(position, stamp)
         }
     }
@@ -62,22 +60,20 @@ extension Store {
 
     @inline(never)
     @usableFromInline mutating func startNextSync() {
-        guard let journal = unsafe journal, unsafe journal.pointee.hasFinishedWork else {
+        guard let journal, unsafe journal.value.hasFinishedWork else {
             return
         }
         readDiskWork()
-        unsafe journal.pointee.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
+        unsafe journal.value.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
     }
 
     /// Writes and closes the journal. This is the last step before the shard's thread ends.
     public mutating func finishJournal() {
-        guard let journal = unsafe journal else { return }
-        if let end = unsafe journal.pointee.finish(at: nowMs) {
+        guard let journal else { return }
+        if let end = unsafe journal.value.finish(at: nowMs) {
             durability.snapshotter?.finished(shard, end)
         }
-        unsafe journal.deinitialize(count: 1)
-        unsafe journal.deallocate()
-        unsafe self.journal = nil
+        self.journal = nil
     }
 
     // MARK: While snapshots fall behind
@@ -115,7 +111,7 @@ extension Store {
     }
 
     public mutating func requestSnapshot() {
-        guard unsafe !durability.signals.pointee.isRunning else { return }
+        guard unsafe !durability.signals.isRunning else { return }
         durability.snapshotter?.request(at: nowMs)
     }
 }

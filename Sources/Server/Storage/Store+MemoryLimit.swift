@@ -37,7 +37,7 @@ extension Store {
         memoryWantedBytes = max(memoryWantedBytes, bytes)
         guard counts.memoryLimitReached == 0 else { return }
         counts.memoryLimitReached = 1
-        guard unsafe shared.pointee.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
+        guard unsafe shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
         else { return }
         let limit = ("limit", "\(limits.memoryBytesMax >> 20)MiB")
         if limits.evicts {
@@ -67,7 +67,7 @@ extension Store {
         guard keyspace.freeBytes >= memoryWantedBytes + reserve else { return }
         counts.memoryLimitReached = 0
         memoryWantedBytes = 0
-        if unsafe shared.pointee.shardsAtMemoryLimit.subtract(1, ordering: .relaxed).newValue == 0 {
+        if unsafe shared.shardsAtMemoryLimit.subtract(1, ordering: .relaxed).newValue == 0 {
             log.info("below the memory limit again")
         }
     }

@@ -61,7 +61,7 @@ extension Store {
             let change = keyspace.change(place)
             countOwnSpace(change)
             let record = journalRecord(of: change)
-            unsafe journal?.pointee.append(record)
+            unsafe journal?.value.append(record)
         }
         return true
     }

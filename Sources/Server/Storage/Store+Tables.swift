@@ -42,9 +42,9 @@ extension Store {
 
     /// Makes the shard behave as with `--fsync always` until its writes so far are on the disk.
     public mutating func syncBeforeRevealing() {
-        guard !isInCluster, let journal = unsafe journal else { return }
+        guard !isInCluster, let journal else { return }
         commitPoint.waitForDisk(until: keyspace.position)
-        unsafe journal.pointee.wantSync(upTo: keyspace.position, from: 0)
+        unsafe journal.value.wantSync(upTo: keyspace.position, from: 0)
     }
 }
 

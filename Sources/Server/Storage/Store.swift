@@ -2,7 +2,7 @@ public import Buffers
 public import Cluster
 public import Keyspace
 public import Machine
-import Safety
+public import Safety
 public import Synchronization
 
 /// The records of one shard, the journal that makes changes durable, and the commit point: the moment
@@ -16,8 +16,8 @@ public import Synchronization
     /// The number of this store's shard.
     public let shard: Int
     public let shardCount: Int
-    public let shared: UnsafeMutablePointer<SharedStoreState>
-    public let replyMemoryPlace: UnsafeMutablePointer<ReplyMemory>
+    @usableFromInline let sharedState: Immortal<SharedStoreState>
+    public let replyMemoryPlace: Immortal<ReplyMemory>
     public let log: Logger
     public var limits: StoreLimits
     public var counts = StoreCounts()
@@ -69,7 +69,7 @@ public import Synchronization
     public let durability: Durability
     public var commitPoint = CommitPoint()
     /// This shard's journal; nil until the files of earlier runs are read.
-    public var journal: UnsafeMutablePointer<ShardJournal>? = nil
+    public var journal: Immortal<ShardJournal>? = nil
     /// This shard's progress through the running snapshot and the running dump.
     var snapshot = SnapshotWalk()
     var dump = DumpWalk()
@@ -112,7 +112,7 @@ public import Synchronization
     /// `wakers` has an element for each shard.
     public init(
         _ keyspace: consuming Keyspace, seed: UInt64, shard: Int, wakers: [Waker],
-        shared: UnsafeMutablePointer<SharedStoreState>, limits: StoreLimits,
+        shared: Immortal<SharedStoreState>, limits: StoreLimits,
         registry: TableRegistry, owners: OwnerNumbers, contentTypes: ContentTypes,
         grants: GrantRegistry, durability: Durability, outbox: ClusterOutbox,
         clientMemory: ClientMemory, log: Logger
@@ -120,7 +120,7 @@ public import Synchronization
         invariant(wakers.indices.contains(shard), "shard \(shard) of \(wakers.count)")
         self.shard = shard
         shardCount = wakers.count
-        unsafe self.shared = shared
+        sharedState = shared
         self.log = log
         self.limits = limits
         self.keyspace = keyspace
@@ -138,14 +138,18 @@ public import Synchronization
             lingeringBytesMax: clientMemory.bytesMax / 16 / wakers.count)
         var others = wakers
         others.remove(at: shard)
-        unsafe replyMemoryPlace = .allocate(capacity: 1)
-        unsafe replyMemoryPlace.initialize(to: ReplyMemory(clientMemory, otherShards: others))
+        replyMemoryPlace = Immortal(ReplyMemory(clientMemory, otherShards: others))
     }
 
     @inlinable
     public var replyMemory: ReplyMemory {
-        unsafeAddress { unsafe UnsafePointer(replyMemoryPlace) }
-        nonmutating unsafeMutableAddress { unsafe replyMemoryPlace }
+        @_transparent _read { yield replyMemoryPlace.value }
+        @_transparent nonmutating _modify { yield &replyMemoryPlace.value }
+    }
+
+    @inlinable
+    public var shared: SharedStoreState {
+        @_transparent _read { yield sharedState.value }
     }
 
     /// Sets the clock. Everything in one turn of the shard agrees on the time.
@@ -187,9 +191,5 @@ public struct SharedStoreState: ~Copyable {
     /// Shards whose records have reached their part of `--max-memory`.
     public let shardsAtMemoryLimit = Atomic<Int>(0)
 
-    public static func make() -> UnsafeMutablePointer<SharedStoreState> {
-        let place = UnsafeMutablePointer<SharedStoreState>.allocate(capacity: 1)
-        unsafe place.initialize(to: SharedStoreState())
-        return unsafe place
-    }
+    public init() {}
 }

@@ -70,8 +70,8 @@ extension Shard {
             + accounts.authenticator.revocationBytes
         heap += fileStore.metrics.memoryBytes
         if store.isInCluster { heap += Allowance.cluster }
-        if unsafe store.durability.signals.pointee.isRunning
-            || store.durability.signals.pointee.isDumping
+        if unsafe store.durability.signals.isRunning
+            || store.durability.signals.isDumping
         {
             heap += Allowance.snapshot + 2 * store.limits.valueBytesMax
         }

@@ -18,10 +18,10 @@ extension Shard {
         if unsafe !mail.revealingAnswers.isEmpty {
             unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
         }
-        unsafe journal.pointee.startWork(
+        unsafe journal.value.startWork(
             at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
             stamp: store.keyspace.clock.last)
-        let isAwaited = unsafe journal.pointee.isAwaited
+        let isAwaited = unsafe journal.value.isAwaited
         if isAwaited != store.isSyncing {
             store.isSyncing = isAwaited
             transport.driver.sendInSlices(isAwaited)
@@ -60,7 +60,7 @@ extension Shard {
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func refuseHeld() {
-        guard let journal = unsafe store.journal, unsafe journal.pointee.trouble == .failed else {
+        guard let journal = unsafe store.journal, unsafe journal.value.trouble == .failed else {
             return
         }
         while let (target, bytes) = store.commitPoint.nextHeld() {
@@ -106,10 +106,10 @@ extension Shard {
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
     private mutating func noteTrouble() {
         guard let journal = unsafe store.journal else { return }
-        let trouble = unsafe journal.pointee.trouble
-        unsafe metrics.counters.journalBytes = journal.pointee.writer.bytesWritten
-        unsafe metrics.counters.syncs = journal.pointee.syncs
-        let isSyncing = unsafe journal.pointee.isSyncing
+        let trouble = unsafe journal.value.trouble
+        unsafe metrics.counters.journalBytes = journal.value.writer.bytesWritten
+        unsafe metrics.counters.syncs = journal.value.syncs
+        let isSyncing = unsafe journal.value.isSyncing
         metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
         guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
         metrics.counters.diskTrouble = trouble?.rawValue ?? 0
@@ -136,7 +136,7 @@ extension Shard {
 
     private var diskError: String {
         guard let journal = unsafe store.journal,
-            let failure = unsafe journal.pointee.writer.failure
+            let failure = unsafe journal.value.writer.failure
         else { return "" }
         return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
     }

@@ -83,7 +83,7 @@ struct RestoreJob: GatherJob {
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
             if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
-            return unsafe shard.store.journal?.pointee.trouble == nil
+            return unsafe shard.store.journal?.value.trouble == nil
                 ? .waits : .done(PrefixTally(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return .done(PrefixTally(refusal)) }

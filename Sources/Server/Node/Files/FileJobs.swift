@@ -92,7 +92,7 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, unsafe shard.store.journal?.pointee.trouble == nil else {
+        guard !isSafe, unsafe shard.store.journal?.value.trouble == nil else {
             return .done(place)
         }
         walk = PrefixWalk(table, prefix: folderKey)

@@ -148,9 +148,9 @@ private struct JournalSync: ShardJob {
         guard let journal = unsafe shard.store.journal, shard.turn.nowMs < endMs else {
             return .done(false)
         }
-        unsafe journal.pointee.wantSync(upTo: position, from: 0)
+        unsafe journal.value.wantSync(upTo: position, from: 0)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return unsafe isCommitted && journal.pointee.covers(position, from: 0)
+        return unsafe isCommitted && journal.value.covers(position, from: 0)
             ? .done(true) : .waits
     }
 }

@@ -59,13 +59,13 @@ extension Shard {
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
         if let journal = unsafe store.journal {
-            unsafe journal.pointee.wantSync(upTo: position, from: 0)
+            unsafe journal.value.wantSync(upTo: position, from: 0)
         }
     }
 
     private mutating func answerSyncs() {
         while let first = peers.syncs.first, let journal = unsafe store.journal,
-            unsafe journal.pointee.covers(first.position, from: 0),
+            unsafe journal.value.covers(first.position, from: 0),
             peers.isDone(first.flush), !peers.lackingHeads.holdsSyncs
         {
             peers.exchange.send(.synced(number: first.number, first.stamp))

@@ -89,7 +89,7 @@ import Synchronization
     let facts: NodeFacts
     let backendAddresses: BackendAddresses
     let files: FileService
-    let stores = unsafe SharedStoreState.make()
+    let stores = Immortal(SharedStoreState())
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
     let loaded = unsafe Guarded([LoadedShard.Place]())
 

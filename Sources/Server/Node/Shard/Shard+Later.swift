@@ -24,7 +24,7 @@ extension Shard {
     ) {
         let position = position ?? store.keyspace.position
         if store.makeSafe(position) { return then(&self, true) }
-        if unsafe store.journal?.pointee.trouble == .failed { return then(&self, false) }
+        if unsafe store.journal?.value.trouble == .failed { return then(&self, false) }
         runLater(on: number) { $0.whenCommitted(position, then) }
     }
 }

@@ -390,7 +390,7 @@ import Wire
             return unsafe !nodeState.listens.load(ordering: .sequentiallyConsistent)
                 && nodeState.isDeserted && hasRested()
                 && !awaitsSnapshot
-                && !store.durability.signals.pointee.isDumping && accounts.usage.isClosed
+                && !store.durability.signals.isDumping && accounts.usage.isClosed
         }
     }
 

@@ -17,8 +17,8 @@ extension Shard {
     var clientMemory: ClientMemory { nodeState.clientMemory }
 
     var replyMemory: ReplyMemory {
-        unsafeAddress { unsafe UnsafePointer(store.replyMemoryPlace) }
-        nonmutating unsafeMutableAddress { unsafe store.replyMemoryPlace }
+        @_transparent _read { yield store.replyMemoryPlace.value }
+        @_transparent nonmutating _modify { yield &store.replyMemoryPlace.value }
     }
 
     /// An empty reservation for a caller's work.

@@ -251,7 +251,7 @@ extension Store {
             guard let journal = unsafe journal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let trouble = unsafe journal.pointee.trouble ?? .full
+            let trouble = unsafe journal.value.trouble ?? .full
             return .error(.serviceUnavailable, trouble.sentence)
         }
     }

@@ -373,7 +373,7 @@ extension Call {
             if let length = trimming.length { return LogTrim(count: length) }
             return trimming.firstID.map { LogTrim(before: $0) }
         }
-        let tuned = unsafe store.shared.pointee.streamTrimStep.load(ordering: .relaxed)
+        let tuned = unsafe store.shared.streamTrimStep.load(ordering: .relaxed)
         let step = min(max(1, tuned), Self.countedEntriesMax)
         let limit = trimming.limit == 0 ? .max : trimming.limit ?? 100 * step
         let count = (log?.count ?? 0) + adding

@@ -1,10 +1,11 @@
 public import Journal
 public import Machine
 public import Options
+public import Safety
 import Synchronization
 
 /// The parts of the node's durability that all shards share.
-@safe public struct Durability: @unchecked Sendable {
+public struct Durability: @unchecked Sendable {
     public let disk: FileDisk
     public let policy: FsyncPolicy
     /// A snapshot is due when the journal has grown by this many bytes, and at this interval if the journal
@@ -13,7 +14,7 @@ import Synchronization
     let snapshotEveryMs: UInt64
     /// Threads for all work that waits for the disk.
     let workers: WorkerPool
-    public let signals: UnsafeMutablePointer<SnapshotSignals>
+    @usableFromInline let sharedSignals: Immortal<SnapshotSignals>
     /// Where the worker returns each shard's rows.
     let rowsInboxes: [CompletionInbox]
     let dumpInboxes: [CompletionInbox]
@@ -21,10 +22,10 @@ import Synchronization
     public let dumpPath: String
     public let dumpDialect: RDBDialect
     public let lastBackup: LastBackup
-    private let handover: UnsafeMutablePointer<Handover>
+    private let handover: Immortal<Handover>
 
     /// What exists once the files of earlier runs are read.
-    @safe private struct Handover: ~Copyable {
+    private struct Handover: ~Copyable {
         let isComplete = Atomic<Bool>(false)
         /// Shards that have taken over their data.
         let taken = Atomic<Int>(0)
@@ -50,18 +51,15 @@ import Synchronization
         // So these threads run promptly.
         let workers = try WorkerPool.start(
             name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, turns: .promptly)
-        let signals = UnsafeMutablePointer<SnapshotSignals>.allocate(capacity: 1)
-        unsafe signals.initialize(to: SnapshotSignals())
-        let handover = UnsafeMutablePointer<Handover>.allocate(capacity: 1)
-        unsafe handover.initialize(to: Handover())
         return unsafe Durability(
             disk: disk, policy: configuration.fsync,
             snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
             snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
-            signals: signals, rowsInboxes: wakers.map(inbox), dumpInboxes: wakers.map(inbox),
+            sharedSignals: Immortal(SnapshotSignals()), rowsInboxes: wakers.map(inbox),
+            dumpInboxes: wakers.map(inbox),
             dumpPath: "\(directory)/\(configuration.dumpName)",
             dumpDialect: configuration.dumpDialect, lastBackup: LastBackup(directory: directory),
-            handover: handover)
+            handover: Immortal(Handover()))
     }
 
     private static func inbox(_ waker: Waker) -> CompletionInbox {
@@ -70,36 +68,21 @@ import Synchronization
         }
     }
 
-    private init(
-        disk: FileDisk, policy: FsyncPolicy, snapshotAfterBytes: UInt64, snapshotEveryMs: UInt64,
-        workers: WorkerPool, signals: UnsafeMutablePointer<SnapshotSignals>,
-        rowsInboxes: [CompletionInbox], dumpInboxes: [CompletionInbox], dumpPath: String,
-        dumpDialect: RDBDialect, lastBackup: LastBackup, handover: UnsafeMutablePointer<Handover>
-    ) {
-        self.disk = disk
-        self.policy = policy
-        self.snapshotAfterBytes = snapshotAfterBytes
-        self.snapshotEveryMs = snapshotEveryMs
-        self.workers = workers
-        unsafe self.signals = unsafe signals
-        self.rowsInboxes = rowsInboxes
-        self.dumpInboxes = dumpInboxes
-        self.dumpPath = dumpPath
-        self.dumpDialect = dumpDialect
-        self.lastBackup = lastBackup
-        unsafe self.handover = unsafe handover
+    @inlinable
+    public var signals: SnapshotSignals {
+        @_transparent _read { yield sharedSignals.value }
     }
 
     /// Whether the records of every shard are loaded. Once one shard has seen this, every shard
     /// that receives a message from it sees it, too.
-    public var isLoaded: Bool { unsafe handover.pointee.isComplete.load(ordering: .acquiring) }
+    public var isLoaded: Bool { handover.value.isComplete.load(ordering: .acquiring) }
 
     /// Tells all shards that the files of earlier runs are read.
     public func handOver(
         _ loaded: Loading.Loaded, startedS: Int64, wakers: [Waker], _ log: Logger
     ) throws(LoadFailure) {
-        unsafe signals.pointee.journalBytes.store(loaded.journalBytes, ordering: .relaxed)
-        unsafe signals.pointee.bytes.store(loaded.snapshotBytes, ordering: .relaxed)
+        signals.journalBytes.store(loaded.journalBytes, ordering: .relaxed)
+        signals.bytes.store(loaded.snapshotBytes, ordering: .relaxed)
         let worker: WorkerPool
         do throws(SystemError) {
             worker = try WorkerPool.start(
@@ -108,16 +91,16 @@ import Synchronization
         } catch {
             throw LoadFailure("\(error)")
         }
-        unsafe handover.pointee.snapshotter = Snapshotter(
-            disk, loaded.files.manifest, epoch: loaded.files.epoch, signals: signals,
+        handover.value.snapshotter = Snapshotter(
+            disk, loaded.files.manifest, epoch: loaded.files.epoch, signals: sharedSignals,
             worker: worker,
             wakers: wakers, log: log)
-        unsafe handover.pointee.dumper = Dumper(
-            to: dumpPath, dumpDialect, startedS: startedS, signals: signals, worker: worker,
+        handover.value.dumper = Dumper(
+            to: dumpPath, dumpDialect, startedS: startedS, signals: sharedSignals, worker: worker,
             wakers: wakers,
             log: log)
-        unsafe handover.pointee.runFiles = loaded.files
-        unsafe handover.pointee.isComplete.store(true, ordering: .releasing)
+        handover.value.runFiles = loaded.files
+        handover.value.isComplete.store(true, ordering: .releasing)
     }
 
     /// Call when a client has got a whole backup.
@@ -126,24 +109,24 @@ import Synchronization
     }
 
     /// Counts a shard that has taken over its data.
-    public func countTakenOver() { unsafe handover.pointee.taken.add(1, ordering: .relaxed) }
+    public func countTakenOver() { handover.value.taken.add(1, ordering: .relaxed) }
 
     /// Whether all shards have taken over their data. Only then can one shard answer for the whole
     /// node.
     public var isReady: Bool {
-        unsafe handover.pointee.taken.load(ordering: .relaxed) == rowsInboxes.count
+        handover.value.taken.load(ordering: .relaxed) == rowsInboxes.count
     }
 
     /// nil until everything is loaded.
     public var snapshotter: Snapshotter? {
-        isLoaded ? unsafe handover.pointee.snapshotter : nil
+        isLoaded ? handover.value.snapshotter : nil
     }
 
     /// nil until everything is loaded.
-    public var dumper: Dumper? { isLoaded ? unsafe handover.pointee.dumper : nil }
+    public var dumper: Dumper? { isLoaded ? handover.value.dumper : nil }
 
     /// nil until everything is loaded.
-    public var runFiles: RunFiles? { isLoaded ? unsafe handover.pointee.runFiles : nil }
+    public var runFiles: RunFiles? { isLoaded ? handover.value.runFiles : nil }
 
     /// How much the journal must grow before a snapshot is due. This is the largest of three sizes: the
     /// configured one, twice the size of the last snapshot, and the memory of the records, because
@@ -151,7 +134,7 @@ import Synchronization
     /// time on snapshots.
     func snapshotDueBytes(recordBytes: Int) -> UInt64 {
         unsafe max(
-            snapshotAfterBytes, 2 * signals.pointee.bytes.load(ordering: .relaxed),
+            snapshotAfterBytes, 2 * signals.bytes.load(ordering: .relaxed),
             UInt64(recordBytes))
     }
 }

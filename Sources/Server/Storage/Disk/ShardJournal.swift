@@ -10,7 +10,7 @@ import Safety
 ///
 /// The shard itself writes: a buffered write into allocated space takes microseconds. Workers do
 /// everything that waits for the disk, and wake the shard when they have finished.
-@safe public struct ShardJournal: ~Copyable {
+public struct ShardJournal: ~Copyable {
     public private(set) var writer: JournalWriter
     private let disk: FileDisk
     private let runFiles: RunFiles?

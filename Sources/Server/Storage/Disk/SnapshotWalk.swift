@@ -68,37 +68,37 @@ extension Store {
     /// keyspace, with the numbers of transactions that write on this shard. Returns when the scan of
     /// records began; nil: there was none.
     public mutating func continueSnapshot(longWriters: Int, activeWriters: Int) -> UInt64? {
-        let signals = unsafe durability.signals
+        let signals = durability.sharedSignals
         if shard == 0, nowMs >= snapshot.nextMs { snapshotByTime() }
         if snapshot.stage == .none {
-            let latest = unsafe signals.pointee.number.load(ordering: .relaxed)
-            guard snapshot.number != latest, unsafe signals.pointee.isRunning else {
+            let latest = unsafe signals.value.number.load(ordering: .relaxed)
+            guard snapshot.number != latest, unsafe signals.value.isRunning else {
                 return nil
             }
             snapshot.number = latest
             snapshot.stage = .rotating
         }
-        guard let snapshotter = durability.snapshotter, let journal = unsafe journal
+        guard let snapshotter = durability.snapshotter, let journal
         else { return nil }
         readRows()
         // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
         // any other failure.
         if snapshot.stage == .rotating,
-            unsafe journal.pointee.journalFailure != nil || journal.pointee.rotate()
+            unsafe journal.value.journalFailure != nil || journal.value.rotate()
         {
-            unsafe snapshot.segment = journal.pointee.openSequence
+            unsafe snapshot.segment = journal.value.openSequence
             unsafe snapshotter.begin(
-                shard, start: journal.pointee.writer.appended, segment: snapshot.segment)
+                shard, start: journal.value.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
         }
-        if snapshot.stage == .rotating, unsafe journal.pointee.trouble != nil {
+        if snapshot.stage == .rotating, unsafe journal.value.trouble != nil {
             snapshotter.failBackup(
                 because:
                     "the disk has no room for a snapshot; free space, or stop the node and back up its directory"
             )
         }
         if snapshot.stage == .waiting,
-            unsafe signals.pointee.stage.load(ordering: .acquiring) == .walking
+            unsafe signals.value.stage.load(ordering: .acquiring) == .walking
         {
             beginWalk()
         }
@@ -108,22 +108,22 @@ extension Store {
             continueEnding(snapshotter, longWriters: longWriters, activeWriters: activeWriters)
         }
         if snapshot.stage == .syncing,
-            unsafe journal.pointee.covers(snapshot.end, from: snapshot.segment)
-                || journal.pointee.writer.state == .failed
+            unsafe journal.value.covers(snapshot.end, from: snapshot.segment)
+                || journal.value.writer.state == .failed
         {
             snapshot.stage = .none
-            snapshotter.synced(journalFailure: unsafe journal.pointee.journalFailure)
+            snapshotter.synced(journalFailure: unsafe journal.value.journalFailure)
         }
         return startNs
     }
 
     /// Whether a snapshot or a dump is running or due. One cheap question for most turns.
     public var hasWalk: Bool {
-        let signals = unsafe durability.signals
+        let signals = durability.sharedSignals
         if snapshot.stage != .none || dump.isWalking { return true }
         return unsafe (shard == 0 && nowMs >= snapshot.nextMs)
-            || snapshot.number != signals.pointee.number.load(ordering: .relaxed)
-            || dump.number != signals.pointee.dump.load(ordering: .relaxed)
+            || snapshot.number != signals.value.number.load(ordering: .relaxed)
+            || dump.number != signals.value.dump.load(ordering: .relaxed)
     }
 
     /// Whether the snapshot needs the node to begin no long writer, or no writer at all.
@@ -140,7 +140,7 @@ extension Store {
     private mutating func continueEnding(
         _ snapshotter: Snapshotter, longWriters: Int, activeWriters: Int
     ) {
-        let stage = unsafe durability.signals.pointee.stage.load(ordering: .acquiring)
+        let stage = unsafe durability.signals.stage.load(ordering: .acquiring)
         if snapshot.stage == .walked, stage == .calming {
             snapshot.stage = .calming
         }
@@ -149,7 +149,7 @@ extension Store {
             snapshotter.calmed()
         }
         if snapshot.stage == .calm,
-            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .settling
+            unsafe durability.signals.stage.load(ordering: .acquiring) == .settling
         {
             snapshot.stage = .settling
         }
@@ -158,17 +158,17 @@ extension Store {
             snapshotter.settled()
         }
         if snapshot.stage == .settled,
-            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .ending,
-            let journal = unsafe journal
+            unsafe durability.signals.stage.load(ordering: .acquiring) == .ending,
+            let journal
         {
             snapshot.stage = .ended
-            unsafe snapshot.end = journal.pointee.writer.appended
-            unsafe journal.pointee.wantSync(
+            unsafe snapshot.end = journal.value.writer.appended
+            unsafe journal.value.wantSync(
                 upTo: snapshot.end, from: snapshot.segment)
             snapshotter.ended(shard, end: snapshot.end)
         }
         if snapshot.stage == .ended,
-            unsafe durability.signals.pointee.stage.load(ordering: .acquiring) == .syncing
+            unsafe durability.signals.stage.load(ordering: .acquiring) == .syncing
         {
             snapshot.stage = .syncing
         }
@@ -268,12 +268,12 @@ extension Store {
     /// Counts the growth of the journal, and requests a snapshot when it has grown enough since the
     /// last one.
     public mutating func noteJournalGrowth() {
-        guard let journal = unsafe journal else { return }
-        let written = unsafe journal.pointee.writer.bytesWritten
+        guard let journal else { return }
+        let written = unsafe journal.value.writer.bytesWritten
         // During a snapshot the growth of other shards' journals matters, too.
         let isWatching = isJournalBehind || snapshot.stage != .none
         guard written != snapshot.countedJournalBytes || isWatching else { return }
-        let total = unsafe durability.signals.pointee.journalBytes
+        let total = unsafe durability.signals.journalBytes
             .add(written &- snapshot.countedJournalBytes, ordering: .relaxed).newValue
         snapshot.countedJournalBytes = written
         // Keys are spread evenly, so each of the other shards has about as many bytes.
@@ -282,7 +282,7 @@ extension Store {
         if total >= dueBytes { requestSnapshot() }
         isJournalBehind =
             unsafe total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
-            && durability.signals.pointee.isRunning
+            && durability.signals.isRunning
     }
 
     private mutating func snapshotByTime() {
@@ -293,7 +293,7 @@ extension Store {
     /// Whether the journal is large enough for a snapshot to be useful.
     public var hasSnapshotWork: Bool {
         mutating get {
-            unsafe durability.signals.pointee.journalBytes.load(ordering: .relaxed)
+            unsafe durability.signals.journalBytes.load(ordering: .relaxed)
                 >= SnapshotWalk.journalBytesMin
         }
     }
@@ -305,9 +305,9 @@ extension Store {
 
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func relieveDisk() {
-        guard let journal = unsafe journal, unsafe journal.pointee.isRetrying,
-            unsafe journal.pointee.trouble == .full,
-            unsafe journal.pointee.writer.state != .unopened,
+        guard let journal, unsafe journal.value.isRetrying,
+            unsafe journal.value.trouble == .full,
+            unsafe journal.value.writer.state != .unopened,
             hasSnapshotWork
         else { return }
         requestSnapshot()

@@ -71,11 +71,11 @@ public import Synchronization
     private let worker: WorkerPool
     private let wakers: [Waker]
     private let log: Logger
-    private let signals: UnsafeMutablePointer<SnapshotSignals>
+    private let signals: Immortal<SnapshotSignals>
 
     init(
         _ disk: FileDisk, _ manifest: Manifest, epoch: Epoch,
-        signals: UnsafeMutablePointer<SnapshotSignals>, worker: WorkerPool, wakers: [Waker],
+        signals: Immortal<SnapshotSignals>, worker: WorkerPool, wakers: [Waker],
         log: Logger
     ) {
         self.disk = disk
@@ -83,7 +83,7 @@ public import Synchronization
         self.wakers = wakers
         self.log = log
         unsafe self.signals = unsafe signals
-        unsafe signals.pointee.number.store(manifest.snapshot, ordering: .relaxed)
+        unsafe signals.value.number.store(manifest.snapshot, ordering: .relaxed)
         state = Guarded(
             State(manifest: manifest, journalEnds: Array(repeating: nil, count: epoch.shards)))
         self.worker = worker
@@ -100,11 +100,11 @@ public import Synchronization
             unsafe state.run = Run(
                 starts: none, segments: Array(repeating: 0, count: epoch.shards), ends: none,
                 missing: epoch.shards, beganMs: nowMs,
-                journalBytesAtStart: signals.pointee.journalBytes.load(ordering: .relaxed),
+                journalBytesAtStart: signals.value.journalBytes.load(ordering: .relaxed),
                 backup: state.isBackupWaiting ? state.backup : nil)
             state.isBackupWaiting = false
-            unsafe signals.pointee.number.add(1, ordering: .relaxed)
-            unsafe signals.pointee.stage.store(.beginning, ordering: .releasing)
+            unsafe signals.value.number.add(1, ordering: .relaxed)
+            unsafe signals.value.stage.store(.beginning, ordering: .releasing)
             noteProgress(state)
             return true
         }
@@ -187,9 +187,9 @@ public import Synchronization
 
     private func endingBackup(_ state: State) -> (snapshot: UInt64, groups: GroupSet)? {
         guard let backup = state.run?.backup else { return nil }
-        switch unsafe signals.pointee.stage.load(ordering: .acquiring) {
+        switch unsafe signals.value.stage.load(ordering: .acquiring) {
         case .cutting, .calming, .settling, .ending:
-            return (unsafe signals.pointee.number.load(ordering: .relaxed), backup.groups)
+            return (unsafe signals.value.number.load(ordering: .relaxed), backup.groups)
         case .idle, .beginning, .walking, .syncing, .finishing: return nil
         }
     }
@@ -206,7 +206,7 @@ public import Synchronization
 
     /// Lets the snapshot go on, if it waits for a cut.
     public func endCutting() {
-        let result = unsafe signals.pointee.stage.compareExchange(
+        let result = unsafe signals.value.stage.compareExchange(
             expected: .cutting, desired: .calming, ordering: .acquiringAndReleasing)
         if result.exchanged { wakeAll() }
     }
@@ -258,7 +258,7 @@ public import Synchronization
             return countDown(&state)
         }
         guard isLast else { return }
-        unsafe signals.pointee.stage.store(.finishing, ordering: .releasing)
+        unsafe signals.value.stage.store(.finishing, ordering: .releasing)
         WorkerStep.submit(to: worker) { [self] in finish() }
     }
 
@@ -270,7 +270,7 @@ public import Synchronization
             return true
         }
         guard isLast else { return }
-        unsafe signals.pointee.stage.store(next, ordering: .releasing)
+        unsafe signals.value.stage.store(next, ordering: .releasing)
         wakeAll()
     }
 
@@ -333,7 +333,7 @@ public import Synchronization
     private func makeFile() {
         let header = state.withLock { state in
             unsafe SnapshotHeader(
-                epoch: epoch, number: signals.pointee.number.load(ordering: .relaxed),
+                epoch: epoch, number: signals.value.number.load(ordering: .relaxed),
                 starts: state.run?.starts ?? [])
         }
         do throws(DiskFailure) {
@@ -345,7 +345,7 @@ public import Synchronization
         // Shards scan their records even if the file could not be created. So every snapshot, good
         // or failed, passes through the same stages.
         state.withLock { $0.run?.missing = epoch.shards }
-        unsafe signals.pointee.stage.store(.walking, ordering: .releasing)
+        unsafe signals.value.stage.store(.walking, ordering: .releasing)
         wakeAll()
     }
 
@@ -362,9 +362,9 @@ public import Synchronization
                     .covered(by: file.header, firstSegments: run.segments)
                 try manifest.write(disk)
                 state.withLock { $0.manifest = manifest }
-                unsafe signals.pointee.journalBytes.subtract(
+                unsafe signals.value.journalBytes.subtract(
                     run.journalBytesAtStart, ordering: .relaxed)
-                unsafe signals.pointee.bytes.store(UInt64(file.bytes), ordering: .relaxed)
+                unsafe signals.value.bytes.store(UInt64(file.bytes), ordering: .relaxed)
                 // A file that can't be removed now is removed at the next start.
                 for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
             } catch {
@@ -403,8 +403,8 @@ public import Synchronization
                 .snapshotFailed,
                 state.metrics.lastFailed ? "The last snapshot was not written." : nil)
             // Under the lock, so that this cannot overwrite the stage of the next snapshot.
-            unsafe signals.pointee.stage.store(.idle, ordering: .releasing)
-            unsafe signals.pointee.ended.add(1, ordering: .releasing)
+            unsafe signals.value.stage.store(.idle, ordering: .releasing)
+            unsafe signals.value.ended.add(1, ordering: .releasing)
         }
         serveWaitingBackup(at: nowMs)
         wakeAll()

@@ -32,7 +32,7 @@ extension Store {
     /// Does this turn's part of the running dump. Called at a moment when nothing else uses the
     /// keyspace, once it is loaded. Returns when the copying of records began; nil: there was none.
     public mutating func continueDump() -> UInt64? {
-        let latest = unsafe durability.signals.pointee.dump.load(ordering: .acquiring)
+        let latest = unsafe durability.signals.dump.load(ordering: .acquiring)
         guard dump.isWalking || dump.number != latest else { return nil }
         guard let dumper = durability.dumper else { return nil }
         if !dump.isWalking { beginDump(latest, dumper) }

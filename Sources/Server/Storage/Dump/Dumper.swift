@@ -50,7 +50,7 @@ import Synchronization
     private let dialect: RDBDialect
     private let shards: Int
     private let worker: WorkerPool
-    private let signals: UnsafeMutablePointer<SnapshotSignals>
+    private let signals: Immortal<SnapshotSignals>
     private let wakers: [Waker]
     private let log: Logger
     private let state: Guarded<State>
@@ -60,7 +60,7 @@ import Synchronization
 
     init(
         to path: String, _ dialect: RDBDialect, startedS: Int64,
-        signals: UnsafeMutablePointer<SnapshotSignals>,
+        signals: Immortal<SnapshotSignals>,
         worker: WorkerPool, wakers: [Waker], log: Logger
     ) {
         self.path = path
@@ -86,7 +86,7 @@ import Synchronization
         guard isStarted else { return nil }
         // The file must be open before a shard hands over rows.
         WorkerStep.submit(to: worker) { [self] in open(libraries) }
-        let number = unsafe signals.pointee.dump.add(1, ordering: .releasing).newValue
+        let number = unsafe signals.value.dump.add(1, ordering: .releasing).newValue
         wakeAll()
         return number
     }
@@ -180,7 +180,7 @@ import Synchronization
             state.metrics.beganMs = nil
             state.run = nil
         }
-        unsafe signals.pointee.dumpsEnded.add(1, ordering: .releasing)
+        unsafe signals.value.dumpsEnded.add(1, ordering: .releasing)
         wakeAll()
     }
 }

@@ -166,7 +166,7 @@ struct PrefixDeletion: GatherJob {
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
-            if unsafe shard.store.journal?.pointee.trouble != nil {
+            if unsafe shard.store.journal?.value.trouble != nil {
                 return .done(PrefixTally(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")

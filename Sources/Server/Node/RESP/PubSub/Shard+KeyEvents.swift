@@ -12,7 +12,7 @@ extension Shard {
     /// that Redis does not know.
     mutating func setNotifiedEvents(_ text: String) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
-        unsafe store.shared.pointee.keyEvents.store(classes.rawValue, ordering: .relaxed)
+        unsafe store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
         store(
             KeyEventClasses.storedName, StoredSetting.value(classes.text),
             in: ReservedTable.settings)

@@ -351,7 +351,7 @@ extension Shard {
     private func countTrackers(_ change: Int) {
         let redisAdmin = nodeState.redisAdmin
         redisAdmin.clients.withLock { _ in
-            let count = unsafe store.shared.pointee.trackers.add(
+            let count = unsafe store.shared.trackers.add(
                 change, ordering: .sequentiallyConsistent)
             redisAdmin.set(.trackers, count.newValue > 0)
         }

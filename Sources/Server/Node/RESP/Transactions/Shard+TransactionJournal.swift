@@ -91,7 +91,7 @@ extension Shard {
     private var hasJournalFailed: Bool {
         mutating get {
             guard let journal = unsafe store.journal else { return false }
-            return unsafe journal.pointee.journalFailure != nil
+            return unsafe journal.value.journalFailure != nil
         }
     }
 
