@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// The map that says which members hold which groups. A cluster has one only after it has had more
 /// members than copies.
@@ -50,7 +51,9 @@ public struct Placement: Equatable, Sendable {
     /// Redis' databases are on every node unless the admin says otherwise, because their commands
     /// may name any keys. So are the records of files, whose bytes are spread.
     public static func isSpreadByDefault(_ name: some Collection<UInt8>) -> Bool {
-        if name.first == UInt8(ascii: "f") { return unsafe !name.elementsEqual(Tables.filesName) }
+        if name.first == UInt8(ascii: "f") {
+            return unsafe !name.elementsEqual(Tables.filesName.unsafeBuffer)
+        }
         return !Tables.isDatabase(name)
     }
 

@@ -158,7 +158,7 @@ struct SnapshotBlockReader: ~Copyable {
                 replicatedAt += 1
             }
             if withSlots {
-                record.slot = unsafe Slot.of(record.key, offset: names[table].offset)
+                record.slot = unsafe Slot.of(record.key.bytes, offset: names[table].offset)
             }
             body(record)
         }
@@ -204,7 +204,7 @@ struct SnapshotBlockReader: ~Copyable {
             guard at + count <= size, count <= Tables.nameBytesMax else { return nil }
             let text = unsafe base.bytes(at, count)
             unsafe names.append(
-                Name(space: space, offset: Slot.offset(space, table: text), text: text))
+                Name(space: space, offset: Slot.offset(space, table: text.bytes), text: text))
             at += count
         }
         for place in 0..<typeCount {

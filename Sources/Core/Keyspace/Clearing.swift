@@ -76,7 +76,7 @@ extension Keyspace {
     ) {
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var gone: [Ref] = []
-        var page = unsafe list(table, prefix: nothing, after: nothing, steps: .max)
+        var page = unsafe list(table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
         while let record = next(&page, at: .min) {
             guard record.stamp <= stamp, isMeant(record) else { continue }
             unsafe gone.append(index.find(index.hash(record), table, record.key))

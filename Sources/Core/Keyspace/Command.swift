@@ -40,7 +40,7 @@ public struct Key {
     @inlinable @inline(__always)
     public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash) {
         self.table = table
-        self.hash = unsafe hashing.hash(table, bytes)
+        self.hash = unsafe hashing.hash(table, bytes.bytes)
         unsafe self.bytes = unsafe bytes
     }
 

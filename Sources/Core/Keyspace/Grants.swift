@@ -1,4 +1,3 @@
-internal import Glibc
 import Safety
 
 /// The topics that a credential names, packed so that a check reads a few words and allocates nothing.
@@ -33,58 +32,56 @@ public struct Grants: Equatable, Hashable, Sendable {
     }
 
     public func hasTopic(for use: Use) -> Bool {
-        unsafe bytes.withUnsafeBytes { unsafe Self.contains($0, use) { _, _ in true } }
+        Self.contains(bytes.bytes, use) { _, _ in true }
     }
 
     /// The topics as they were added.
     public func topics(for use: Use) -> [[UInt8]] {
         var topics: [[UInt8]] = []
-        _ = unsafe bytes.withUnsafeBytes {
-            unsafe Self.contains($0, use) { topic, isBeginning in
-                unsafe topics.append(Array(topic) + (isBeginning ? "*" : "").utf8)
-                return false
-            }
+        _ = Self.contains(bytes.bytes, use) { topic, isBeginning in
+            topics.append(Array(topic) + (isBeginning ? "*" : "").utf8)
+            return false
         }
         return topics
     }
 
     /// Whether one of the topics in `packed` is this key, or a prefix of it.
     public static func name(
-        _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,
-        key: UnsafeRawBufferPointer
+        _ packed: RawSpan, _ use: Use, table: RawSpan,
+        key: RawSpan
     ) -> Bool {
-        unsafe contains(packed, use) { topic, isBeginning in
-            let count = unsafe start(of: table) + key.count
+        contains(packed, use) { topic, isBeginning in
+            let count = start(of: table) + key.count
             guard topic.count == count || isBeginning && topic.count < count else { return false }
-            return unsafe isCommon(topic, table, key)
+            return isCommon(topic, table, key)
         }
     }
 
     /// Whether any topic could match a key of the table that starts with `prefix`. If so, the
     /// client may list or subscribe to that range, and receives only the keys that its topics name.
     public static func touch(
-        _ packed: UnsafeRawBufferPointer, _ use: Use, table: UnsafeRawBufferPointer,
-        prefix: UnsafeRawBufferPointer
+        _ packed: RawSpan, _ use: Use, table: RawSpan,
+        prefix: RawSpan
     ) -> Bool {
-        unsafe contains(packed, use) { topic, isBeginning in
-            let count = unsafe start(of: table) + prefix.count
+        contains(packed, use) { topic, isBeginning in
+            let count = start(of: table) + prefix.count
             guard isBeginning || topic.count >= count else { return false }
-            return unsafe isCommon(topic, table, prefix)
+            return isCommon(topic, table, prefix)
         }
     }
 
     @inline(__always)
     private static func contains(
-        _ packed: UnsafeRawBufferPointer, _ use: Use,
-        _ matches: (_ topic: UnsafeRawBufferPointer, _ isBeginning: Bool) -> Bool
+        _ packed: RawSpan, _ use: Use,
+        _ matches: (_ topic: RawSpan, _ isBeginning: Bool) -> Bool
     ) -> Bool {
         var at = 0
         while at < packed.count {
-            let count = unsafe Int(packed[at]) | Int(packed[at + 1]) << 8
+            let count = Int(packed[at]) | Int(packed[at + 1]) << 8
             let start = at + 4
-            if unsafe packed[at + 2] == use.rawValue,
-                unsafe matches(
-                    UnsafeRawBufferPointer(rebasing: packed[start..<start + count]),
+            if packed[at + 2] == use.rawValue,
+                matches(
+                    packed.extracting(start..<start + count),
                     packed[at + 3] == 1)
             {
                 return true
@@ -95,26 +92,25 @@ public struct Grants: Equatable, Hashable, Sendable {
     }
 
     /// Where the key begins in a topic.
-    private static func start(of table: UnsafeRawBufferPointer) -> Int {
+    private static func start(of table: RawSpan) -> Int {
         table.count == 0 ? 0 : table.count + 1
     }
 
     /// Whether the topic and `table/key` are equal up to the length of the shorter one.
     @inline(__always)
     private static func isCommon(
-        _ topic: UnsafeRawBufferPointer, _ table: UnsafeRawBufferPointer,
-        _ key: UnsafeRawBufferPointer
+        _ topic: RawSpan, _ table: RawSpan,
+        _ key: RawSpan
     ) -> Bool {
-        guard topic.count > 0, let start = topic.baseAddress else { return true }
-        guard table.count > 0, let name = table.baseAddress else {
-            guard key.count > 0, let word = key.baseAddress else { return true }
-            return unsafe memcmp(start, word, min(topic.count, key.count)) == 0
-        }
-        guard unsafe memcmp(start, name, min(topic.count, table.count)) == 0 else { return false }
+        guard !table.isEmpty else { return startAlike(topic, key) }
+        guard startAlike(topic, table) else { return false }
         guard topic.count > table.count else { return true }
-        guard unsafe topic[table.count] == UInt8(ascii: "/") else { return false }
-        let rest = min(topic.count - table.count - 1, key.count)
-        guard rest > 0, let word = key.baseAddress else { return true }
-        return unsafe memcmp(start + table.count + 1, word, rest) == 0
+        guard topic[table.count] == UInt8(ascii: "/") else { return false }
+        return startAlike(topic.extracting(droppingFirst: table.count + 1), key)
+    }
+
+    @inline(__always)
+    private static func startAlike(_ one: RawSpan, _ other: RawSpan) -> Bool {
+        one.begins(with: other.extracting(first: one.count))
     }
 }

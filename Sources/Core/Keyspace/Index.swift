@@ -128,7 +128,7 @@ struct Index: ~Copyable {
 
     @inline(__always)
     func hash(_ record: Record) -> UInt64 {
-        unsafe hashing.hash(record.table, record.key)
+        unsafe hashing.hash(record.table, record.key.bytes)
     }
 
     // MARK: Changing

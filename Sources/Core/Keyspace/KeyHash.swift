@@ -1,3 +1,4 @@
+public import Safety
 /// The hash of a table and a key, keyed by a secret seed.
 ///
 /// Without the seed, an attacker can't choose keys that collide. Each step multiplies two words,
@@ -31,38 +32,29 @@ public struct KeyHash: Sendable, BitwiseCopyable {
     }
 
     @inlinable @inline(__always)
-    public func hash(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> UInt64 {
+    public func hash(_ table: TableNumber, _ key: RawSpan) -> UInt64 {
         let count = key.count
         var state = KeyHash.fold(
             secret0 ^ UInt64(table), secret2 ^ UInt64(truncatingIfNeeded: count))
-        guard let start = key.baseAddress else { return state }
-        @inline(__always) func word(_ offset: Int) -> UInt64 {
-            unsafe start.loadUnaligned(fromByteOffset: offset, as: UInt64.self)
-        }
+        guard count > 0 else { return state }
         let first: UInt64
         let last: UInt64
         if count >= 8 {
             var offset = 0
             while count - offset > 16 {
                 state = KeyHash.fold(
-                    word(offset) ^ secret1, word(offset + 8) ^ state)
+                    key.integer(at: offset) ^ secret1, key.integer(at: offset + 8) ^ state)
                 offset += 16
             }
             // The last sixteen bytes or fewer; they may overlap bytes already hashed.
-            first = word(count >= 16 ? count - 16 : 0)
-            last = word(count - 8)
+            first = key.integer(at: count >= 16 ? count - 16 : 0)
+            last = key.integer(at: count - 8)
         } else if count >= 4 {
-            first = UInt64(unsafe start.loadUnaligned(as: UInt32.self))
-            last = UInt64(
-                unsafe start.loadUnaligned(fromByteOffset: count - 4, as: UInt32.self))
-        } else if count > 0 {
-            first = UInt64(unsafe start.load(as: UInt8.self))
-            let middle = unsafe start.load(fromByteOffset: count >> 1, as: UInt8.self)
-            let end = unsafe start.load(fromByteOffset: count - 1, as: UInt8.self)
-            last = UInt64(middle) << 8 | UInt64(end)
+            first = UInt64(key.integer(at: 0, as: UInt32.self))
+            last = UInt64(key.integer(at: count - 4, as: UInt32.self))
         } else {
-            first = 0
-            last = 0
+            first = UInt64(key[0])
+            last = UInt64(key[count >> 1]) << 8 | UInt64(key[count - 1])
         }
         state = KeyHash.fold(first ^ secret1, last ^ state)
         return KeyHash.fold(state ^ secret2, secret0)

@@ -243,6 +243,11 @@ public struct Keyspace: ~Copyable {
         return record
     }
 
+    /// Like `get(_:at:)`, for a key whose hash is not known yet.
+    public mutating func get(_ key: RawSpan, in table: TableNumber, at now: Int64) -> Record? {
+        unsafe get(Key(table, key.unsafeBuffer, hashing), at: now)
+    }
+
     /// The record whose key has this hash.
     public mutating func record(withHash hash: UInt64, at now: Int64) -> Record? {
         let ref = index.find(hash: hash) { !$0.isTombstone }

@@ -1,4 +1,5 @@
 import CBytes
+import Safety
 
 /// Interns the names of owners, content types and tables as small numbers.
 ///
@@ -42,8 +43,8 @@ public struct Names: ~Copyable {
     }
 
     /// The number of a known name.
-    public func number(of name: UnsafeRawBufferPointer) -> UInt32? {
-        let place = unsafe self.place(of: name)
+    public func number(of name: RawSpan) -> UInt32? {
+        let place = self.place(of: name)
         let entry = unsafe places[place]
         return entry == 0 ? nil : entry - 1 + firstNumber
     }
@@ -51,13 +52,13 @@ public struct Names: ~Copyable {
     /// Returns a name's number, and adds the name if it is new. Returns nil if the table is full.
     /// `roomBytes` reserves room for a longer name that may replace this one.
     public mutating func number(
-        adding name: UnsafeRawBufferPointer, roomFor roomBytes: Int = 0
+        adding name: RawSpan, roomFor roomBytes: Int = 0
     ) -> UInt32? {
-        if let known = unsafe number(of: name) { return known }
+        if let known = number(of: name) { return known }
         guard count < namesMax, bytesCount + max(name.count, roomBytes) < Int(UInt32.max)
         else { return nil }
         if count == entriesCapacity { grow() }
-        unsafe keep(name, max(name.count, roomBytes))
+        keep(name, max(name.count, roomBytes))
         count += 1
         unsafe places[place(of: name)] = UInt32(count)
         return UInt32(count - 1) + firstNumber
@@ -74,15 +75,15 @@ public struct Names: ~Copyable {
     mutating func removeName(_ number: UInt32) {
         let index = Int(number - firstNumber)
         guard unsafe entries[index].count > 0 else { return }
-        removePlace(unsafe place(of: entry(index)))
+        removePlace(unsafe place(of: entry(index).bytes))
         unsafe entries[index].count = 0
     }
 
     /// Gives a name to a number that has none. The name must be new and fit into the room reserved
     /// for the number's first name.
-    mutating func setName(_ number: UInt32, _ name: UnsafeRawBufferPointer) {
+    mutating func setName(_ number: UInt32, _ name: RawSpan) {
         let index = Int(number - firstNumber)
-        guard let start = name.baseAddress, name.count > 0 else { return }
+        guard let start = unsafe name.unsafeBuffer.baseAddress, name.count > 0 else { return }
         unsafe entries[index].count = UInt32(name.count)
         unsafe (bytes + Int(entries[index].offset)).copyMemory(from: start, byteCount: name.count)
         unsafe places[place(of: name)] = UInt32(index + 1)
@@ -94,7 +95,7 @@ public struct Names: ~Copyable {
         var empty = place
         var next = (place + 1) & mask
         while unsafe places[next] != 0 {
-            let home = unsafe homePlace(of: entry(Int(places[next]) - 1))
+            let home = unsafe homePlace(of: entry(Int(places[next]) - 1).bytes)
             if (next - home) & mask >= (next - empty) & mask {
                 unsafe places[empty] = unsafe places[next]
                 empty = next
@@ -105,8 +106,8 @@ public struct Names: ~Copyable {
     }
 
     @inline(__always)
-    private func homePlace(of name: UnsafeRawBufferPointer) -> Int {
-        Int(truncatingIfNeeded: unsafe hashing.hash(0, name) >> 20) & (entriesCapacity * 2 - 1)
+    private func homePlace(of name: RawSpan) -> Int {
+        Int(truncatingIfNeeded: hashing.hash(0, name) >> 20) & (entriesCapacity * 2 - 1)
     }
 
     @inlinable @inline(__always)
@@ -116,15 +117,15 @@ public struct Names: ~Copyable {
             start: bytes + Int(entry.offset), count: Int(entry.count))
     }
 
-    private func place(of name: UnsafeRawBufferPointer) -> Int {
+    private func place(of name: RawSpan) -> Int {
         let mask = entriesCapacity * 2 - 1
-        var place = unsafe homePlace(of: name)
+        var place = homePlace(of: name)
         while true {
             let number = unsafe places[place]
             if number == 0 { return place }
             let known = unsafe entry(Int(number) - 1)
             if known.count == name.count {
-                guard let one = known.baseAddress, let other = name.baseAddress,
+                guard let one = known.baseAddress, let other = unsafe name.unsafeBuffer.baseAddress,
                     name.count > 0
                 else { return place }
                 if unsafe nt_same(one, other, name.count) { return place }
@@ -133,7 +134,7 @@ public struct Names: ~Copyable {
         }
     }
 
-    private mutating func keep(_ name: UnsafeRawBufferPointer, _ roomBytes: Int) {
+    private mutating func keep(_ name: RawSpan, _ roomBytes: Int) {
         if bytesCount + roomBytes > bytesCapacity {
             let capacity = max(bytesCapacity * 2, bytesCount + roomBytes)
             let larger = UnsafeMutableRawPointer.allocate(byteCount: capacity, alignment: 8)
@@ -142,7 +143,7 @@ public struct Names: ~Copyable {
             unsafe bytes = unsafe larger
             bytesCapacity = capacity
         }
-        if let start = name.baseAddress {
+        if let start = unsafe name.unsafeBuffer.baseAddress {
             unsafe (bytes + bytesCount).copyMemory(from: start, byteCount: name.count)
         }
         unsafe entries[count] = Entry(offset: UInt32(bytesCount), count: UInt32(name.count))
@@ -159,7 +160,7 @@ public struct Names: ~Copyable {
         unsafe places = .allocate(capacity: entriesCapacity * 2)
         unsafe places.initialize(repeating: 0, count: entriesCapacity * 2)
         for number in 0..<count {
-            unsafe places[place(of: entry(number))] = UInt32(number + 1)
+            unsafe places[place(of: entry(number).bytes)] = UInt32(number + 1)
         }
     }
 }

@@ -1,3 +1,5 @@
+import Safety
+
 /// Reading many records: a table in key order, or a whole shard for a snapshot.
 extension Keyspace {
     /// A cursor over part of a table. It is valid until the keyspace changes. To continue in a
@@ -5,7 +7,8 @@ extension Keyspace {
     @safe
     public struct Page {
         public let table: TableNumber
-        let prefix: UnsafeRawBufferPointer
+        /// The prefix, within the key of the first record; nil if that key lacks it.
+        var prefix: UnsafeRawBufferPointer?
         var block: UInt32
         var place: Int
         /// How many more records this page may examine, visible or not. The limit keeps a table
@@ -17,24 +20,30 @@ extension Keyspace {
         public internal(set) var isAtEnd = false
     }
 
-    /// Begins to list the keys with a prefix that come after a key (empty: from the first). The
-    /// bytes have to stay valid as long as the page is used.
+    /// Begins to list the keys with a prefix that come after a key (empty: from the first).
     public func list(
-        _ table: TableNumber, prefix: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
+        _ table: TableNumber, prefix: RawSpan, after: RawSpan,
         steps: Int
     ) -> Page {
         var page = unsafe Page(
-            table: table, prefix: prefix, block: 0, place: 0, stepsLeft: steps, last: nil)
+            table: table, prefix: nil, block: 0, place: 0, stepsLeft: steps, last: nil)
         guard Int(table) < tablesCapacity else {
             page.isAtEnd = true
             return page
         }
         let listing = unsafe tables[Int(table)].listing
-        let isPast = unsafe after.count > 0 && !Keyspace.comes(after, before: prefix)
-        let place = unsafe listing.seek(isPast ? after : prefix, past: isPast, records, pages)
+        let isPast = after.count > 0 && after.compare(prefix) >= 0
+        let start = isPast ? after : prefix
+        let place = unsafe listing.seek(start.unsafeBuffer, past: isPast, records, pages)
         page.block = place.block
         page.place = place.place
         page.isAtEnd = place.block == 0
+        guard !page.isAtEnd else { return page }
+        let (first, _) = Listing.entry(page.block, page.place, pages)
+        let key = unsafe records[first].key
+        if unsafe key.bytes.begins(with: prefix) {
+            unsafe page.prefix = unsafe .init(rebasing: key[..<prefix.count])
+        }
         return page
     }
 
@@ -43,7 +52,7 @@ extension Keyspace {
         while !page.isAtEnd, page.stepsLeft > 0 {
             let (ref, isLast) = Listing.entry(page.block, page.place, pages)
             let record = records[ref]
-            guard unsafe record.key.starts(with: page.prefix) else {
+            guard let prefix = unsafe page.prefix, unsafe record.key.starts(with: prefix) else {
                 page.isAtEnd = true
                 return nil
             }
@@ -93,11 +102,6 @@ extension Keyspace {
         }
     }
 
-    private static func comes(
-        _ one: UnsafeRawBufferPointer, before other: UnsafeRawBufferPointer
-    ) -> Bool {
-        unsafe one.lexicographicallyPrecedes(other)
-    }
 }
 
 extension Keyspace {

@@ -1,5 +1,5 @@
 import CBytes
-import Glibc
+import Safety
 
 /// Maps a key to one of 16,384 slots, one of 128 placement groups, and one shard of a node.
 ///
@@ -13,9 +13,8 @@ public enum Slot {
     /// A group lives on one shard, so more shards than groups would idle.
     public static let shardsMax = groups
 
-    public static func of(_ key: UnsafeRawBufferPointer, offset: UInt16 = 0) -> UInt16 {
-        let tagged = unsafe hashTag(key)
-        return (unsafe crc16(tagged) &+ offset) & 16_383
+    public static func of(_ key: RawSpan, offset: UInt16 = 0) -> UInt16 {
+        (crc16(hashTag(key)) &+ offset) & 16_383
     }
 
     @inlinable @inline(__always)
@@ -26,47 +25,37 @@ public enum Slot {
 
     /// The part of a key that decides its slot: the text between the first `{` and the next `}`,
     /// when that is not empty; else all of it.
-    @inline(__always)
-    static func hashTag(_ key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
-        guard let base = key.baseAddress,
+    @inline(__always) @_lifetime(copy key)
+    static func hashTag(_ key: RawSpan) -> RawSpan {
+        guard let base = unsafe key.unsafeBuffer.baseAddress,
             unsafe nt_has_brace(base.assumingMemoryBound(to: UInt8.self), key.count)
-        else { return unsafe key }
-        return unsafe textInBraces(key)
+        else { return key }
+        return textInBraces(key)
     }
 
-    @inline(never)
-    private static func textInBraces(_ key: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
-        guard let base = key.baseAddress,
-            let found = unsafe memchr(base, Int32(UInt8(ascii: "{")), key.count)
-        else { return unsafe key }
-        let open = unsafe UnsafeRawPointer(found) - base
-        var end = open + 1
-        while end < key.count, unsafe key[end] != UInt8(ascii: "}") { end += 1 }
-        guard end < key.count, end > open + 1 else { return unsafe key }
-        return unsafe UnsafeRawBufferPointer(rebasing: key[open + 1..<end])
+    @inline(never) @_lifetime(copy key)
+    private static func textInBraces(_ key: RawSpan) -> RawSpan {
+        guard let open = key.firstIndex(of: UInt8(ascii: "{")),
+            let end = key.firstIndex(of: UInt8(ascii: "}"), from: open + 1), end > open + 1
+        else { return key }
+        return key.extracting(open + 1..<end)
     }
 
-    public static func crc16(_ bytes: UnsafeRawBufferPointer) -> UInt16 {
-        guard let base = bytes.baseAddress else { return 0 }
+    public static func crc16(_ bytes: RawSpan) -> UInt16 {
+        guard let base = unsafe bytes.unsafeBuffer.baseAddress else { return 0 }
         return unsafe nt_crc16(base.assumingMemoryBound(to: UInt8.self), bytes.count)
     }
 
     /// A table's slot offset. It depends only on the space and the name, so every node and release
     /// computes the same value. It is 0 for the table `default` of the shared space.
-    public static func offset(_ space: Space, table name: UnsafeRawBufferPointer) -> UInt16 {
-        let plain: StaticString = "default"
-        if space == .shared, name.count == plain.utf8CodeUnitCount,
-            unsafe name.elementsEqual(
-                UnsafeBufferPointer(start: plain.utf8Start, count: plain.utf8CodeUnitCount))
-        {
-            return 0
-        }
+    public static func offset(_ space: Space, table name: RawSpan) -> UInt16 {
+        if space == .shared, name.equals("default") { return 0 }
         var hash: UInt64 = 0xCBF2_9CE4_8422_2325
         for shift in stride(from: 0, to: 64, by: 8) {
             hash = (hash ^ space.rawValue >> UInt64(shift) & 0xFF) &* 0x100_0000_01B3
         }
         for place in 0..<name.count {
-            hash = (hash ^ UInt64(unsafe name[place])) &* 0x100_0000_01B3
+            hash = (hash ^ UInt64(name[place])) &* 0x100_0000_01B3
         }
         hash ^= hash >> 32
         hash = hash &* 0xD6E8_FEB8_6659_FD93

@@ -75,9 +75,8 @@ public struct Tables: ~Copyable {
     public static let nameBytesMax = 128
 
     /// The shared table that has the records of files.
-    public static var filesName: UnsafeRawBufferPointer {
-        let name: StaticString = "files"
-        return unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
+    public static var filesName: RawSpan {
+        @_lifetime(immortal) get { ("files" as StaticString).bytes }
     }
 
     private static let databases = (["default"] + (1..<16).map { "db\($0)" }).map { Array($0.utf8) }
@@ -107,20 +106,20 @@ public struct Tables: ~Copyable {
     /// How many tables are in a single user's space.
     public private(set) var ownSpaces = 0
 
-    public func number(of name: UnsafeRawBufferPointer, in space: Space) -> TableNumber? {
-        unsafe Tables.spell(space, name) { unsafe names.number(of: $0) }
+    public func number(of name: RawSpan, in space: Space) -> TableNumber? {
+        Tables.spell(space, name) { names.number(of: $0) }
     }
 
     /// Returns the table's number, and creates its entry if needed. Returns nil at `tablesMax`, or
     /// if the name is empty or too long. Pass `isAwaited` for a table that only subscribers use.
     public mutating func number(
-        adding name: UnsafeRawBufferPointer, in space: Space, isAwaited: Bool = false
+        adding name: RawSpan, in space: Space, isAwaited: Bool = false
     ) -> TableNumber? {
         guard name.count > 0, name.count <= Tables.nameBytesMax else { return nil }
         let before = names.count
         let room = isAwaited ? 8 + Tables.nameBytesMax : 0
-        let number = unsafe Tables.spell(space, name) {
-            unsafe names.number(adding: $0, roomFor: room)
+        let number = Tables.spell(space, name) {
+            names.number(adding: $0, roomFor: room)
         }
         guard let number, names.count > before else { return number }
         if before == capacity {
@@ -130,14 +129,14 @@ public struct Tables: ~Copyable {
             unsafe infos = unsafe larger
             capacity *= 2
         }
-        let offset = unsafe Slot.offset(space, table: name)
+        let offset = Slot.offset(space, table: name)
         unsafe (infos + before).initialize(
             to: TableInfo(
                 space: space, slotOffset: offset, rules: space == .shared ? inherited : .ofOwnSpace)
         )
         unsafe infos[before].isAwaited = isAwaited
-        self[number].isDatabase = unsafe Self.isDatabase(name)
-        if space != .shared { ownSpaces += 1 } else { unsafe markIfFiles(number, name) }
+        self[number].isDatabase = unsafe Self.isDatabase(name.unsafeBuffer)
+        if space != .shared { ownSpaces += 1 } else { markIfFiles(number, name) }
         return number
     }
 
@@ -148,22 +147,22 @@ public struct Tables: ~Copyable {
     }
 
     /// Reuses the number of an `isAwaited` table of the shared space for a new name.
-    public mutating func rename(_ number: TableNumber, to name: UnsafeRawBufferPointer) {
+    public mutating func rename(_ number: TableNumber, to name: RawSpan) {
         invariant(self[number].isAwaited, "a table that may have records is renamed")
         names.removeName(number)
-        _ = unsafe Tables.spell(.shared, name) { spelled -> TableNumber? in
-            unsafe names.setName(number, spelled)
+        _ = Tables.spell(.shared, name) { spelled -> TableNumber? in
+            names.setName(number, spelled)
             return number
         }
-        let offset = unsafe Slot.offset(.shared, table: name)
+        let offset = Slot.offset(.shared, table: name)
         self[number] = TableInfo(space: .shared, slotOffset: offset, rules: inherited)
         self[number].isAwaited = true
-        self[number].isDatabase = unsafe Self.isDatabase(name)
-        unsafe markIfFiles(number, name)
+        self[number].isDatabase = unsafe Self.isDatabase(name.unsafeBuffer)
+        markIfFiles(number, name)
     }
 
-    private mutating func markIfFiles(_ number: TableNumber, _ name: UnsafeRawBufferPointer) {
-        guard unsafe name.elementsEqual(Self.filesName) else { return }
+    private mutating func markIfFiles(_ number: TableNumber, _ name: RawSpan) {
+        guard name.equals(Self.filesName) else { return }
         self[number].own.isFiles = true
         self[number].rules = self[number].own.over(inherited)
     }
@@ -187,17 +186,18 @@ public struct Tables: ~Copyable {
     }
 
     /// Builds the stored form of a name: eight bytes for the space, then the table's name.
-    private static func spell<Answer>(
-        _ space: Space, _ name: UnsafeRawBufferPointer,
-        _ body: (UnsafeRawBufferPointer) -> Answer?
-    ) -> Answer? {
+    private static func spell<Result>(
+        _ space: Space, _ name: RawSpan,
+        _ body: (RawSpan) -> Result?
+    ) -> Result? {
         guard name.count <= nameBytesMax else { return nil }
         return unsafe withUnsafeTemporaryAllocation(
             byteCount: 8 + nameBytesMax, alignment: 8
         ) { spelled in
             unsafe spelled.storeBytes(of: space.rawValue, as: UInt64.self)
-            unsafe UnsafeMutableRawBufferPointer(rebasing: spelled[8...]).copyMemory(from: name)
-            return unsafe body(UnsafeRawBufferPointer(rebasing: spelled[..<(8 + name.count)]))
+            unsafe UnsafeMutableRawBufferPointer(rebasing: spelled[8...]).copyMemory(
+                from: name.unsafeBuffer)
+            return unsafe body(UnsafeRawBufferPointer(rebasing: spelled[..<(8 + name.count)]).bytes)
         }
     }
 }

@@ -387,7 +387,7 @@ public struct TokenAuthenticator: ~Copyable {
         of id: Identifier, _ name: [UInt8], _ owners: OwnerNumbers
     ) -> UInt32? {
         let known = owners.count
-        let owner = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0) }
+        let owner = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0.bytes) }
         // The count also grows if another shard has just added a different user. That does no harm.
         if owner != nil, owners.count > known { newOwner = (id, name) }
         return owner

@@ -23,7 +23,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
             else { return nil }
             self = .last(count)
         } else {
-            guard let offset = unsafe LogOffset(text) else { return nil }
+            guard let offset = unsafe LogOffset(text.bytes) else { return nil }
             self = .after(offset)
         }
     }
@@ -34,7 +34,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     public static func counted(_ text: UnsafeRawBufferPointer) -> LogOffset? {
         guard unsafe text.first == UInt8(ascii: "=") else { return nil }
         let value = unsafe UnsafeRawBufferPointer(rebasing: text[1...])
-        return unsafe value.bytes.equals("start") ? .zero : LogOffset(value)
+        return unsafe value.bytes.equals("start") ? .zero : LogOffset(value.bytes)
     }
 
     /// The parameter of a query that has only `from` or `after`, as it was sent. The equals sign in

@@ -167,7 +167,7 @@ public struct ManyBody {
         var overridden: [Int] = []
         var walk = self
         while case .item(let key, _) = walk.next() {
-            let hash = unsafe hashing.hash(0, key)
+            let hash = unsafe hashing.hash(0, key.bytes)
             var slot = Int(truncatingIfNeeded: hash) & slotMask
             while slots[slot] != 0 {
                 let place = Int(slots[slot]) - 1

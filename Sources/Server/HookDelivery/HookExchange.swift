@@ -134,7 +134,7 @@ public final class HookExchange: @unchecked Sendable {
             for note in notes {
                 var (hasWebhook, hasPush) = (false, false)
                 _ = unsafe note.subject.withParts { table, key in
-                    unsafe filter?.hasTopic(table, key) {
+                    unsafe filter?.hasTopic(table.bytes, key.bytes) {
                         hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
                         hasPush = hasPush || backlogs.pushes.topics.contains($0)
                         return false

@@ -5,6 +5,7 @@ public import Hooks
 import Identity
 public import Keyspace
 import Machine
+import Safety
 public import Storage
 public import Wire
 
@@ -163,17 +164,19 @@ public struct HookOrder: Sendable {
         guard hook.isPush || asker.mayAdminister else { return "Only the admin may make a webhook" }
         for topic in hook.topics + [hook.unless].compactMap(\.self) {
             let why: StaticString? = unsafe topic.withParts(asTopic: true) { name, key in
-                let table = unsafe store.table(name, adding: false)
+                let table = unsafe store.table(name.bytes, adding: false)
                 let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
                 let lists = store.topicLists(of: asker) ?? []
                 let isNamed = unsafe lists.withUnsafeBytes {
                     topic.isPrefix
-                        ? unsafe Grants.touch($0, .read, table: name, prefix: key)
-                        : unsafe Grants.name($0, .read, table: name, key: key)
+                        ? unsafe Grants.touch($0.bytes, .read, table: name.bytes, prefix: key.bytes)
+                        : unsafe Grants.name($0.bytes, .read, table: name.bytes, key: key.bytes)
                 }
                 let access = table.map { store.reading($0, asker) }
                 let isAdmitted =
-                    access.map { unsafe topic.isPrefix ? $0.admits(prefix: key) : $0.admits(key) }
+                    access.map {
+                        unsafe topic.isPrefix ? $0.admits(prefix: key.bytes) : $0.admits(key.bytes)
+                    }
                     ?? rules.reading(asker).admits(isNamed: isNamed)
                 return isAdmitted ? nil : Store.mayNotRead(rules, asker)
             }
@@ -224,7 +227,7 @@ public struct HookOrder: Sendable {
         let hook = stored.hook
         let status = service.status(of: stored, &store)
         let owner = service.asker(of: hook, &store).map {
-            unsafe Array(store.owners.name(of: $0.principal.rawValue))
+            Array(store.owners.name(of: $0.principal.rawValue))
         }
         // The path of an endpoint is the browser's secret.
         let url = hook.isPush ? Destination(hook.url)?.origin : hook.url

@@ -3,6 +3,7 @@ public import Hooks
 import Identity
 public import Keyspace
 import Pusher
+import Safety
 public import Storage
 import Wire
 
@@ -71,7 +72,8 @@ public struct HookReading: Sendable {
         if hook.isForPusher { return pusherMessage(isHeld: true, part) }
         var text = unsafe EventText(
             .updated, table: store.tableName(record.table), record: record,
-            owner: store.owners.name(of: record.owner.rawValue), version: record.version)
+            owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
+            version: record.version)
         var body: [UInt8]?
         if !hook.isPush {
             switch store.render(text, record, of: record.table, .exactLength, mayWait: true) {

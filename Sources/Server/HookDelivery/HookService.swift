@@ -244,7 +244,7 @@ public final class HookService {
 
     private func number(of topic: Subject) -> UInt64 {
         unsafe topic.withParts(asTopic: true) {
-            unsafe filter?.topic($0, $1, isPrefix: topic.isPrefix) ?? 0
+            unsafe filter?.topic($0.bytes, $1.bytes, isPrefix: topic.isPrefix) ?? 0
         }
     }
 
@@ -252,7 +252,7 @@ public final class HookService {
     func seen(_ name: HookRecord, _ store: inout Store) -> (log: Subject, offset: LogOffset)? {
         guard let value = store.value(name),
             let offset = unsafe value.prefix(LogOffset.textBytes).withUnsafeBytes({
-                unsafe LogOffset($0)
+                unsafe LogOffset($0.bytes)
             })
         else { return nil }
         return (Subject(Array(value.dropFirst(LogOffset.textBytes))), offset)
@@ -298,7 +298,7 @@ public final class HookService {
 
     private func owner(_ user: Identifier, _ store: inout Store) -> RecordOwner? {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        return unsafe store.owners.number(adding: user, name: nameless).map {
+        return unsafe store.owners.number(adding: user, name: nameless.bytes).map {
             RecordOwner(rawValue: $0)
         }
     }
@@ -342,7 +342,7 @@ public final class HookService {
                 || !firstCheckpoints[note.subject.group].covers(note.stamp, expiry: note.expiry)
             {
                 _ = unsafe note.subject.withParts { table, key in
-                    unsafe filter?.hasTopic(table, key) {
+                    unsafe filter?.hasTopic(table.bytes, key.bytes) {
                         hooks.append(($0, indexes[kind].hooks(of: $0).makeIterator()))
                         return false
                     }
@@ -385,7 +385,7 @@ public final class HookService {
         return unsafe store.with(note.subject) { store, table, key in
             guard let table else { return false }
             return unsafe store.reading(table, asker).covers(
-                key, of: RecordOwner(rawValue: note.owner))
+                key.bytes, of: RecordOwner(rawValue: note.owner))
         }
     }
 

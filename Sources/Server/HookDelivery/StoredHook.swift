@@ -4,6 +4,7 @@ import Identity
 public import Keyspace
 import Machine
 import Pools
+import Safety
 public import Storage
 
 /// A hook as shard 0 has it.
@@ -49,7 +50,7 @@ extension Store {
 
     mutating func hookNumber(_ id: [UInt8]) -> UInt64 {
         unsafe HookRecord.hook(id: id).key.withUnsafeBytes {
-            unsafe keyspace.hashing.hash(ReservedTable.hooks, $0)
+            unsafe keyspace.hashing.hash(ReservedTable.hooks, $0.bytes)
         }
     }
 
@@ -66,9 +67,9 @@ extension Store {
     mutating func ownerName(ofHook id: [UInt8]) -> [UInt8]? {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         guard let user = unsafe Identifier(id.span.bytes, 0..<Identifier.textCount),
-            let number = unsafe owners.number(adding: user, name: nameless)
+            let number = unsafe owners.number(adding: user, name: nameless.bytes)
         else { return nil }
-        return unsafe Array(owners.name(of: number))
+        return Array(owners.name(of: number))
     }
 
     /// The next keys of `ReservedTable.hooks` with a prefix. nil: there are no more.
@@ -76,7 +77,8 @@ extension Store {
         var keys: [[UInt8]] = []
         let last = unsafe prefix.withUnsafeBytes { prefix in
             var page = unsafe after.withUnsafeBytes {
-                unsafe keyspace.list(ReservedTable.hooks, prefix: prefix, after: $0, steps: count)
+                unsafe keyspace.list(
+                    ReservedTable.hooks, prefix: prefix.bytes, after: $0.bytes, steps: count)
             }
             while let record = keyspace.next(&page, at: wallMs) {
                 keys.append(unsafe Array(record.key))
@@ -94,7 +96,7 @@ extension Store {
         _ body: (inout Store, TableNumber?, UnsafeRawBufferPointer) -> Result
     ) -> Result {
         unsafe subject.withParts(asTopic: asTopic) { name, key in
-            let table = unsafe table(name, adding: false)
+            let table = unsafe table(name.bytes, adding: false)
             return unsafe body(&self, table, key)
         }
     }

@@ -151,7 +151,7 @@ public struct Subject: Hashable, Sendable {
     /// The placement group of the key.
     public var group: Int {
         unsafe withParts { table, key in
-            unsafe Slot.group(Slot.of(key, offset: Slot.offset(.shared, table: table)))
+            unsafe Slot.group(Slot.of(key.bytes, offset: Slot.offset(.shared, table: table.bytes)))
         }
     }
 

@@ -69,7 +69,7 @@ public enum HookBody {
     public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
         guard let object = object(body, of: ["seen", "offset"]),
             let log = subject(object.text("seen")), let text = object.text("offset"),
-            let offset = unsafe text.withUnsafeBytes({ unsafe LogOffset($0) })
+            let offset = unsafe text.withUnsafeBytes({ unsafe LogOffset($0.bytes) })
         else {
             throw HookFault(
                 "The body needs seen (a log's table/key) and offset (an entry's offset)")

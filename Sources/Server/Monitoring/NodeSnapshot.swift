@@ -67,7 +67,7 @@ public struct NodeSnapshot {
         tables = store.tables.count - Int(ReservedTable.count) - 1 - store.tables.ownSpaces
         clientBytes = store.replyMemory.client.heldBytes
         clientBytesMax = store.replyMemory.client.bytesMax
-        journalBytes = unsafe store.durability.signals.journalBytes.load(ordering: .relaxed)
+        journalBytes = store.durability.signals.journalBytes.load(ordering: .relaxed)
         memoryBytesMax = store.limits.memoryBytesMax
         snapshots = store.durability.snapshotter?.metrics ?? Snapshotter.Metrics()
         lastBackupS = store.durability.lastBackup.timeS

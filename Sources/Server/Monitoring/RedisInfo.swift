@@ -110,7 +110,7 @@ public struct RedisInfo {
                 ("blocked_clients", "\(clients.blocked)"),
                 (
                     "tracking_clients",
-                    "\(unsafe store.shared.trackers.load(ordering: .relaxed))"
+                    "\(store.shared.trackers.load(ordering: .relaxed))"
                 ),
             ]
         case "memory": Self.memoryMetrics(counts, &store)
@@ -177,9 +177,9 @@ public struct RedisInfo {
             store.durability.dumper?.metrics
             ?? Dumper.Metrics(lastSaveS: facts.startedMs / 1000)
         let snapshots = store.durability.snapshotter?.metrics ?? Snapshotter.Metrics()
-        let isRewriting = unsafe store.durability.signals.isRunning
-        let base = unsafe store.durability.signals.bytes.load(ordering: .relaxed)
-        let log = unsafe store.durability.signals.journalBytes.load(ordering: .relaxed)
+        let isRewriting = store.durability.signals.isRunning
+        let base = store.durability.signals.bytes.load(ordering: .relaxed)
+        let log = store.durability.signals.journalBytes.load(ordering: .relaxed)
         let changes = counts.sum(\.changes)
         let runningS = dumps.beganMs.map { "\((store.nowMs &- min($0, store.nowMs)) / 1000)" }
         let tookS = dumps.lastTookMs.map { "\($0 / 1000)" }

@@ -1,5 +1,6 @@
 import HTTPAPI
 import Keyspace
+import Safety
 import Wire
 
 /// A row of `needletail.outbox`.
@@ -31,7 +32,8 @@ struct OutboxRow {
         let table = table
         guard kind != nil, (1...Key.bytesMax).contains(topic.count - table.count - 1),
             unsafe table.withUnsafeBytes({
-                unsafe TableName.judge($0) == .good && !$0.elementsEqual(Tables.filesName)
+                unsafe TableName.judge($0) == .good
+                    && !$0.elementsEqual(Tables.filesName.unsafeBuffer)
             })
         else { return "The node does not take this verb or topic" }
         if verb == "delete" { return nil }

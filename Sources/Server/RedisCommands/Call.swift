@@ -105,7 +105,7 @@ public import Wire
                 Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)
         else {
             store.counts.misses &+= 1
-            if unsafe store.reading(context.table, context.asker).admits(key.unsafeBuffer) {
+            if store.reading(context.table, context.asker).admits(key) {
                 return .missing
             }
             out.error(RedisError.noPermission)
@@ -125,7 +125,7 @@ public import Wire
 
     /// Whether the client may read from the table at all; if not, the error has been written.
     func mayReadTable() -> Bool {
-        if unsafe store.reading(context.table, context.asker).admits(prefix: noBytes) {
+        if unsafe store.reading(context.table, context.asker).admits(prefix: noBytes.bytes) {
             return true
         }
         out.error(RedisError.noPermission)
@@ -150,8 +150,8 @@ public import Wire
         _ kind: Command.Kind, _ key: RawSpan, value: Value = .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = unsafe store.writing(context.table, context.asker).reach(
-            at: key.unsafeBuffer, deletes: kind == .delete)
+        let reach = store.writing(context.table, context.asker).reach(
+            at: key, deletes: kind == .delete)
         return unsafe Command(
             kind, Key(context.table, key.unsafeBuffer, store.keyspace.hashing),
             by: context.asker.author,
@@ -189,7 +189,7 @@ public import Wire
         switch reply.status {
         case .created, .updated, .deleted:
             store.revealedWrite = reply.position
-            if let event { unsafe store.note(event, command.key.bytes, in: context.table) }
+            if let event { unsafe store.note(event, command.key.bytes.bytes, in: context.table) }
         case .found, .missing, .conditionFailed: break
         default:
             refuse(reply.status)
@@ -207,13 +207,13 @@ public import Wire
 
     /// Announces a further event of a write, such as the deletion of a list that became empty.
     func note(_ event: KeyEvent, _ key: RawSpan) {
-        unsafe store.note(event, key.unsafeBuffer, in: context.table)
+        store.note(event, key, in: context.table)
     }
 
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
     func isThere(_ key: RawSpan) -> Bool {
-        guard unsafe store.writing(context.table, context.asker).admits(key.unsafeBuffer) else {
+        guard store.writing(context.table, context.asker).admits(key) else {
             return false
         }
         let key = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
@@ -231,7 +231,7 @@ public import Wire
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writing(context.table, context.asker)
-        guard unsafe access.reach(at: key.unsafeBuffer) != .nothing else { return false }
+        guard access.reach(at: key) != .nothing else { return false }
         guard
             let record = unsafe store.keyspace.get(
                 Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)

@@ -460,7 +460,7 @@ extension Call {
         let prefix = pattern.extracting(..<min(Glob.plainCount(pattern), Key.bytesMax))
         let isAtEnd = unsafe walk.last.withUnsafeBytes { last in
             var page = unsafe store.keyspace.list(
-                context.table, prefix: prefix.unsafeBuffer, after: last, steps: steps)
+                context.table, prefix: prefix, after: last.bytes, steps: steps)
             while let record = store.keyspace.next(&page, at: now) {
                 guard unsafe everything || Glob.matches(pattern, record.key.bytes) else { continue }
                 guard access.covers(record), primaryGroups?.has(record) != false else { continue }
@@ -498,7 +498,8 @@ extension Call {
         // This client can read almost none of the keys: return the first that it can read.
         let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var page = unsafe store.keyspace.list(
-            context.table, prefix: nothing, after: nothing, steps: 64 * Self.randomTries)
+            context.table, prefix: nothing.bytes, after: nothing.bytes, steps: 64 * Self.randomTries
+        )
         while let record = store.keyspace.next(&page, at: store.wallMs) {
             guard access.covers(record), primaryGroups?.has(record) != false else { continue }
             return unsafe out.bulk(record.key)

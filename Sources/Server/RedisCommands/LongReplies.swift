@@ -67,7 +67,7 @@ extension CommandScratch {
         }
         let name = unsafe SharedTexts.Name(
             form: .bulk, table: record.table,
-            hash: store.keyspace.hashing.hash(record.table, record.key),
+            hash: store.keyspace.hashing.hash(record.table, record.key.bytes),
             stamp: record.stamp.rawValue)
         var value = store.replyMemory.texts.find(name)
         if value == nil {

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one
@@ -25,81 +26,83 @@ public import Keyspace
     }
 
     @inlinable @inline(__always)
-    public func covers(_ record: Record) -> Bool { unsafe covers(record.key, of: record.owner) }
+    public func covers(_ record: Record) -> Bool {
+        unsafe covers(record.key.bytes, of: record.owner)
+    }
 
     @inlinable @inline(__always)
-    public func covers(_ key: UnsafeRawBufferPointer, of owner: RecordOwner) -> Bool {
-        reach.covers(recordOf: owner, for: asker, isNamed: unsafe isNamed(key))
+    public func covers(_ key: RawSpan, of owner: RecordOwner) -> Bool {
+        reach.covers(recordOf: owner, for: asker, isNamed: isNamed(key))
     }
 
     /// Whether the client may learn if there is a record under this key.
     @inlinable @inline(__always)
-    public func admits(_ key: UnsafeRawBufferPointer) -> Bool {
-        reach.admits(isNamed: unsafe isNamed(key))
+    public func admits(_ key: RawSpan) -> Bool {
+        reach.admits(isNamed: isNamed(key))
     }
 
     /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
     /// filters the individual records.
-    public func admits(prefix: UnsafeRawBufferPointer) -> Bool {
-        reach.admits(isNamed: unsafe isNamed(prefix, isPrefix: true))
+    public func admits(prefix: RawSpan) -> Bool {
+        reach.admits(isNamed: isNamed(prefix, isPrefix: true))
     }
 
     /// The owners whose record a write to this key may change.
     @inlinable @inline(__always)
-    public func reach(at key: UnsafeRawBufferPointer, deletes: @autoclosure () -> Bool = false)
+    public func reach(at key: RawSpan, deletes: @autoclosure () -> Bool = false)
         -> OwnerSet
     {
         guard reach.contains(.onlyNamed) else { return reach }
-        return unsafe isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
+        return isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
             ? reach : .nothing
     }
 
     @inlinable @inline(__always)
-    func isNamed(_ key: UnsafeRawBufferPointer) -> Bool {
+    func isNamed(_ key: RawSpan) -> Bool {
         unsafe Self.isNamed(key, reach, asker, use, table, topics)
     }
 
     /// Takes the fields one by one. A method would make every request build its `Access` in memory.
     @inline(never)
     @usableFromInline static func isNamed(
-        _ key: UnsafeRawBufferPointer, _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use,
+        _ key: RawSpan, _ reach: OwnerSet, _ asker: Asker, _ use: Grants.Use,
         _ table: UnsafeRawBufferPointer, _ topics: UnsafeRawBufferPointer
     ) -> Bool {
         unsafe Access(reach, asker, use, table: table, topics: topics).isNamed(key, isPrefix: false)
     }
 
-    private func isNamed(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+    private func isNamed(_ key: RawSpan, isPrefix: Bool) -> Bool {
         var name = unsafe table
         if reach.contains(.orPublicChannels) {
-            if unsafe isPrefix || Self.isPublicChannel(key) { return true }
+            if isPrefix || Self.isPublicChannel(key) { return true }
             guard asker.mayUsePrivateChannels, !asker.rights.contains(.readsNothing) else {
                 return false
             }
         }
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
-            if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
+            if reach.contains(.inFolder), !isInFolder(key, isPrefix: isPrefix) {
                 return false
             }
             if asker.grants == 0 { return true }
-            unsafe name = Tables.filesName
+            unsafe name = Tables.filesName.unsafeBuffer
         }
         return unsafe isPrefix
-            ? Grants.touch(topics, use, table: name, prefix: key)
-            : Grants.name(topics, use, table: name, key: key)
+            ? Grants.touch(topics.bytes, use, table: name.bytes, prefix: key)
+            : Grants.name(topics.bytes, use, table: name.bytes, key: key)
     }
 
     /// Members, caches and users have keys with `/` or `#`, which no channel's name has.
-    private static func isPublicChannel(_ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe !key.starts(with: "private-".utf8) && !key.starts(with: "presence-".utf8)
+    private static func isPublicChannel(_ key: RawSpan) -> Bool {
+        !key.begins(with: "private-") && !key.begins(with: "presence-")
             && !key.contains { $0 == UInt8(ascii: "/") || $0 == UInt8(ascii: "#") }
     }
 
-    private func isInFolder(_ key: UnsafeRawBufferPointer, isPrefix: Bool) -> Bool {
+    private func isInFolder(_ key: RawSpan, isPrefix: Bool) -> Bool {
         let count = unsafe table.count
         // A longer name may have been cut, so several users may have it.
         guard count > 0, count <= OwnerNumbers.nameBytesMax - 3 else { return false }
-        guard key.count > count else { return unsafe isPrefix && table.starts(with: key) }
-        return unsafe key[count] == UInt8(ascii: "/") && key.starts(with: table)
+        guard key.count > count else { return unsafe isPrefix && table.bytes.begins(with: key) }
+        return unsafe key[count] == UInt8(ascii: "/") && key.begins(with: table.bytes)
     }
 }
 
@@ -145,7 +148,7 @@ extension Store {
         let isOwnSpace = tables[table].space != .shared
         var name = unsafe isOwnSpace ? nameless : tables.name(table) ?? nameless
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
-            unsafe name = owners.name(of: asker.principal.rawValue)
+            unsafe name = owners.name(of: asker.principal.rawValue).unsafeBuffer
         }
         return unsafe (name, asker.grants == 0 ? nameless : grants.topics(asker.grants))
     }
@@ -154,23 +157,23 @@ extension Store {
 extension Store {
     /// The table of a client's request. A write creates a missing table, if the client may.
     @inlinable @inline(__always)
-    public mutating func table(_ name: UnsafeRawBufferPointer, for asker: Asker, writes: Bool)
+    public mutating func table(_ name: RawSpan, for asker: Asker, writes: Bool)
         -> TableNumber?
     {
-        if let known = unsafe table(name, adding: false) { return known }
-        guard writes, unsafe mayWrite(inNew: name, asker), registry.allowance.take(for: asker)
+        if let known = table(name, adding: false) { return known }
+        guard writes, mayWrite(inNew: name, asker), registry.allowance.take(for: asker)
         else { return nil }
-        return unsafe table(name, adding: true)
+        return table(name, adding: true)
     }
 
     /// Whether the client could write any key of a table that does not exist yet.
     @inline(never)
-    public mutating func mayWrite(inNew name: UnsafeRawBufferPointer, _ asker: Asker) -> Bool {
+    public mutating func mayWrite(inNew name: RawSpan, _ asker: Asker) -> Bool {
         let reach = registry.inherited.writing(asker)
         guard reach.contains(.onlyNamed) else { return reach != .nothing }
         return unsafe Grants.touch(
-            grants.topics(asker.grants), .write, table: name,
-            prefix: UnsafeRawBufferPointer(start: nil, count: 0))
+            grants.topics(asker.grants).bytes, .write, table: name,
+            prefix: RawSpan())
     }
 
     /// Why a signed-in client may not read a table or one of its keys.

@@ -1,5 +1,6 @@
 public import Identity
 public import Keyspace
+import Safety
 
 /// A record in `ReservedTable.owners` says that an owner is a backend. So users can write to the
 /// backend's records on every node and after a restart, although it owns more than one quota.
@@ -9,11 +10,10 @@ extension Quota {
     }
 
     /// Follows a record of that table, if it has such a key.
-    public func adoptBackend(recordKey key: UnsafeRawBufferPointer, _ owners: OwnerNumbers) {
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public func adoptBackend(recordKey key: RawSpan, _ owners: OwnerNumbers) {
         guard key.count == Identifier.textCount + 1,
-            let id = unsafe Identifier(key.bytes, 0..<Identifier.textCount),
-            let number = unsafe owners.number(adding: id, name: nameless)
+            let id = Identifier(key, 0..<Identifier.textCount),
+            let number = owners.number(adding: id, name: RawSpan())
         else { return }
         markBackend(RecordOwner(rawValue: number))
     }

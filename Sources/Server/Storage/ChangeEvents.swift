@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 public import Keyspace
 import Machine
+import Safety
 import Wire
 
 /// This shard's changes that have subscribers, as the text of events. The store records them, and
@@ -35,10 +36,10 @@ extension Store {
         // Changes in the node's own tables are not published.
         if change.table < ReservedTable.count { return }
         let key = unsafe change.record.key
-        let hash = unsafe keyspace.hashing.hash(change.table, key)
+        let hash = unsafe keyspace.hashing.hash(change.table, key.bytes)
         if !events.presences.isEmpty, notePresence(change, hash) { return }
         let interest = unsafe events.interest.interest(in: change.table, hash, key)
-        guard interest.isWanted, unsafe isServed(key, in: change.table) else {
+        guard interest.isWanted, unsafe isServed(key.bytes, in: change.table) else {
             _ = events.recent.passOver()
             return
         }
@@ -54,28 +55,28 @@ extension Store {
             text.editedKind = change.record.kind
         }
         if change.kind == .updated, mustBeLate(change.record, text, hash),
-            unsafe events.late.add(change.table, hash, key, change.position)
+            unsafe events.late.add(change.table, hash, key.bytes, change.position)
         {
             _ = events.recent.passOver()
             return
         }
         let skipped =
-            unsafe events.late.isEmpty ? nil : events.late.take(hash, key)
+            unsafe events.late.isEmpty ? nil : events.late.take(hash, key.bytes)
         writeEvent(change, text, hash, interest, skipped: skipped.map { $0.skipped + 1 } ?? 0)
     }
 
     /// The events of a key that this node copies, or has given up, come from a node that serves it.
-    private mutating func isServed(_ key: UnsafeRawBufferPointer, in table: TableNumber) -> Bool {
-        unsafe !isInCluster || place(of: key, in: table) == .here
+    private mutating func isServed(_ key: RawSpan, in table: TableNumber) -> Bool {
+        !isInCluster || place(of: key, in: table) == .here
     }
 
     /// Records an event that another node has rendered, and has made safe.
     public mutating func recordForeign(
-        _ kind: Change.Kind, of key: UnsafeRawBufferPointer, in table: TableNumber,
+        _ kind: Change.Kind, of key: RawSpan, in table: TableNumber,
         owner: Principal, stamp: Stamp, skipped: UInt32, text: [UInt8]
     ) {
-        let hash = unsafe keyspace.hashing.hash(table, key)
-        let interest = unsafe events.interest.interest(in: table, hash, key)
+        let hash = keyspace.hashing.hash(table, key)
+        let interest = unsafe events.interest.interest(in: table, hash, key.unsafeBuffer)
         guard interest.isWanted else { return }
         let isKept =
             text.count <= ReplyMemory.inlineBytesMax
@@ -88,19 +89,22 @@ extension Store {
                 textCount: textCount, skipped: skipped))
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
-        unsafe writer.write(key)
+        writer.write(key)
         let isWhole = unsafe text.withUnsafeBytes { text in
             if isKept { unsafe writer.write(text) }
             return unsafe textCount > 0 && LogEventHead(in: text)?.kind != .wake
         }
-        if !isWhole { unsafe events.interest.passOver(table, hash, key, events.recent.lastSeq) }
+        if !isWhole {
+            unsafe events.interest.passOver(table, hash, key.unsafeBuffer, events.recent.lastSeq)
+        }
     }
 
     private mutating func eventText(_ change: Change) -> EventText {
         learn(change.table)
         return unsafe EventText(
             change.kind, table: tableName(change.table), record: change.record,
-            owner: owners.name(of: change.record.owner.rawValue), version: change.version)
+            owner: owners.name(of: change.record.owner.rawValue).unsafeBuffer,
+            version: change.version)
     }
 
     /// Whether an update is conflated with the next ones, instead of being rendered now.
@@ -203,7 +207,7 @@ extension Store {
             let interest = unsafe events.interest.interest(
                 in: late.table, late.hash, bytes)
             // If the record is gone, its removal has produced a separate event.
-            guard interest.isWanted, unsafe isServed(bytes, in: late.table),
+            guard interest.isWanted, unsafe isServed(bytes.bytes, in: late.table),
                 let record = unsafe keyspace.get(
                     Key(late.table, bytes, hash: late.hash), at: wallMs)
             else { return }

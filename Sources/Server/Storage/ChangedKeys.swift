@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Synchronization
 
 /// A key that has changed, and who has to learn of it. The key is a copy; the value is not kept.
@@ -36,7 +37,7 @@ public struct ChangedKey {
     private var bytes = 0
 
     mutating func append(
-        _ reason: ChangedKey.Reason, _ key: UnsafeRawBufferPointer, in table: TableNumber,
+        _ reason: ChangedKey.Reason, _ key: RawSpan, in table: TableNumber,
         of owner: RecordOwner
     ) {
         guard bytes <= Self.bytesMax else { return }
@@ -44,7 +45,7 @@ public struct ChangedKey {
         isEmpty = false
         entries.append(
             bytes <= Self.bytesMax
-                ? ChangedKey(reason: reason, table: table, key: unsafe Array(key), owner: owner)
+                ? ChangedKey(reason: reason, table: table, key: Array(key), owner: owner)
                 : ChangedKey(reason: .overflow, table: table, key: [], owner: owner))
     }
 
@@ -84,15 +85,15 @@ extension Store {
 
     /// The classes of events that `notify-keyspace-events` selects.
     public var keyEvents: KeyEventClasses {
-        KeyEventClasses(rawValue: unsafe shared.keyEvents.load(ordering: .relaxed))
+        KeyEventClasses(rawValue: shared.keyEvents.load(ordering: .relaxed))
     }
 
     /// Whether keyspace notifications are on. Every write checks this and `hasTrackers`.
     @inlinable @inline(__always)
-    public var notifies: Bool { unsafe shared.keyEvents.load(ordering: .relaxed) != 0 }
+    public var notifies: Bool { shared.keyEvents.load(ordering: .relaxed) != 0 }
 
     @inlinable @inline(__always)
-    public var hasTrackers: Bool { unsafe shared.trackers.load(ordering: .relaxed) != 0 }
+    public var hasTrackers: Bool { shared.trackers.load(ordering: .relaxed) != 0 }
 
     var isWatched: Bool { notifies || !watchers.isEmpty || hasTrackers }
 
@@ -113,25 +114,25 @@ extension Store {
     /// queue as the changes, so their order holds.
     @inlinable @inline(__always)
     public mutating func note(
-        _ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber
+        _ event: KeyEvent, _ key: RawSpan, in table: TableNumber
     ) {
-        if notifies { unsafe queue(event, key, in: table) }
+        if notifies { queue(event, key, in: table) }
     }
 
     @usableFromInline @inline(never)
-    mutating func queue(_ event: KeyEvent, _ key: UnsafeRawBufferPointer, in table: TableNumber) {
+    mutating func queue(_ event: KeyEvent, _ key: RawSpan, in table: TableNumber) {
         // A strong write is announced when it is merged. Key names in a user's private space must
         // not be revealed to others.
         guard !isDrafting, !keyEvents.isDisjoint(with: event.classes), space(of: table) == .shared
         else { return }
-        unsafe changedKeys.append(.event(event), key, in: table, of: changedOwner)
+        changedKeys.append(.event(event), key, in: table, of: changedOwner)
     }
 
     /// The same for a command that has changed only a side record of the key's log.
     public mutating func noteOfGroup(_ event: KeyEvent, _ key: Key) {
         guard notifies, let head = keyspace.get(key, at: wallMs) else { return }
         changedOwner = head.owner
-        unsafe queue(event, key.bytes, in: key.table)
+        unsafe queue(event, key.bytes.bytes, in: key.table)
     }
 
     @inline(never)
@@ -142,13 +143,13 @@ extension Store {
         if table == fileOutlet?.table { fileOutlet?.take(change) }
         if notifies { queueEvents(of: change) }
         if hasBlockedClients, mayUnblock(change) {
-            unsafe changedKeys.append(.filled, key, in: table, of: owner)
+            unsafe changedKeys.append(.filled, key.bytes, in: table, of: owner)
         }
         guard hasTrackers else { return }
         // An expiry is no change of the client whose command notices it.
         let isByClient = change.kind != .expired && change.kind != .evicted && !expiresFields
         let writer = isByClient && commandClient != Self.noCommand ? commandClient : 0
-        unsafe changedKeys.append(.changed(writer: writer), key, in: table, of: owner)
+        unsafe changedKeys.append(.changed(writer: writer), key.bytes, in: table, of: owner)
     }
 
     private mutating func mayUnblock(_ change: Change) -> Bool {
@@ -162,9 +163,9 @@ extension Store {
     }
 
     /// Makes the clients that wait for a key look again, although its record is unchanged.
-    public mutating func wakeClients(of key: UnsafeRawBufferPointer, in table: TableNumber) {
+    public mutating func wakeClients(of key: RawSpan, in table: TableNumber) {
         guard hasBlockedClients, !isDrafting else { return }
-        unsafe changedKeys.append(.filled, key, in: table, of: changedOwner)
+        changedKeys.append(.filled, key, in: table, of: changedOwner)
     }
 
     /// Notifies of a new key, and of a change that no Redis command will name: one made over another
@@ -181,7 +182,7 @@ extension Store {
             case .expired: lostFields ? .del : .expired
             case .evicted: .evicted
             }
-        if let first { unsafe queue(first, change.record.key, in: change.table) }
-        if let event { unsafe queue(event, change.record.key, in: change.table) }
+        if let first { unsafe queue(first, change.record.key.bytes, in: change.table) }
+        if let event { unsafe queue(event, change.record.key.bytes, in: change.table) }
     }
 }

@@ -80,12 +80,12 @@ extension Store {
             return shareLong(change)
         }
         if !outbox.late.isEmpty || !outbox.spliced.isEmpty {
-            let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+            let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
             outbox.late[hash] = nil
             outbox.spliced[hash] = nil
         }
         let record = journalRecord(of: change)
-        let head = unsafe headTable(of: change.record.key, in: change.table)
+        let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
         outbox.changes.append(
             Entry(
                 key: head, value: record.travelling, stamp: change.stamp,
@@ -103,7 +103,7 @@ extension Store {
     }
 
     private mutating func shareLong(_ change: Change) {
-        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
         let isSplice = change.position == keyspace.spliced.position
         let splice = keyspace.spliced.splice
         // A member of an earlier version misreads a splice that only changes a string's expiry.
@@ -116,7 +116,7 @@ extension Store {
         else { return shareLate(change) }
         var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
-        let head = unsafe headTable(of: change.record.key, in: change.table)
+        let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
         var entry = Entry(key: head, value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         outbox.changes.append(entry)
@@ -125,7 +125,7 @@ extension Store {
 
     /// Notes the record's name. A later transfer sends the state that the record has then.
     private mutating func shareLate(_ change: Change) {
-        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key)
+        let hash = unsafe keyspace.hashing.hash(change.table, change.record.key.bytes)
         if outbox.late.isEmpty, outbox.lateDueMs < nowMs {
             outbox.lateDueMs = nowMs
         }
@@ -142,7 +142,7 @@ extension Store {
         let owner = owners.identifier(of: record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var journaled = unsafe JournalRecord(
-            walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
+            walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
             table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
         if !withValue { unsafe journaled.value = nobody }
@@ -163,7 +163,7 @@ extension Store {
         guard let record = lastVersion(of: name) else { return nil }
         learn(record.table)
         var entry = Self.entry(of: record, tables, owners, contentTypes, withValue: withValue)
-        entry.key = unsafe headTable(of: record.key, in: record.table)
+        entry.key = unsafe headTable(of: record.key.bytes, in: record.table)
         return entry
     }
 }

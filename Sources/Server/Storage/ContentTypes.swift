@@ -42,27 +42,26 @@ import Safety
         unsafe texts = memory!.bindMemory(to: UnsafeRawBufferPointer.self, capacity: Self.countMax)
         names = Guarded(Names(namesMax: Self.countMax, seed: seed))
         for text in Self.common {
-            _ = unsafe number(
-                of: UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+            _ = number(of: text.bytes)
         }
     }
 
     deinit { unsafe free(texts) }
 
     /// nil: the text is too long, or there are too many types.
-    public func number(of text: UnsafeRawBufferPointer, for asker: Asker = .admin) -> UInt16? {
-        if unsafe text.isEmpty { return Self.unknown }
+    public func number(of text: RawSpan, for asker: Asker = .admin) -> UInt16? {
+        if text.isEmpty { return Self.unknown }
         guard text.count <= Self.bytesMax else { return nil }
         return names.withLock { names in
-            guard unsafe names.number(of: text) != nil || allowance.take(for: asker) else {
+            guard names.number(of: text) != nil || allowance.take(for: asker) else {
                 return nil
             }
             let before = names.count
-            guard let number = unsafe names.number(adding: text) else { return nil }
+            guard let number = names.number(adding: text) else { return nil }
             if names.count > before {
                 let copy = UnsafeMutableRawBufferPointer.allocate(
                     byteCount: text.count, alignment: 1)
-                unsafe copy.copyMemory(from: text)
+                unsafe copy.copyMemory(from: text.unsafeBuffer)
                 unsafe texts[Int(number)] = UnsafeRawBufferPointer(copy)
             }
             return UInt16(number)
@@ -70,13 +69,16 @@ import Safety
     }
 
     /// The bytes stay valid until the process ends.
-    public func text(_ number: UInt16) -> UnsafeRawBufferPointer { unsafe texts[Int(number)] }
+    @_lifetime(immortal)
+    public func text(_ number: UInt16) -> RawSpan {
+        unsafe RawSpan(unsafeBuffer: texts[Int(number)])
+    }
 
     /// The content type as journals and snapshots store it; empty if the type is unknown.
     @inline(__always)
     public func stored(_ record: Record) -> UnsafeRawBufferPointer {
         let number = record.contentType
         return unsafe number == Self.unknown
-            ? UnsafeRawBufferPointer(start: nil, count: 0) : text(number)
+            ? UnsafeRawBufferPointer(start: nil, count: 0) : texts[Int(number)]
     }
 }

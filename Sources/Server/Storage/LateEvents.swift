@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// Long values that have changed, and whose events are not written yet.
 ///
@@ -49,16 +50,16 @@ public struct LateEvents {
 
     /// Adds a change. False: another key has the same hash.
     public mutating func add(
-        _ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer,
+        _ table: TableNumber, _ hash: UInt64, _ key: RawSpan,
         _ position: CommitPosition
     ) -> Bool {
         guard let place = places[hash], var late = queue[place] else {
             places[hash] = queue.count
-            unsafe queue.append(
+            queue.append(
                 Late(table: table, hash: hash, key: Array(key), position: position))
             return true
         }
-        guard late.table == table, unsafe late.key.elementsEqual(key) else { return false }
+        guard late.table == table, key.equals(late.key.bytes) else { return false }
         late.position = position
         late.skipped &+= 1
         queue[place] = late
@@ -66,9 +67,9 @@ public struct LateEvents {
     }
 
     /// Removes and returns the pending changes of a key, because its event is written now.
-    public mutating func take(_ hash: UInt64, _ key: UnsafeRawBufferPointer) -> Late? {
+    public mutating func take(_ hash: UInt64, _ key: RawSpan) -> Late? {
         guard let place = places[hash], let late = queue[place],
-            unsafe late.key.elementsEqual(key)
+            key.equals(late.key.bytes)
         else { return nil }
         return take(hash)
     }

@@ -91,7 +91,8 @@ extension Store {
         logs.sweep.after = unsafe [LogParts.Kind.anchor.rawValue].withUnsafeBytes { prefix in
             var page = unsafe after.withUnsafeBytes {
                 unsafe keyspace.list(
-                    LogParts.table, prefix: prefix, after: $0, steps: LogSweep.anchorsPerSlice)
+                    LogParts.table, prefix: prefix.bytes, after: $0.bytes,
+                    steps: LogSweep.anchorsPerSlice)
             }
             while let anchor = keyspace.next(&page, at: wallMs) {
                 unsafe found.append(LogParts(ofKey: anchor.key))
@@ -107,10 +108,10 @@ extension Store {
         let value = unsafe anchor.value
         let keyAt = unsafe 9 + Int(value[8])
         let space = unsafe Space(rawValue: value.loadUnaligned(as: UInt64.self))
-        guard let table = unsafe table(space, .init(rebasing: value[9..<keyAt])) else { return nil }
+        guard let table = unsafe table(space, value.bytes.extracting(9..<keyAt)) else { return nil }
         let key = unsafe Key(table, .init(rebasing: value[keyAt...]), keyspace.hashing)
         // A node that does not serve the log may have its parts and lack its head.
-        guard unsafe place(of: key.bytes, in: table) == .here else { return nil }
+        guard unsafe place(of: key.bytes.bytes, in: table) == .here else { return nil }
         let last = keyspace.lastVersion(of: key)
         var trims = false
         if let last, let log = log(last, with: parts) {
@@ -155,7 +156,9 @@ extension Store {
     /// Deletes the parts that the log does not need now. False: `budget` did not suffice.
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
-        guard unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0, in: table) }) == .here
+        guard
+            unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0.bytes, in: table) })
+                == .here
         else { return true }
         let last = lastVersion(of: chore.head)
         let log = last.flatMap { self.log($0, with: chore.parts) }

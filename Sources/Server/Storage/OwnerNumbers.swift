@@ -80,15 +80,16 @@ import Synchronization
     public var count: Int { unsafe state.pointee.published.load(ordering: .relaxed) }
 
     /// The name of a record's owner. The bytes stay valid to the end of the process.
-    public func name(of number: UInt32) -> UnsafeRawBufferPointer {
+    @_lifetime(immortal)
+    public func name(of number: UInt32) -> RawSpan {
         let place = Int(number) - Int(Principal.firstNamed)
         guard place >= 0, !Principal(rawValue: number).isHidden else {
-            return unsafe Self.builtInName(of: Principal(rawValue: number))
+            return Self.builtInName(of: Principal(rawValue: number))
         }
         let published = unsafe state.pointee.published.load(ordering: .acquiring)
         invariant(place < published, "owner \(number) of \(published)")
         let chunk = unsafe state.pointee.chunks[place / Self.chunkNames]!
-        return unsafe Self.bytes(chunk[place % Self.chunkNames])
+        return unsafe RawSpan(unsafeBuffer: Self.bytes(chunk[place % Self.chunkNames]))
     }
 
     /// The identifier of a record's owner.
@@ -119,26 +120,25 @@ import Synchronization
     /// An empty name means that the name is not known yet: records are loaded from the journal before
     /// the accounts that name their owners. The first caller who knows the name fills it in. This
     /// must happen before names are read.
-    public func number(adding id: Identifier, name: UnsafeRawBufferPointer) -> UInt32? {
-        unsafe number(of: id, name: name, adds: true)
+    public func number(adding id: Identifier, name: RawSpan) -> UInt32? {
+        number(of: id, name: name, adds: true)
     }
 
     /// Whether this node has seen the user.
     public func has(_ id: Identifier) -> Bool {
-        unsafe number(of: id, name: UnsafeRawBufferPointer(start: nil, count: 0), adds: false)
+        number(of: id, name: RawSpan(), adds: false)
             != nil
     }
 
     /// The name of a user for the log, or the identifier of one whom this node has not seen.
     public func label(of id: Identifier) -> String {
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard let number = unsafe number(of: id, name: nameless, adds: false) else {
+        guard let number = number(of: id, name: RawSpan(), adds: false) else {
             return id.text
         }
-        return unsafe String(decoding: name(of: number), as: UTF8.self)
+        return String(decoding: name(of: number))
     }
 
-    private func number(of id: Identifier, name: UnsafeRawBufferPointer, adds: Bool) -> UInt32? {
+    private func number(of id: Identifier, name: RawSpan, adds: Bool) -> UInt32? {
         guard name.count <= Self.nameBytesMax else { return nil }
         if id == .admin { return Principal.system.rawValue }
         if id == Self.nobody { return Principal.anonymous.rawValue }
@@ -181,7 +181,7 @@ import Synchronization
     // MARK: Under the lock
 
     private static func keep(
-        _ id: Identifier, _ name: UnsafeRawBufferPointer, _ adding: inout Adding
+        _ id: Identifier, _ name: RawSpan, _ adding: inout Adding
     ) -> UnsafeRawPointer {
         let bytes = nameOffset + name.count
         if adding.arenaLeft < bytes {
@@ -191,7 +191,7 @@ import Synchronization
         let start = unsafe adding.arena!
         unsafe start.storeBytes(of: id, as: Identifier.self)
         unsafe start.storeBytes(of: UInt8(name.count), toByteOffset: lengthOffset, as: UInt8.self)
-        if let from = name.baseAddress {
+        if let from = unsafe name.unsafeBuffer.baseAddress {
             unsafe (start + nameOffset).copyMemory(from: from, byteCount: name.count)
         }
         unsafe adding.arena = unsafe start + bytes
@@ -228,15 +228,16 @@ import Synchronization
         return unsafe UnsafeRawBufferPointer(start: kept + nameOffset, count: count)
     }
 
-    private static func builtInName(of owner: RecordOwner) -> UnsafeRawBufferPointer {
+    @_lifetime(immortal)
+    private static func builtInName(of owner: RecordOwner) -> RawSpan {
         let name: StaticString
         switch owner {
-        case .anonymous: return unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        case .anonymous: return RawSpan()
         case .postgres: name = "node:postgres"
         case .pusher: name = "node:pusher"
         default: name = "admin"
         }
-        return unsafe UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount)
+        return name.bytes
     }
 }
 
@@ -245,6 +246,6 @@ extension OwnerNumbers {
     public func name(_ account: Account) {
         var name: [UInt8] = []
         account.name.append(to: &name)
-        _ = unsafe name.withUnsafeBytes { unsafe number(adding: account.id, name: $0) }
+        _ = unsafe name.withUnsafeBytes { unsafe number(adding: account.id, name: $0.bytes) }
     }
 }

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// A place among one shard's records of a table that have a prefix. It stays valid while records
 /// change: a record that is there the whole time is visited once.
@@ -19,7 +20,8 @@ public struct PrefixWalk: Sendable {
         let (table, after) = (table, after)
         (self.after, isAtEnd) = unsafe prefix.withUnsafeBytes { prefix in
             var page = unsafe after.withUnsafeBytes {
-                unsafe store.keyspace.list(table, prefix: prefix, after: $0, steps: steps)
+                unsafe store.keyspace.list(
+                    table, prefix: prefix.bytes, after: $0.bytes, steps: steps)
             }
             while let record = store.keyspace.next(&page, at: store.wallMs) { visit(record) }
             return (page.last.map { unsafe Array($0.key) } ?? after, page.isAtEnd)
@@ -47,7 +49,7 @@ extension Store {
     /// Whether a reply may reveal the write at this position. If that takes a sync, asks for it.
     public mutating func makeSafe(_ position: CommitPosition) -> Bool {
         if position <= commitPoint.safe { return true }
-        if commitPoint.waitsForDisk { unsafe journal?.value.wantSync(upTo: position, from: 0) }
+        if commitPoint.waitsForDisk { journal?.value.wantSync(upTo: position, from: 0) }
         return false
     }
 }

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// The targets of SELECT: a database by its number, or a table by its name.
 public enum RESPDatabases {
@@ -7,8 +8,8 @@ public enum RESPDatabases {
 
     /// A word without a letter is meant as a number, so a table named `3` is never mistaken for
     /// `db3`.
-    public static func isName(_ word: UnsafeRawBufferPointer) -> Bool {
-        unsafe word.prefix(Tables.nameBytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
+    public static func isName(_ word: RawSpan) -> Bool {
+        word.extracting(first: Tables.nameBytesMax).contains { ($0 | 0x20) &- 0x61 < 26 }
     }
 }
 
@@ -17,7 +18,7 @@ extension Store {
     public mutating func selectArgument(of table: TableNumber) -> String? {
         learn(table)
         guard table >= ReservedTable.count, let name = unsafe tables.name(table),
-            unsafe RESPDatabases.isName(name)
+            unsafe RESPDatabases.isName(name.bytes)
         else { return nil }
         let bytes = unsafe Array(name)
         return DumpNames.database(of: bytes).map { "\($0)" }
@@ -31,13 +32,12 @@ extension Store {
         -> TableNumber?
     {
         guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
-        var name = Tables.databaseName(database)
+        let name = Tables.databaseName(database)
         let space = beside.map { self.space(of: $0) } ?? .shared
-        return name.withUTF8 { name in
-            let name = UnsafeRawBufferPointer(name)
-            guard space != .shared else { return unsafe table(name, adding: true) }
-            if let known = unsafe tables.number(of: name, in: space) { return known }
-            return unsafe registry.number(
+        return name.withBytes { name in
+            guard space != .shared else { return table(name, adding: true) }
+            if let known = tables.number(of: name, in: space) { return known }
+            return registry.number(
                 of: name, in: space, adding: true, updating: &tables)
         }
     }
@@ -51,7 +51,7 @@ extension Tables {
     /// The table of a database, if it was ever used.
     public func number(ofDatabase database: Int64) -> TableNumber? {
         guard database >= 0, database < Int64(RESPDatabases.count) else { return nil }
-        var name = Tables.databaseName(database)
-        return name.withUTF8 { unsafe number(of: UnsafeRawBufferPointer($0), in: .shared) }
+        let name = Tables.databaseName(database)
+        return name.withBytes { number(of: $0, in: .shared) }
     }
 }

@@ -45,9 +45,7 @@ public enum ReservedTable {
     /// Gives the reserved tables their numbers. Called before any other table gets one.
     public static func open(in tables: inout Tables) {
         for (place, name) in names.enumerated() {
-            let bytes = unsafe UnsafeRawBufferPointer(
-                start: name.utf8Start, count: name.utf8CodeUnitCount)
-            let number = unsafe tables.number(adding: bytes, in: .shared)
+            let number = tables.number(adding: name.bytes, in: .shared)
             invariant(number == TableNumber(place), "a reserved table has another's number")
         }
     }

@@ -2,6 +2,7 @@ import Identity
 import Journal
 public import Keyspace
 import Machine
+import Safety
 
 /// The path of a change: from the keyspace to the journal and the other outlets.
 extension Store {
@@ -90,7 +91,7 @@ extension Store {
             if journalRange.last == 0 { journalRange.first = change.position }
             journalRange.last = change.position
         }
-        unsafe journal.value.append(record)
+        journal.value.append(record)
     }
 
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.
@@ -101,7 +102,7 @@ extension Store {
         let owner = owners.identifier(of: change.record.owner.rawValue)
         let nobody = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         return unsafe JournalRecord(
-            change, slot: Slot.of(change.record.key, offset: info.slotOffset),
+            change, slot: Slot.of(change.record.key.bytes, offset: info.slotOffset),
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
             table: tables.name(change.table) ?? nobody,
             contentType: contentTypes.stored(change.record))
@@ -123,13 +124,13 @@ extension Store {
                 ? inserted * 6 + MemberBuffer.pagedBytesMin : inserted * 2 + ListForm.roomBytesMin
         }
         guard let journal else { return false }
-        return unsafe journal.value.hasRoom(bytes + JournalRecord.overheadBytesMax)
+        return journal.value.hasRoom(bytes + JournalRecord.overheadBytesMax)
     }
 
     /// Whether the journal has room for `count` changes together, with `valueBytes` bytes of values.
     public mutating func hasJournalRoom(changes count: Int, valueBytes: Int = 0) -> Bool {
         guard let journal else { return false }
-        return unsafe journal.value.hasRoom(Self.journalBytes(changes: count) + valueBytes)
+        return journal.value.hasRoom(Self.journalBytes(changes: count) + valueBytes)
     }
 
     /// The most journal space that changes take, besides the values that they write.

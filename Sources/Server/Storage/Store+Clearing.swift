@@ -85,7 +85,7 @@ extension Store {
             marker = unsafe ClearingRecord.key(name, shard: shard, of: shards, tag: tag)
             tag += 1
         } while unsafe marker.withUnsafeBytes({
-            unsafe self.shard(of: $0, in: ReservedTable.cleared) != shard
+            unsafe self.shard(of: $0.bytes, in: ReservedTable.cleared) != shard
         })
         let value: StaticString = "true"
         let reply = unsafe marker.withUnsafeBytes { key in

@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 
 extension Store {
     /// When the store next has work, if no request comes before: an expiry, a late event, a clearing,
@@ -22,8 +23,8 @@ extension Store {
             }
             guard let journal else { return due }
             // Requests that continued after the commit point may have written to the journal.
-            if unsafe journal.value.hasUnwritten { return 0 }
-            return unsafe earlier(earlier(due, nextTimedSnapshotMs), journal.value.nextDueMs)
+            if journal.value.hasUnwritten { return 0 }
+            return earlier(earlier(due, nextTimedSnapshotMs), journal.value.nextDueMs)
         }
     }
 

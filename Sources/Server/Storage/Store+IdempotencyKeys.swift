@@ -64,7 +64,7 @@ extension Store {
     /// The earlier append with this idempotency key to the log, if there was one.
     public mutating func rememberedAppend(_ digest: Identifier, to log: Key) -> RememberedAppend? {
         let name = name(of: digest, log)
-        guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0) }),
+        guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0.bytes) }),
             record.expiresAt > wallMs
         else { return nil }
         let first = RememberedAppend(packed: unsafe Array(record.value))
@@ -132,7 +132,7 @@ extension Store {
     private mutating func name(of digest: Identifier, _ log: Key) -> [UInt8] {
         learn(log.table)
         let offset = tables[log.table].slotOffset &- tables[LogParts.table].slotOffset
-        let tag = LogParts.tag(forCRC: unsafe Slot.of(log.bytes, offset: offset))
+        let tag = LogParts.tag(forCRC: unsafe Slot.of(log.bytes.bytes, offset: offset))
         var packer = Packer(capacity: RememberedAppend.tableAt + 8 + Tables.nameBytesMax)
         packer.put(LogParts.Kind.idempotencyKey.rawValue)
         packer.put(UInt8(ascii: "{"))

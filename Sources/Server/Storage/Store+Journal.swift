@@ -11,7 +11,7 @@ extension Store {
     public mutating func open(
         _ loaded: consuming Keyspace, _ writer: consuming JournalWriter, waker: Waker, evicts: Bool
     ) {
-        invariant(unsafe journal == nil, "a store was opened twice")
+        invariant(journal == nil, "a store was opened twice")
         keyspace = loaded
         if durability.policy == .always { commitPoint.waitForDisk(until: .max) }
         // Everything that was read is durable: it was synced before this run began.
@@ -29,24 +29,24 @@ extension Store {
         if keyspace.count(of: ReservedTable.logs) > 0 { scheduleSweep() }
         snapshot.nextMs = nowMs + durability.snapshotEveryMs
         // This number belongs to an earlier run's snapshot. The shard must not take part in it.
-        unsafe snapshot.number = durability.signals.number.load(
+        snapshot.number = durability.signals.number.load(
             ordering: .relaxed)
     }
 
     /// Writes this turn's records. False: the disk refused, and no reply may reveal them.
     public mutating func writeJournal() -> Bool {
         guard let journal else { return true }
-        guard unsafe journal.value.write(at: nowMs) else { return false }
-        unsafe commitPoint.wrote(journal.value.writer.written, keyspace.clock.last)
+        guard journal.value.write(at: nowMs) else { return false }
+        commitPoint.wrote(journal.value.writer.written, keyspace.clock.last)
         return true
     }
 
     /// Collects the work that the disk's workers have finished.
     public mutating func readDiskWork() {
-        guard let journal, unsafe journal.value.hasFinishedWork else {
+        guard let journal, journal.value.hasFinishedWork else {
             return
         }
-        if let (position, stamp) = unsafe journal.value.takeFinished() {
+        if let (position, stamp) = journal.value.takeFinished() {
             commitPoint.synced(position, stamp)
         }
     }
@@ -60,17 +60,17 @@ extension Store {
 
     @inline(never)
     @usableFromInline mutating func startNextSync() {
-        guard let journal, unsafe journal.value.hasFinishedWork else {
+        guard let journal, journal.value.hasFinishedWork else {
             return
         }
         readDiskWork()
-        unsafe journal.value.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
+        journal.value.syncNext(at: nowMs, stamp: commitPoint.writtenStamp)
     }
 
     /// Writes and closes the journal. This is the last step before the shard's thread ends.
     public mutating func finishJournal() {
         guard let journal else { return }
-        if let end = unsafe journal.value.finish(at: nowMs) {
+        if let end = journal.value.finish(at: nowMs) {
             durability.snapshotter?.finished(shard, end)
         }
         self.journal = nil
@@ -111,7 +111,7 @@ extension Store {
     }
 
     public mutating func requestSnapshot() {
-        guard unsafe !durability.signals.isRunning else { return }
+        guard !durability.signals.isRunning else { return }
         durability.snapshotter?.request(at: nowMs)
     }
 }

@@ -15,7 +15,7 @@ extension Store {
     ) {
         learn(change.table)
         let (table, key) = unsafe (tableName(change.table), change.record.key)
-        if !events.late.isEmpty { _ = unsafe events.late.take(hash, key) }
+        if !events.late.isEmpty { _ = unsafe events.late.take(hash, key.bytes) }
         let (log, before) = (Log(change.record), keyspace.log(before: change))
         let closes = log.isClosed && !before.wasClosed
         var offset = before.end

@@ -2,6 +2,7 @@ public import Cluster
 import Journal
 public import Keyspace
 import Machine
+import Safety
 
 /// A change of a log's head in a draft, which can travel in place of the whole head.
 public struct DraftedEdit {
@@ -72,7 +73,7 @@ extension Store {
     /// Runs a command on a side record of the log at `key`. The caller has checked the access.
     /// With `chargesGuest`, a new record belongs to the user who writes, and not to the log's owner.
     public mutating func changeSide(
-        _ name: UnsafeRawBufferPointer, of key: Key, _ command: Command, chargesGuest: Bool = false
+        _ name: RawSpan, of key: Key, _ command: Command, chargesGuest: Bool = false
     ) -> Reply {
         guard name.count <= LogParts.sideNameBytesMax else { return Reply(.tooLarge) }
         if !isDrafting, hasStrongLogs(key.table) { return Reply(.strongLog) }
@@ -93,7 +94,7 @@ extension Store {
             command.principal = writer.principal
         }
         let sharedCount = outbox.changes.count
-        let reply = unsafe Log(head).parts?.withKey(.side, name) { side in
+        let reply = unsafe Log(head).parts?.withKey(.side, name.unsafeBuffer) { side in
             command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
             return changePart(command)
         }
@@ -171,7 +172,7 @@ extension Store {
         learn(key.table)
         let offset = tables[key.table].slotOffset &- tables[LogParts.table].slotOffset
         var reply = unsafe keyspace.plan(write, entries, into: &logs.plan, at: wallMs) {
-            unsafe Slot.of(key.bytes, offset: offset)
+            unsafe Slot.of(key.bytes.bytes, offset: offset)
         }
         defer { logs.plan.end() }
         guard reply.status == .done, let head = logs.plan.head else { return reply }

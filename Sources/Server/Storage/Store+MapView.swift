@@ -1,5 +1,6 @@
 public import Cluster
 public import Keyspace
+import Safety
 
 /// Finds the node that answers for a key.
 extension Store {
@@ -9,17 +10,17 @@ extension Store {
         return unsafe mapView.map.isSpread(space, table: tableName(table))
     }
 
-    public mutating func group(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
+    public mutating func group(of key: RawSpan, in table: TableNumber) -> Int {
         // No record has a key this long, and hashing megabytes would stall the shard.
         guard key.count <= Key.bytesMax else { return 0 }
         learn(table)
-        return unsafe Slot.group(Slot.of(key, offset: tables[table].slotOffset))
+        return Slot.group(Slot.of(key, offset: tables[table].slotOffset))
     }
 
     @inline(never)
-    public mutating func place(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Place {
+    public mutating func place(of key: RawSpan, in table: TableNumber) -> Place {
         guard let mapView, isSpread(table) else { return .here }
-        return unsafe mapView.place(of: group(of: key, in: table))
+        return mapView.place(of: group(of: key, in: table))
     }
 
     /// Whether any of Redis' databases is spread.
@@ -40,6 +41,6 @@ public struct PrimaryRecords: Sendable {
     fileprivate let offset: UInt16
 
     public func has(_ record: Record) -> Bool {
-        unsafe groups.has(slot: Slot.of(record.key, offset: offset))
+        unsafe groups.has(slot: Slot.of(record.key.bytes, offset: offset))
     }
 }

@@ -1,5 +1,6 @@
 public import Keyspace
 public import Machine
+import Safety
 import Synchronization
 
 /// Reports the memory limit to operators. One log line says that it is reached, another that there
@@ -24,9 +25,9 @@ extension Store {
     @inline(never)
     public mutating func countRefusal(at limit: UserLimit, of user: Principal) {
         if limit == .quota { ownerOverQuota = user }
-        let name = unsafe owners.name(of: user.rawValue)
+        let name = owners.name(of: user.rawValue)
         limit.countRefusal(log) {
-            user == .anonymous ? nil : unsafe String(decoding: name, as: UTF8.self)
+            user == .anonymous ? nil : String(decoding: name)
         }
     }
 
@@ -37,7 +38,7 @@ extension Store {
         memoryWantedBytes = max(memoryWantedBytes, bytes)
         guard counts.memoryLimitReached == 0 else { return }
         counts.memoryLimitReached = 1
-        guard unsafe shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
+        guard shared.shardsAtMemoryLimit.add(1, ordering: .relaxed).oldValue == 0
         else { return }
         let limit = ("limit", "\(limits.memoryBytesMax >> 20)MiB")
         if limits.evicts {
@@ -67,7 +68,7 @@ extension Store {
         guard keyspace.freeBytes >= memoryWantedBytes + reserve else { return }
         counts.memoryLimitReached = 0
         memoryWantedBytes = 0
-        if unsafe shared.shardsAtMemoryLimit.subtract(1, ordering: .relaxed).newValue == 0 {
+        if shared.shardsAtMemoryLimit.subtract(1, ordering: .relaxed).newValue == 0 {
             log.info("below the memory limit again")
         }
     }

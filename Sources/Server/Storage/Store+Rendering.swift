@@ -91,7 +91,7 @@ extension Store {
         _ form: SharedTexts.Form, _ record: Record, of table: TableNumber
     ) -> SharedTexts.Name {
         unsafe SharedTexts.Name(
-            form: form, table: table, hash: keyspace.hashing.hash(table, record.key),
+            form: form, table: table, hash: keyspace.hashing.hash(table, record.key.bytes),
             stamp: record.revision)
     }
 }

@@ -1,18 +1,20 @@
 public import Cluster
 import Journal
 public import Keyspace
+import Safety
 
 /// The parts of logs under a map, and the removal of records that other nodes hold.
 extension Store {
     /// The space and table of the log that a part belongs to, as `Entry.key` carries them. Empty
     /// for other records, without a map, and if the log's anchor is gone.
-    public mutating func headTable(of key: UnsafeRawBufferPointer, in table: TableNumber) -> [UInt8]
-    {
+    public mutating func headTable(of key: RawSpan, in table: TableNumber) -> [UInt8] {
         guard table == ReservedTable.logs, mapView != nil else { return [] }
-        if unsafe key.first == LogParts.Kind.idempotencyKey.rawValue {
-            return unsafe Array(key.dropFirst(RememberedAppend.tableAt))
+        if key.first == LogParts.Kind.idempotencyKey.rawValue {
+            return Array(key.extracting(droppingFirst: RememberedAppend.tableAt))
         }
-        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key)) else { return [] }
+        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key.unsafeBuffer)) else {
+            return []
+        }
         return unsafe LogAnchor.table(in: anchor.value)
     }
 
@@ -26,7 +28,9 @@ extension Store {
     /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.
     public mutating func isSpread(_ name: RecordName) -> Bool {
         guard name.table == ReservedTable.logs, let mapView else { return isSpread(name.table) }
-        let head = unsafe name.key.withUnsafeBytes { unsafe headTable(of: $0, in: name.table) }
+        let head = unsafe name.key.withUnsafeBytes {
+            unsafe headTable(of: $0.bytes, in: name.table)
+        }
         var from = Unpacker(head)
         let space = Space(rawValue: from.take(UInt64.self))
         return head.isEmpty || mapView.map.isSpread(space, table: head[8...])
@@ -42,7 +46,7 @@ extension Store {
             guard !record.isTombstone,
                 record.table >= ReservedTable.count || record.table == ReservedTable.logs,
                 unsafe groups.has(
-                    slot: Slot.of(record.key, offset: tables[record.table].slotOffset))
+                    slot: Slot.of(record.key.bytes, offset: tables[record.table].slotOffset))
             else { return }
             unsafe names.append(RecordName(table: record.table, key: Array(record.key)))
         }
@@ -61,7 +65,7 @@ extension Store {
             let change = keyspace.change(place)
             countOwnSpace(change)
             let record = journalRecord(of: change)
-            unsafe journal?.value.append(record)
+            journal?.value.append(record)
         }
         return true
     }

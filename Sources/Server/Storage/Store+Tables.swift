@@ -1,5 +1,6 @@
 import Cluster
 public import Keyspace
+public import Safety
 
 /// Which tables are strong, and what that means on a single node: a write is synced before a client
 /// sees it. In a cluster, see the drafts of strong requests.
@@ -44,7 +45,7 @@ extension Store {
     public mutating func syncBeforeRevealing() {
         guard !isInCluster, let journal else { return }
         commitPoint.waitForDisk(until: keyspace.position)
-        unsafe journal.value.wantSync(upTo: keyspace.position, from: 0)
+        journal.value.wantSync(upTo: keyspace.position, from: 0)
     }
 }
 
@@ -53,22 +54,22 @@ extension Store {
     /// The number of a table, from this shard's copy of the tables or, if the name is new here,
     /// from the registry.
     @inlinable
-    public mutating func table(_ name: UnsafeRawBufferPointer, adding: Bool) -> TableNumber? {
-        if let known = unsafe tables.number(of: name, in: .shared),
+    public mutating func table(_ name: RawSpan, adding: Bool) -> TableNumber? {
+        if let known = tables.number(of: name, in: .shared),
             !tables[known].isAwaited
         {
             return known
         }
-        return unsafe registry.number(of: name, adding: adding, updating: &tables)
+        return registry.number(of: name, adding: adding, updating: &tables)
     }
 
-    public mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
-        if let known = unsafe tables.number(of: name, in: space),
+    public mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
+        if let known = tables.number(of: name, in: space),
             !tables[known].isAwaited
         {
             return known
         }
-        return unsafe registry.number(
+        return registry.number(
             of: name, in: space, adding: true, updating: &tables)
     }
 
@@ -79,11 +80,11 @@ extension Store {
 
     /// The shard that has a key.
     @inlinable
-    public mutating func shard(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int {
+    public mutating func shard(of key: RawSpan, in table: TableNumber) -> Int {
         guard shardCount > 1 else { return shard }
         // No record has a key this long, and hashing megabytes would stall the shard.
         guard key.count <= Key.bytesMax else { return 0 }
-        let slot = unsafe Slot.of(key, offset: tables[table].slotOffset)
+        let slot = Slot.of(key, offset: tables[table].slotOffset)
         return Slot.shard(ofGroup: Slot.group(slot), shards: shardCount)
     }
 

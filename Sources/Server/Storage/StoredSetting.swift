@@ -1,4 +1,5 @@
 public import Options
+import Safety
 
 /// A value of CONFIG SET in `ReservedTable.settings`: a JSON string that needs no escapes.
 public enum StoredSetting {
@@ -8,8 +9,8 @@ public enum StoredSetting {
 
     public static func value(_ text: String) -> [UInt8] { Array("\"\(text)\"".utf8) }
 
-    public static func text(_ value: UnsafeRawBufferPointer) -> String {
-        unsafe String(decoding: value.dropFirst().dropLast(), as: UTF8.self)
+    public static func text(_ value: RawSpan) -> String {
+        String(decoding: value.extracting(droppingFirst: 1).extracting(droppingLast: 1))
     }
 }
 
@@ -20,12 +21,12 @@ extension SharedOption {
     public var storedName: [UInt8] { Array("_\(rawValue)".utf8) }
 
     public static func stored(
-        _ key: UnsafeRawBufferPointer, _ value: UnsafeRawBufferPointer
+        _ key: RawSpan, _ value: RawSpan
     ) -> (option: SharedOption, value: String)? {
-        let name = unsafe Array(key)
+        let name = Array(key)
         guard name.first == UInt8(ascii: "_"),
             let option = allCases.first(where: { $0.canChange && $0.storedName == name })
         else { return nil }
-        return (option, unsafe StoredSetting.text(value))
+        return (option, StoredSetting.text(value))
     }
 }

@@ -88,7 +88,7 @@ public import Synchronization
     public func addChannels(named name: [UInt8]) {
         known.withLock { known in
             let number = unsafe name.withUnsafeBytes {
-                unsafe known.tables.number(adding: $0, in: .shared)
+                unsafe known.tables.number(adding: $0.bytes, in: .shared)
             }
             guard let number else { return }
             known.tables[number].own.hasChannels = true
@@ -109,10 +109,10 @@ public import Synchronization
 
     /// The number of a table, which may be an awaited one.
     public func number(
-        listenedTo name: UnsafeRawBufferPointer, updating copy: inout Tables
+        listenedTo name: RawSpan, updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
-            let number = unsafe known.tables.number(of: name, in: .shared)
+            let number = known.tables.number(of: name, in: .shared)
             Self.copyChanges(known, to: &copy)
             return number
         }
@@ -121,12 +121,12 @@ public import Synchronization
     /// The number of a table. With `adding`, a missing table is made, and an awaited one becomes
     /// permanent. Without it, an awaited table counts as missing. `copy` is brought up to date.
     public func number(
-        of name: UnsafeRawBufferPointer, in space: Space = .shared, adding: Bool,
+        of name: RawSpan, in space: Space = .shared, adding: Bool,
         updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
             var number =
-                unsafe adding
+                adding
                 ? known.tables.number(adding: name, in: space)
                 : known.tables.number(of: name, in: space)
             if let found = number, known.tables[found].isAwaited {
@@ -185,11 +185,11 @@ public import Synchronization
     /// missing, and its subscriber is counted. nil: the client has used its share of
     /// awaited tables.
     public func number(
-        awaiting name: UnsafeRawBufferPointer, for payer: Payer, updating copy: inout Tables
+        awaiting name: RawSpan, for payer: Payer, updating copy: inout Tables
     ) -> TableNumber? {
         known.withLock { known in
             defer { Self.copyChanges(known, to: &copy) }
-            if let number = unsafe known.tables.number(of: name, in: .shared) {
+            if let number = known.tables.number(of: name, in: .shared) {
                 guard known.tables[number].isAwaited else { return number }
                 if known.awaited[number] != nil {
                     known.awaited[number]?.listeners += 1
@@ -201,7 +201,7 @@ public import Synchronization
                 return number
             }
             guard known.shares.take(1, for: payer) else { return nil }
-            guard let number = unsafe lend(to: name, &known) else {
+            guard let number = lend(to: name, &known) else {
                 known.shares.give(1, from: payer)
                 return nil
             }
@@ -211,15 +211,15 @@ public import Synchronization
     }
 
     private func lend(
-        to name: UnsafeRawBufferPointer, _ known: inout Known
+        to name: RawSpan, _ known: inout Known
     ) -> TableNumber? {
         if known.numbersLent < Self.awaitedMax {
-            let number = unsafe known.tables.number(adding: name, in: .shared, isAwaited: true)
+            let number = known.tables.number(adding: name, in: .shared, isAwaited: true)
             if number != nil { known.numbersLent += 1 }
             return number
         }
         guard let number = known.vacant.popFirst() else { return nil }
-        unsafe known.tables.rename(number, to: name)
+        known.tables.rename(number, to: name)
         renames.store(known.note(number), ordering: .releasing)
         return number
     }
@@ -264,7 +264,7 @@ public import Synchronization
         var number = TableNumber(before)
         while number < known.tables.count, let name = unsafe known.tables.name(number) {
             let info = known.tables[number]
-            _ = unsafe copy.number(adding: name, in: info.space, isAwaited: info.isAwaited)
+            _ = unsafe copy.number(adding: name.bytes, in: info.space, isAwaited: info.isAwaited)
             copy[number] = info
             number += 1
         }
@@ -284,7 +284,7 @@ public import Synchronization
             }
         }
         for number in renamed {
-            if let name = unsafe tables.name(number) { unsafe copy.rename(number, to: name) }
+            if let name = unsafe tables.name(number) { unsafe copy.rename(number, to: name.bytes) }
         }
         for number in numbers { copy[number] = tables[number] }
     }

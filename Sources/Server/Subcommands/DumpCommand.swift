@@ -79,7 +79,7 @@ public enum DumpCommand {
             export.select(database, records: count)
             let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
             var page = unsafe loader.pointee.keyspace.list(
-                number, prefix: all, after: all, steps: .max)
+                number, prefix: all.bytes, after: all.bytes, steps: .max)
             while let record = unsafe loader.pointee.keyspace.next(&page, at: nowMs) {
                 try unsafe export.add(record, in: &loader.pointee.keyspace)
             }

@@ -6,6 +6,7 @@ import Journal
 import Keyspace
 import Machine
 import Options
+import Safety
 import Storage
 
 /// A backup in a scratch folder, with a node's directory for each of its parts. It reads one part
@@ -74,7 +75,7 @@ final class UnpackedBackup {
     static func lostFiles(in path: String, _ disk: FileDisk) throws -> Int {
         let directory = UnpackedBackup(in: path)
         directory.parts = [(path, disk, nil)]
-        let files = unsafe Array(Tables.filesName)
+        let files = Array(Tables.filesName)
         var lost = 0
         try directory.read(only: [files, ReservedTable.name(ReservedTable.cleared)], begin: {}) {
             space, table, bytes in
@@ -123,11 +124,7 @@ final class UnpackedBackup {
         func each(
             _ table: TableNumber, _ prefix: [UInt8], _ body: (Record) throws -> Void
         ) throws {
-            let own = UnsafeMutableRawBufferPointer.allocate(byteCount: prefix.count, alignment: 1)
-            defer { unsafe own.deallocate() }
-            unsafe own.copyBytes(from: prefix)
-            var page = unsafe keyspace.list(
-                table, prefix: .init(own), after: .init(start: nil, count: 0), steps: .max)
+            var page = keyspace.list(table, prefix: prefix.bytes, after: RawSpan(), steps: .max)
             while let record = keyspace.next(&page, at: nowMs) { try body(record) }
         }
 
@@ -148,7 +145,8 @@ final class UnpackedBackup {
             }
             try each(table, []) { record in
                 if isSpread,
-                    unsafe label?.groups.has(slot: Slot.of(record.key, offset: info.slotOffset))
+                    unsafe label?.groups.has(
+                        slot: Slot.of(record.key.bytes, offset: info.slotOffset))
                         != true
                 {
                     return
@@ -200,7 +198,9 @@ struct BackupRecord {
     }
 
     func file(_ space: Space, _ table: [UInt8]) -> FileEntry? {
-        guard space == .shared, unsafe table.elementsEqual(Tables.filesName) else { return nil }
+        guard space == .shared, unsafe table.elementsEqual(Tables.filesName.unsafeBuffer) else {
+            return nil
+        }
         return unsafe value.withUnsafeBytes { unsafe FileEntry(json: $0) }
     }
 }

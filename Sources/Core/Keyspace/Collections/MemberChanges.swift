@@ -154,7 +154,7 @@ extension Keyspace {
     /// A secret that stays the same for one key. So a scan's cursor stays valid when the collection
     /// loses its pages and gets new ones.
     private func memberSeed(_ key: Key) -> UInt64 {
-        unsafe withUnsafeBytes(of: key.hash) { unsafe hashing.hash(0, $0) }
+        unsafe withUnsafeBytes(of: key.hash) { unsafe hashing.hash(0, $0.bytes) }
     }
 
     private func paged(_ ref: Ref) -> PagedMembers {

@@ -58,7 +58,7 @@ struct MemberTree {
 
     /// Hashes a name to 52 bits, so that a scan cursor is exact even as a double.
     @inline(__always)
-    func hash(_ name: UnsafeRawBufferPointer) -> UInt64 { unsafe hashing.hash(0, name) >> 12 }
+    func hash(_ name: UnsafeRawBufferPointer) -> UInt64 { unsafe hashing.hash(0, name.bytes) >> 12 }
 
     static func ordered(_ score: Double, _ name: UnsafeRawBufferPointer) -> Probe {
         unsafe Probe(key: MemberForm.orderKey(score), prefix: prefix(name), name: name)

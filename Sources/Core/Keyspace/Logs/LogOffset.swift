@@ -1,3 +1,5 @@
+import Safety
+
 /// A place in a log: the place after one entry.
 ///
 /// It is the stamp of the append, and the entry's number within that append. No node gives a stamp
@@ -24,11 +26,11 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
     }
 
     /// nil: the text has another shape. Digits that no stamp has give `max`.
-    public init?(_ text: UnsafeRawBufferPointer) {
-        guard text.count == Self.textBytes, unsafe text[16] == UInt8(ascii: "_") else { return nil }
+    public init?(_ text: RawSpan) {
+        guard text.count == Self.textBytes, text[16] == UInt8(ascii: "_") else { return nil }
         var (high, low): (UInt64, UInt64) = (0, 0)
         for place in 0..<16 {
-            let (one, other) = unsafe (text[place] &- 0x30, text[17 + place] &- 0x30)
+            let (one, other) = (text[place] &- 0x30, text[17 + place] &- 0x30)
             guard one < 10, other < 10 else { return nil }
             (high, low) = (high * 10 + UInt64(one), low * 10 + UInt64(other))
         }

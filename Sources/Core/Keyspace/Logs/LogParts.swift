@@ -1,3 +1,5 @@
+import Safety
+
 /// Names the hidden records of one log. They lie in one table of the node's own.
 ///
 /// ```
@@ -131,25 +133,29 @@ extension Log {
 /// Finding the parts of logs.
 extension Keyspace {
     /// The record or the tombstone of a part.
-    public mutating func lastPart(_ key: UnsafeRawBufferPointer) -> Record? {
-        let name = unsafe Key(LogParts.table, key, hashing)
+    public mutating func lastPart(_ key: RawSpan) -> Record? {
+        let name = unsafe Key(LogParts.table, key.unsafeBuffer, hashing)
         return unsafe lastVersion(of: name)
             ?? logNotes.pointee.lender?.pointee.lastVersion(of: name)
     }
 
     public mutating func anchor(of parts: LogParts) -> Record? {
-        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0) }
+        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0.bytes) }
         return record?.isTombstone == false ? record : nil
     }
 
-    public mutating func side(_ name: UnsafeRawBufferPointer, of log: Log) -> Record? {
+    public mutating func side(_ name: RawSpan, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
-        let record = unsafe log.parts?.withKey(.side, name) { unsafe lastPart($0) }
+        let record = unsafe log.parts?.withKey(.side, name.unsafeBuffer) {
+            unsafe lastPart($0.bytes)
+        }
         return record?.isTombstone == false ? record : nil
     }
 
     mutating func page(_ number: UInt64, _ stamp: Stamp, of log: Log) -> LogPage? {
-        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) { unsafe lastPart($0) }
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
+            unsafe lastPart($0.bytes)
+        }
         guard let record, !record.isTombstone else { return nil }
         let value = unsafe record.value
         return unsafe LogPage(
@@ -188,7 +194,9 @@ extension Keyspace {
     /// Whether a page is gone for good. One side of a partition may have deleted it, while the
     /// other side wrote the head that has won.
     mutating func isLost(page number: UInt64, _ stamp: Stamp, of log: Log) -> Bool {
-        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) { unsafe lastPart($0) }
+        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
+            unsafe lastPart($0.bytes)
+        }
         return record?.isTombstone ?? isSettled(stamp)
     }
 
@@ -248,7 +256,7 @@ extension Keyspace {
     public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
         unsafe parts.withKey(kind) { prefix in
             var found = unsafe list(
-                LogParts.table, prefix: prefix, after: .init(start: nil, count: 0), steps: 1)
+                LogParts.table, prefix: prefix.bytes, after: RawSpan(), steps: 1)
             return next(&found, at: .min)
         }
     }

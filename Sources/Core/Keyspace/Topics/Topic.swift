@@ -26,7 +26,7 @@ public struct Topic {
     ) {
         let hash =
             unsafe isKey
-            ? hashing.hash(table, bytes) : PrefixHash(hashing, table, bytes).value
+            ? hashing.hash(table, bytes.bytes) : PrefixHash(hashing, table, bytes).value
         unsafe self.init(table, isKey: isKey, hash: hash, bytes)
     }
 

@@ -143,7 +143,8 @@ public struct DurableRequest {
     }
 
     static func offset(_ text: String) throws(DurableReply) -> LogOffset {
-        guard let offset = unsafe Array(text.utf8).withUnsafeBytes({ unsafe LogOffset($0) }) else {
+        guard let offset = unsafe Array(text.utf8).withUnsafeBytes({ unsafe LogOffset($0.bytes) })
+        else {
             throw .bad("The offset must be a value from Stream-Next-Offset")
         }
         return offset

@@ -83,7 +83,8 @@ extension Shard {
         guard mail.pending.hasFree else { return false }
         let work = unsafe TableWork(
             kind: .addUse, asker: .forUser, table: ReservedTable.usage,
-            hash: store.keyspace.hashing.hash(ReservedTable.usage, id), key: id, value: counts)
+            hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id, value: counts
+        )
         switch submit(work, ticket: { $0.mail.pending.ticket { shard, _ in shard.usageSaved() } }) {
         case .done: usageSaved()
         case .pending: break
@@ -145,7 +146,7 @@ extension Shard {
         var extras = AnswerExtras(noStore: true)
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if let id = unsafe Identifier(work.key.bytes),
-            let owner = unsafe store.owners.number(adding: id, name: nameless)
+            let owner = unsafe store.owners.number(adding: id, name: nameless.bytes)
         {
             extras.quotaOwner = owner
             let unsaved = accounts.usage.unsaved(of: owner)

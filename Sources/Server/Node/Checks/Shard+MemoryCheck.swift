@@ -70,7 +70,7 @@ extension Shard {
             + accounts.authenticator.revocationBytes
         heap += fileStore.metrics.memoryBytes
         if store.isInCluster { heap += Allowance.cluster }
-        if unsafe store.durability.signals.isRunning
+        if store.durability.signals.isRunning
             || store.durability.signals.isDumping
         {
             heap += Allowance.snapshot + 2 * store.limits.valueBytesMax

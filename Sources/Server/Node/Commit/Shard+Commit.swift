@@ -13,15 +13,15 @@ extension Shard {
     /// The commit point of a turn: writes the journal, and releases the replies that waited for the
     /// disk. No reply that reveals a write leaves before this.
     mutating func commit() {
-        guard let journal = unsafe store.journal else { return }
+        guard let journal = store.journal else { return }
         if !store.writeJournal() { withholdTurn() }
         if unsafe !mail.revealingAnswers.isEmpty {
             unsafe mail.revealingAnswers.removeAll(keepingCapacity: true)
         }
-        unsafe journal.value.startWork(
+        journal.value.startWork(
             at: turn.nowMs, isSyncWanted: store.commitPoint.heldCount > 0,
             stamp: store.keyspace.clock.last)
-        let isAwaited = unsafe journal.value.isAwaited
+        let isAwaited = journal.value.isAwaited
         if isAwaited != store.isSyncing {
             store.isSyncing = isAwaited
             transport.driver.sendInSlices(isAwaited)
@@ -60,7 +60,7 @@ extension Shard {
     /// After the disk has failed, the writes that wait for it will never be durable. Their clients
     /// get an error.
     private mutating func refuseHeld() {
-        guard let journal = unsafe store.journal, unsafe journal.value.trouble == .failed else {
+        guard let journal = store.journal, journal.value.trouble == .failed else {
             return
         }
         while let (target, bytes) = store.commitPoint.nextHeld() {
@@ -105,11 +105,11 @@ extension Shard {
 
     /// Reports a change of the disk's state: once in the node's log, and in the metrics.
     private mutating func noteTrouble() {
-        guard let journal = unsafe store.journal else { return }
-        let trouble = unsafe journal.value.trouble
-        unsafe metrics.counters.journalBytes = journal.value.writer.bytesWritten
-        unsafe metrics.counters.syncs = journal.value.syncs
-        let isSyncing = unsafe journal.value.isSyncing
+        guard let journal = store.journal else { return }
+        let trouble = journal.value.trouble
+        metrics.counters.journalBytes = journal.value.writer.bytesWritten
+        metrics.counters.syncs = journal.value.syncs
+        let isSyncing = journal.value.isSyncing
         metrics.counters.pendingSync = isSyncing ? metrics.counters.syncs &+ 1 : 0
         guard (trouble?.rawValue ?? 0) != metrics.counters.diskTrouble else { return }
         metrics.counters.diskTrouble = trouble?.rawValue ?? 0
@@ -135,8 +135,8 @@ extension Shard {
     }
 
     private var diskError: String {
-        guard let journal = unsafe store.journal,
-            let failure = unsafe journal.value.writer.failure
+        guard let journal = store.journal,
+            let failure = journal.value.writer.failure
         else { return "" }
         return "\(failure.call.rawValue): \(SystemError.text(of: failure.errno))"
     }

@@ -44,7 +44,7 @@ extension Shard {
             unsafe value.withUnsafeBytes { value in
                 var work = unsafe TableWork(
                     kind: .put, asker: asker, table: table,
-                    hash: store.keyspace.hashing.hash(table, key), ttlMs: ttlMs, key: key,
+                    hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value, ifMatch: onlyOld ? star : nil)
                 if onlyNew { unsafe work.ifNoneMatch = star }
                 _ = submit(work, then: then)
@@ -60,7 +60,7 @@ extension Shard {
         unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .delete, needsSync: true, asker: .admin, table: table,
-                hash: store.keyspace.hashing.hash(table, key), key: key)
+                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             return submit(work, then: then)
         }
     }

@@ -7,6 +7,7 @@ import Machine
 import Options
 import Pools
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -52,7 +53,7 @@ struct RestoreJob: GatherJob {
                 let own = isPart ? ReservedTable.logs : table
                 return unsafe Item(
                     name: RecordName(table: own, key: Array(record.key)),
-                    group: shard.store.group(of: record.key, in: own),
+                    group: shard.store.group(of: record.key.bytes, in: own),
                     isOfLog: isPart || record.valueKind == .log, bytes: bytes)
             }
         }
@@ -83,7 +84,7 @@ struct RestoreJob: GatherJob {
         items = items.drop { !isMine($0) }
         guard let item = items.first else {
             if shard.store.makeSafe(shard.store.keyspace.position) { return .done(tally) }
-            return unsafe shard.store.journal?.value.trouble == nil
+            return shard.store.journal?.value.trouble == nil
                 ? .waits : .done(PrefixTally(shard.store.journalRefusal))
         }
         if let refusal = shard.writeRefusal { return .done(PrefixTally(refusal)) }
@@ -111,10 +112,11 @@ extension Shard {
             guard let record = unsafe JournalRecord(travelled: bytes),
                 let owner = unsafe store.owners.number(
                     adding: Identifier(high: record.owner.high, low: record.owner.low),
-                    name: UnsafeRawBufferPointer(start: nil, count: 0))
+                    name: UnsafeRawBufferPointer(start: nil, count: 0).bytes)
             else { return false }
             let type =
-                unsafe store.contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
+                unsafe store.contentTypes.number(of: record.contentType.bytes)
+                ?? ContentTypes.unknown
             var clock = store.keyspace.clock
             // A log's offsets, and the names of its pages, are stamps from the old cluster's clocks.
             clock.restore(record.stamp)

@@ -36,7 +36,7 @@ extension Shard {
     /// has all records anyway.
     var awaitsSnapshot: Bool {
         @inline(never) mutating get {
-            unsafe store.durability.signals.isRunning && !hasDiskTrouble
+            store.durability.signals.isRunning && !hasDiskTrouble
         }
     }
 
@@ -48,7 +48,7 @@ extension Shard {
     /// Takes a snapshot at shutdown, so that the next start is fast and `storage.db` has the records,
     /// unless the snapshot would take too long.
     mutating func snapshotBeforeEnd() {
-        let journalBytes = unsafe store.durability.signals.journalBytes.load(
+        let journalBytes = store.durability.signals.journalBytes.load(
             ordering: .relaxed)
         guard number == 0, journalBytes > 0 else { return }
         var bytes: UInt64 = 0

@@ -1,6 +1,7 @@
 import Files
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -92,7 +93,7 @@ struct FileLookup: ShardJob {
             path.bytes[$0] == FilePath.slash && find(path.bytes[..<$0]) != nil
         }
         // No reply reveals a write before it is safe.
-        guard !isSafe, unsafe shard.store.journal?.value.trouble == nil else {
+        guard !isSafe, shard.store.journal?.value.trouble == nil else {
             return .done(place)
         }
         walk = PrefixWalk(table, prefix: folderKey)
@@ -126,7 +127,8 @@ struct FolderScan: ShardJob {
             if !isDeep, last.count > prefix.count, last.last == FilePath.slash { last.append(0xFF) }
             let (record, examined) = unsafe prefix.withUnsafeBytes { prefix in
                 var page = unsafe last.withUnsafeBytes {
-                    unsafe shard.store.keyspace.list(table, prefix: prefix, after: $0, steps: 1)
+                    unsafe shard.store.keyspace.list(
+                        table, prefix: prefix.bytes, after: $0.bytes, steps: 1)
                 }
                 return (shard.store.keyspace.next(&page, at: shard.turn.wallMs), page.last)
             }
@@ -140,7 +142,8 @@ struct FolderScan: ShardJob {
             }
             let folderKey = Array(key[...slash])
             found.end = folderKey
-            guard unsafe folderKey.withUnsafeBytes({ unsafe access.admits(prefix: $0) }) else {
+            guard unsafe folderKey.withUnsafeBytes({ unsafe access.admits(prefix: $0.bytes) })
+            else {
                 continue
             }
             let bare = FileRecord(

@@ -3,6 +3,7 @@ import Files
 import Keyspace
 import Machine
 import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -62,7 +63,7 @@ extension Shard {
     @inline(never)
     mutating func noticeFiles() {
         guard !fileStore.hasStarted, !isLoading else { return }
-        if unsafe fileStore.hasDirectory || store.table(Tables.filesName, adding: false) != nil {
+        if fileStore.hasDirectory || store.table(Tables.filesName, adding: false) != nil {
             _ = openFiles()
         }
     }
@@ -83,7 +84,7 @@ extension Shard {
 
     /// The table `files`; nil: the node has too many tables.
     mutating func openFiles() -> TableNumber? {
-        guard let table = unsafe store.table(Tables.filesName, adding: true) else { return nil }
+        guard let table = store.table(Tables.filesName, adding: true) else { return nil }
         let files = fileStore
         guard !files.hasStarted else { return table }
         let sync = fileInbox.later { (shard, reply: @escaping @Sendable (Bool) -> Void) in
@@ -145,12 +146,12 @@ private struct JournalSync: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         let (position, endMs) = goal ?? (shard.store.keyspace.position, shard.turn.nowMs + 10_000)
         goal = (position, endMs)
-        guard let journal = unsafe shard.store.journal, shard.turn.nowMs < endMs else {
+        guard let journal = shard.store.journal, shard.turn.nowMs < endMs else {
             return .done(false)
         }
-        unsafe journal.value.wantSync(upTo: position, from: 0)
+        journal.value.wantSync(upTo: position, from: 0)
         let isCommitted = shard.store.uncommitted.allSatisfy { $0.position > position }
-        return unsafe isCommitted && journal.value.covers(position, from: 0)
+        return isCommitted && journal.value.covers(position, from: 0)
             ? .done(true) : .waits
     }
 }

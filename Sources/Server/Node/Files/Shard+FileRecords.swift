@@ -82,7 +82,7 @@ extension Shard {
             use == .read
             ? store.reading(call.table, call.asker) : store.writing(call.table, call.asker)
         return unsafe key.withUnsafeBytes {
-            unsafe isPrefix ? access.admits(prefix: $0) : access.admits($0)
+            unsafe isPrefix ? access.admits(prefix: $0.bytes) : access.admits($0.bytes)
         }
     }
 
@@ -163,7 +163,8 @@ extension Shard {
             }
             var work = unsafe TableWork(
                 kind: change.entry == nil ? .delete : .put, asker: call.asker, table: call.table,
-                hash: store.keyspace.hashing.hash(call.table, part(0)), key: part(0), value: part(1)
+                hash: store.keyspace.hashing.hash(call.table, part(0).bytes), key: part(0),
+                value: part(1)
             )
             if change.ifMatch != nil { unsafe work.ifMatch = part(2) }
             if change.ifNoneMatch != nil { unsafe work.ifNoneMatch = part(3) }
@@ -175,7 +176,7 @@ extension Shard {
     }
 
     private static func failure(_ answer: Answer) -> FileFailure? {
-        let sentence = answer.error?.string ?? ""
+        let sentence = unsafe answer.error?.string ?? ""
         return switch answer.status {
         case .ok, .created: nil
         case .notFound: .notFound

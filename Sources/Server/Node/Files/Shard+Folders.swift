@@ -1,13 +1,14 @@
 import Accounts
 import Files
 import Keyspace
+import Safety
 import Storage
 
 /// The verbs that move no bytes. Each calls `then` once, on this shard, after it has returned.
 extension Shard {
     /// The caller's own folder, which always exists.
     func homeFolder(of who: Credential) -> FilePath? {
-        let name = unsafe Array(store.owners.name(of: who.principal.rawValue))
+        let name = Array(store.owners.name(of: who.principal.rawValue))
         return name.isEmpty ? nil : FilePath(name)
     }
 

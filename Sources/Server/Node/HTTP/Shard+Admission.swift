@@ -142,7 +142,7 @@ extension Shard {
             ["keys", "store", "count"].contains(where: { last.elementsEqual($0.utf8) })
         else { return false }
         let name = parts.count == 2 ? parts[0] : ArraySlice("\(TableName.defaultName)".utf8)
-        return unsafe name.withUnsafeBytes { unsafe store.table($0, adding: false) } == nil
+        return unsafe name.withUnsafeBytes { unsafe store.table($0.bytes, adding: false) } == nil
     }
 
     /// Suspends a request, which stays in the input. The returned closure resumes it, or refuses it

@@ -76,12 +76,12 @@ extension Shard {
         for place in 0..<count {
             let read = unsafe reads + place
             let name = unsafe read.pointee.name(in: bytes)
-            let slot = unsafe Slot.of(name, offset: offset)
+            let slot = unsafe Slot.of(name.bytes, offset: offset)
             let shard = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
             unsafe read.pointee.shard = shard
             guard shard == number else { continue }
             local |= 1 &<< UInt32(truncatingIfNeeded: place)
-            let hash = unsafe store.keyspace.hashing.hash(table, name)
+            let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
             unsafe read.pointee.hash = hash
             store.keyspace.prepare(hash)
         }

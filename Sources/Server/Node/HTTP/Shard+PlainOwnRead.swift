@@ -48,11 +48,12 @@ extension Shard {
         while served < allowed, hasBlockRoom(line) {
             let name = unsafe UnsafeRawBufferPointer(
                 start: bytes + reads[served].key, count: reads[served].keyCount)
-            let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name))
+            let key = unsafe Key(table, name, hash: store.keyspace.hashing.hash(table, name.bytes))
             // A key of another shard is not found here, so it takes the general path.
             guard let record = store.keyspace.get(key, at: turn.wallMs), record.kind == .bytes,
                 record.valueCount <= Self.plainValueBytesMax,
-                unsafe access.covers(name, of: record.owner), !store.commitPoint.mustDelay(record)
+                unsafe access.covers(name.bytes, of: record.owner),
+                !store.commitPoint.mustDelay(record)
             else { break }
             if served == 0, !asker.hasNoUserLimits {
                 allowed = accounts.rates.buckets.take(upTo: asked, .user(user), nowNs: turn.startNs)

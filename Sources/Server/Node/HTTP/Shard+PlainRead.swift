@@ -1,6 +1,7 @@
 import Accounts
 import HTTPAPI
 import Monitoring
+import Safety
 import Storage
 import Keyspace
 import Machine
@@ -16,10 +17,10 @@ import Wire
     /// owner or a hidden one. Only the general path checks who may read such a record.
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
         guard !RecordOwner(rawValue: number).isHidden else { return false }
-        let name = unsafe owners.name(of: number)
-        guard name.count > 0, unsafe LooseText.isWord(name) else { return false }
+        let name = owners.name(of: number)
+        guard name.count > 0, unsafe LooseText.isWord(name.unsafeBuffer) else { return false }
         self.number = number
-        unsafe self.name = unsafe name
+        unsafe self.name = unsafe name.unsafeBuffer
         return true
     }
 }
@@ -163,7 +164,7 @@ extension Shard {
             unsafe read.pointee.section = section
             asked &+= 1
             if isAlone {
-                let hash = unsafe store.keyspace.hashing.hash(table, name)
+                let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
                 unsafe read.pointee.hash = hash
                 // `fetchAhead` has already prefetched the first request of the turn.
                 if asked > 1 { store.keyspace.prepare(hash) }
@@ -188,7 +189,7 @@ extension Shard {
                 section, nowMs: turn.wallMs, ends: accounts.authenticator.ends)
         else { return false }
         let access = store.reading(http.plainTable.number, asker)
-        guard unsafe access.covers(key, of: owner) else { return false }
+        guard unsafe access.covers(key.bytes, of: owner) else { return false }
         if !access.reach.contains(.onlyNamed) {
             shown = ShownOwner(section: section, owner: owner.rawValue)
         }

@@ -190,7 +190,7 @@ extension Shard {
             return replyError(line, shape, .serviceUnavailable, ErrorText(trouble.sentence))
         }
         // Reads still work at the memory limit, so the node stays in service.
-        let isFull = unsafe store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+        let isFull = store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
         let body: StaticString =
             !isFull
             ? "{\"status\":\"ready\"}"

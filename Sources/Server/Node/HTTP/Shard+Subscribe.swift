@@ -98,7 +98,7 @@ extension Shard {
             if store.rules(of: table).read != .open {
                 let access = store.reading(table, listener.credential.asker(atMs: turn.wallMs))
                 let isAdmitted = unsafe topic.bytes.withUnsafeBytes {
-                    unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
+                    unsafe topic.isKey ? access.admits($0.bytes) : access.admits(prefix: $0.bytes)
                 }
                 guard isAdmitted else {
                     if isOwn {
@@ -256,13 +256,13 @@ extension Shard {
         _ = identify(request, &work)
         guard
             let table = unsafe store.registry.number(
-                listenedTo: path.table, updating: &store.tables)
+                listenedTo: path.table.bytes, updating: &store.tables)
         else {
             if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
         }
         work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
         addLocalRights(&work, line, request)
         if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
         switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
@@ -293,7 +293,7 @@ extension Shard {
         _ name: [UInt8], _ key: [UInt8], _ asker: Asker, adding others: Int, ticket: UInt64
     ) -> Submitted {
         let table = unsafe name.withUnsafeBytes {
-            unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
+            unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
         }
         if isForeign(LogName(table: name, key: key)) {
             passCount(KeyName(table: name, key: key), table, asker, adding: others, ticket: ticket)
@@ -303,7 +303,7 @@ extension Shard {
         return unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .listeners, asker: asker, table: table,
-                hash: store.keyspace.hashing.hash(table, key), key: key)
+                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             return work.with(subscribersCounted: others) {
                 submit($0, mayPass: false, ticket: { _ in ticket })
             }
@@ -319,7 +319,7 @@ extension Shard {
         run(on: Slot.shard(ofGroup: name.group, shards: store.shardCount)) { shard in
             let own = table.map { table in
                 unsafe name.key.withUnsafeBytes { key in
-                    let hash = unsafe shard.store.keyspace.hashing.hash(table, key)
+                    let hash = unsafe shard.store.keyspace.hashing.hash(table, key.bytes)
                     return unsafe shard.store.events.interest.listeners(of: table, hash, key)
                 }
             }

@@ -106,10 +106,10 @@ extension Shard {
     private mutating func damage(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         let (key, drops) = (Array("\(number(request, "n"))".utf8), number(request, "drop") == 1)
         let table = unsafe Array("audited".utf8).withUnsafeBytes {
-            unsafe store.table($0, adding: false)
+            unsafe store.table($0.bytes, adding: false)
         }
         guard let table else { return replyError(line, shape, .notFound, "There is no such table") }
-        let target = unsafe key.withUnsafeBytes { unsafe store.shard(of: $0, in: table) }
+        let target = unsafe key.withUnsafeBytes { unsafe store.shard(of: $0.bytes, in: table) }
         run(on: target) { $0.damage(RecordName(table: table, key: key), drops: drops) }
         replyFiller(line, shape, count: 0)
     }

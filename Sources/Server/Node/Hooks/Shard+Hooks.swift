@@ -66,7 +66,7 @@ extension Shard {
     private mutating func read(_ readings: [HookReading]) {
         let results = readings.map { reading in
             let key = unsafe store.with(reading.subject) { store, table, key in
-                table.map { unsafe ($0, store.keyspace.hashing.hash($0, key)) }
+                table.map { unsafe ($0, store.keyspace.hashing.hash($0, key.bytes)) }
             }
             // The sweep may have removed the record of a group that has left.
             let hasLeft = store.mapView?.served.has(reading.subject.group) == false
@@ -240,13 +240,13 @@ extension Shard {
 
     private mutating func shard(of subject: Subject) -> Int {
         unsafe store.with(subject) { store, table, key in
-            table.map { unsafe store.shard(of: key, in: $0) } ?? 0
+            table.map { unsafe store.shard(of: key.bytes, in: $0) } ?? 0
         }
     }
 
     private mutating func isPresent(_ subject: Subject) -> Bool {
         unsafe subject.withParts { name, key in
-            unsafe store.table(name, adding: false).map { unsafe isPresent($0, key) } ?? false
+            unsafe store.table(name.bytes, adding: false).map { unsafe isPresent($0, key) } ?? false
         }
     }
 }

@@ -75,7 +75,7 @@ extension Shard {
                 .headWaits)
             unsafe ask(
                 number, listener, serial, isHeld ? .fromNow : state.missing, topic, after: none,
-                seq: 0, of: store.shard(of: topic.bytes, in: topic.table))
+                seq: 0, of: store.shard(of: topic.bytes.bytes, in: topic.table))
             return true
         }
         if catchUp.missing == .stale {
@@ -87,7 +87,7 @@ extension Shard {
                     topic.table, isKey: true, bytes, store.keyspace.hashing)
                 unsafe ask(
                     number, listener, serial, .stale, one, after: none, seq: 0,
-                    of: store.shard(of: bytes, in: topic.table), isOfKey: true)
+                    of: store.shard(of: bytes.bytes, in: topic.table), isOfKey: true)
             }
             return true
         }

@@ -496,11 +496,13 @@ extension Shard {
             unsafe transport.line(stream.pointee.connection).state == .open
         else { return false }
         let everybody = unsafe store.reading(frame.pointee.table, .nobody)
-        if unsafe everybody.covers(FramePool.key(frame), of: frame.pointee.owner) { return true }
+        if unsafe everybody.covers(FramePool.key(frame).bytes, of: frame.pointee.owner) {
+            return true
+        }
         if unsafe stream.pointee.isTranslated { return true }
         let access = unsafe store.reading(
             frame.pointee.table, stream.pointee.credential.asker(atMs: turn.wallMs))
-        return unsafe access.covers(FramePool.key(frame), of: frame.pointee.owner)
+        return unsafe access.covers(FramePool.key(frame).bytes, of: frame.pointee.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks
@@ -558,7 +560,7 @@ extension Shard {
         let from = unsafe Int(frame.pointee.from)
         if catchUp.parts[from].state == .live { return true }
         if let place = catchUp.parts[from].place {
-            let group = unsafe store.group(of: key, in: frame.pointee.table)
+            let group = unsafe store.group(of: key.bytes, in: frame.pointee.table)
             return unsafe place.hasListed(key, in: group, after: catchUp.parts[from].after)
         }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }

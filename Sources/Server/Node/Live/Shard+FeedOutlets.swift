@@ -69,7 +69,7 @@ extension Shard {
         let (space, name) = (Space(rawValue: from.take(UInt64.self)), from.takeBytes())
         return unsafe name.withUnsafeBytes {
             unsafe space == .shared
-                ? awaitedTable($0, for: .address(UInt64(peer))) : store.table(space, $0)
+                ? awaitedTable($0, for: .address(UInt64(peer))) : store.table(space, $0.bytes)
         }
     }
 
@@ -115,7 +115,7 @@ extension Shard {
     mutating func sendToOutlets(_ change: RecentChanges.Look) {
         guard let feeds = live.feeds, !change.entry.isMessage else { return }
         let entry = change.entry
-        let group = unsafe store.group(of: change.key, in: entry.table)
+        let group = unsafe store.group(of: change.key.bytes, in: entry.table)
         let count = unsafe feeds.topics.match(
             entry.table, entry.hash, change.key, into: feeds.matched)
         var whole: Packer?

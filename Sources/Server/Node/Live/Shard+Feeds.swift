@@ -36,7 +36,7 @@ extension Shard {
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
             let table = unsafe name.withUnsafeBytes {
-                unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
+                unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
             }
             guard let table else { continue }
             announce(
@@ -124,7 +124,7 @@ extension Shard {
         let tail = unsafe topic.bytes.drop { $0 != UInt8(ascii: "{") }
         let end = unsafe tail.firstIndex(of: UInt8(ascii: "}"))
         guard unsafe topic.isKey || end ?? 0 > tail.startIndex + 1 else { return .all }
-        return unsafe GroupSet(group: store.group(of: topic.bytes, in: topic.table))
+        return unsafe GroupSet(group: store.group(of: topic.bytes.bytes, in: topic.table))
     }
 
     /// True: this shard answers the request from what it has, for the groups that `ask.place` names.
@@ -226,13 +226,14 @@ extension Shard {
         let (key, text) = (from.takeBytes(), from.takeBytes())
         guard from.isWhole, key.count <= Key.bytesMax else { return false }
         unsafe key.withUnsafeBytes { key in
-            let group = unsafe store.group(of: key, in: table)
+            let group = unsafe store.group(of: key.bytes, in: table)
             guard store.isSpread(table),
                 feeds.router.takeEvent(
                     in: group, from: source, seq: store.events.recent.lastSeq + 1)
             else { return }
             unsafe store.recordForeign(
-                kind, of: key, in: table, owner: owner, stamp: stamp, skipped: skipped, text: text)
+                kind, of: key.bytes, in: table, owner: owner, stamp: stamp, skipped: skipped,
+                text: text)
         }
         return true
     }

@@ -178,14 +178,17 @@ extension Shard {
         let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
         let owners = store.owners
         guard !isLoading,
-            let table = unsafe message.table.withUnsafeBytes({ unsafe store.table(.shared, $0) }),
+            let table = unsafe message.table.withUnsafeBytes({
+                unsafe store.table(.shared, $0.bytes)
+            }),
             let owner = unsafe message.ownerName.withUnsafeBytes({
-                unsafe owners.number(adding: id, name: $0)
+                unsafe owners.number(adding: id, name: $0.bytes)
             })
         else { return }
         if !message.isLost { deliverToChannel(message, in: table, by: Principal(rawValue: owner)) }
         guard
-            unsafe message.key.withUnsafeBytes({ unsafe store.shard(of: $0, in: table) }) == number
+            unsafe message.key.withUnsafeBytes({ unsafe store.shard(of: $0.bytes, in: table) })
+                == number
         else { return }
         // The other node has accepted the message, so it can't wait.
         store.publish(

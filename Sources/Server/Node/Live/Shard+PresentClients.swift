@@ -25,11 +25,11 @@ extension Shard {
     mutating func admitPresence(
         table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer, _ asker: Asker, lingerMs: Int64
     ) throws(RequestRefusal) -> StreamPresence {
-        guard let number = unsafe store.table(table, for: asker, writes: true) else {
+        guard let number = unsafe store.table(table.bytes, for: asker, writes: true) else {
             let work = unsafe TableWork(kind: .put, asker: asker, table: 0, hash: 0, key: key)
             throw unsafe RequestRefusal(tableRefusal(Array(table), work))
         }
-        let reach = unsafe store.writing(number, asker).reach(at: key)
+        let reach = unsafe store.writing(number, asker).reach(at: key.bytes)
         guard reach != .nothing else {
             let reason = ErrorText(Store.mayNotWrite(store.rules(of: number), asker))
             let topic = unsafe store.text(in: number, key: Array(key), isKey: true)
@@ -146,7 +146,9 @@ extension Shard {
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)
-            let reach = unsafe presence.name.key.withUnsafeBytes { unsafe access.reach(at: $0) }
+            let reach = unsafe presence.name.key.withUnsafeBytes {
+                unsafe access.reach(at: $0.bytes)
+            }
             let needed = presence.terms.reach.subtracting(.onlyNamed)
             if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
@@ -159,7 +161,7 @@ extension Shard {
     }
 
     private mutating func shard(of name: RecordName) -> Int {
-        unsafe name.key.withUnsafeBytes { unsafe store.shard(of: $0, in: name.table) }
+        unsafe name.key.withUnsafeBytes { unsafe store.shard(of: $0.bytes, in: name.table) }
     }
 }
 

@@ -23,7 +23,7 @@ extension Shard {
 
     /// Whether a client is present at a key now, on any living node. The linger does not count.
     mutating func isPresent(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
-        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key))
+        unsafe nodeState.presentKeys.contains(store.keyspace.hashing.hash(table, key.bytes))
     }
 
     /// Adds a present client. `then` gets nil once the record exists, or else the refusal.

@@ -321,7 +321,8 @@ extension Shard {
     ) -> Bool {
         var text = unsafe EventText(
             .updated, table: store.tableName(table), record: record,
-            owner: store.owners.name(of: record.owner.rawValue), version: record.version,
+            owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
+            version: record.version,
             isInitial: isInitial)
         let count: Int
         switch store.render(text, record, of: table, .text, mayWait: true) {
@@ -345,11 +346,12 @@ extension Shard {
     ) -> UnsafeRawBufferPointer? {
         let access = store.reading(topic.table, ask.asker)
         var scan = unsafe store.keyspace.list(
-            topic.table, prefix: topic.bytes, after: after, steps: ListingPage.stepsMax)
+            topic.table, prefix: topic.bytes.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last = unsafe after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if access.covers(record),
-                unsafe ask.place?.current.has(store.group(of: record.key, in: topic.table)) ?? true,
+                unsafe ask.place?.current.has(store.group(of: record.key.bytes, in: topic.table))
+                    ?? true,
                 !add(record, of: topic.table, isInitial: true, &page)
             {
                 // These records are sent now. The next page brings the rest.
@@ -357,7 +359,7 @@ extension Shard {
                 page.head.isLast = false
                 return unsafe last
             }
-            unsafe last = unsafe record.key
+            unsafe last = record.key
         }
         page.head.isLast = scan.isAtEnd
         return unsafe scan.last?.key ?? after
@@ -381,7 +383,7 @@ extension Shard {
                 return true
             }
             if unsafe topic.covers(change.entry.table, change.entry.hash, change.key),
-                unsafe access.covers(change.key, of: change.entry.owner),
+                unsafe access.covers(change.key.bytes, of: change.entry.owner),
                 !change.entry.isMessage, !add(change, &page)
             {
                 guard page.head.entryCount > 0 else { return false }

@@ -138,7 +138,7 @@ extension Shard {
         for topic in wanted {
             guard topic.isKey else { return Subscriber.spansShards }
             let shard: Int = unsafe topic.bytes.withUnsafeBytes { bytes in
-                unsafe self.store.shard(of: bytes, in: topic.table)
+                unsafe self.store.shard(of: bytes.bytes, in: topic.table)
             }
             if let found, found != shard { return Subscriber.spansShards }
             found = shard
@@ -211,7 +211,7 @@ extension Shard {
             if !wanted.isKey || resume != nil {
                 let catchUp = CatchUp(missing, shards: shards)
                 if wanted.isKey {
-                    let own = unsafe store.shard(of: bytes, in: wanted.table)
+                    let own = unsafe store.shard(of: bytes.bytes, in: wanted.table)
                     for other in 0..<shards where other != own {
                         catchUp.parts[other].state = .live
                     }
@@ -232,7 +232,7 @@ extension Shard {
         of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
     ) {
         if topic.isKey {
-            let owner = unsafe store.shard(of: topic.bytes, in: topic.table)
+            let owner = unsafe store.shard(of: topic.bytes.bytes, in: topic.table)
             return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
         }
         for owner in 0..<nodeState.shardCount {
@@ -280,13 +280,13 @@ extension Shard {
     mutating func awaitedTable(
         _ name: UnsafeRawBufferPointer, for payer: Payer
     ) -> TableNumber? {
-        if let known = unsafe store.tables.number(of: name, in: .shared),
+        if let known = unsafe store.tables.number(of: name.bytes, in: .shared),
             !store.tables[known].isAwaited
         {
             return known
         }
         let number = unsafe store.registry.number(
-            awaiting: name, for: payer, updating: &store.tables)
+            awaiting: name.bytes, for: payer, updating: &store.tables)
         if let number, store.tables[number].isAwaited { store.heldTables.append(number) }
         return number
     }

@@ -59,7 +59,7 @@ extension Shard {
     /// that runs such writes). The connection's later requests wait behind it.
     @inline(never)
     mutating func waitForLease(_ work: TableWork, _ line: Line, ticket: UInt64) {
-        let target = unsafe store.shard(of: work.key, in: work.table)
+        let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         let message = keep(work, ticket: ticket)
         let payer = Payer(work.asker)
         clientMemory.hold(message.count, for: payer)
@@ -307,7 +307,7 @@ extension Shard {
         var count = earlier
         while let key = keys.next() {
             let hash = unsafe store.keyspace.hashing.hash(
-                head.pointee.table, key.bytes.unsafeBuffer)
+                head.pointee.table, key.bytes)
             let read = unsafe mail.askedReads + count
             unsafe read.pointee.head = head
             unsafe read.pointee.name = key.bytes.unsafeBuffer

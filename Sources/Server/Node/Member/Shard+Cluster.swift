@@ -10,6 +10,7 @@ import Monitoring
 import Options
 import RedisCommands
 import Replication
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -65,7 +66,7 @@ extension Shard {
                     tendHooks()
                 } else if case .flows(let news) = parcel {
                     peers.flows.incoming.append(news)
-                } else if case .placement(let mapView) = parcel, unsafe store.journal == nil {
+                } else if case .placement(let mapView) = parcel, store.journal == nil {
                     // The first request after loading must find the map.
                     adopt(mapView)
                 } else {
@@ -75,7 +76,7 @@ extension Shard {
             if !peers.flows.incoming.isEmpty { receiveFlows() }
         }
         // Messages from the cluster thread wait until the shard has loaded its own files.
-        guard !peers.parcels.isEmpty, unsafe store.journal != nil,
+        guard !peers.parcels.isEmpty, store.journal != nil,
             turn.nowMs >= peers.retryMs
         else { return }
         let endNs = Clock.monotonicNs() + Peers.mergeNsMax
@@ -257,8 +258,10 @@ extension Shard {
         if let lock = peers.mergeLock {
             return transactions.locks.granted.contains { $0.transaction == lock }
         }
-        guard let table = unsafe self.store.table(record.space, record.table) else { return true }
-        let hash = unsafe store.keyspace.hashing.hash(table, record.key)
+        guard let table = unsafe self.store.table(record.space, record.table.bytes) else {
+            return true
+        }
+        let hash = unsafe store.keyspace.hashing.hash(table, record.key.bytes)
         guard mustWait(hash) else { return true }
         let lock = store.nextTransaction()
         peers.mergeLock = lock
@@ -269,14 +272,14 @@ extension Shard {
 
     /// Merges a change made on another node.
     mutating func merge(_ record: borrowing JournalRecord) {
-        guard let table = unsafe self.store.table(record.space, record.table),
+        guard let table = unsafe self.store.table(record.space, record.table.bytes),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
-                name: UnsafeRawBufferPointer(start: nil, count: 0))
+                name: UnsafeRawBufferPointer(start: nil, count: 0).bytes)
         else { return }
         let key = unsafe Key(table, record.key, store.keyspace.hashing)
         let type =
-            unsafe store.contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
+            unsafe store.contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
         store.outbox.isMerging = true
         defer { store.outbox.isMerging = false }
         if record.kind == .evicted {
@@ -367,13 +370,13 @@ extension Shard {
         case ReservedTable.accounts: peers.accounts.append(unsafe Array(record.value))
         case ReservedTable.logs: store.scheduleSweep()
         case ReservedTable.owners:
-            unsafe store.limits.quota?.adoptBackend(recordKey: record.key, store.owners)
+            unsafe store.limits.quota?.adoptBackend(recordKey: record.key.bytes, store.owners)
             guard let id = unsafe Identifier(record.key.bytes), unsafe record.value.count > 2 else {
                 return
             }
             let name = unsafe UnsafeRawBufferPointer(
                 rebasing: record.value[1..<record.value.count - 1])
-            _ = unsafe store.owners.number(adding: id, name: name)
+            _ = unsafe store.owners.number(adding: id, name: name.bytes)
         case ReservedTable.logins:
             if let id = unsafe Identifier(record.key.bytes),
                 let end = unsafe EndedLogins.End(id, encoded: record.value.bytes)
@@ -386,11 +389,13 @@ extension Shard {
             FunctionLibraries.adopt(
                 texts, into: nodeState.scripts, countedIn: nodeState.clientMemory, log)
         case ReservedTable.settings:
-            if let (option, value) = unsafe SharedOption.stored(record.key, record.value) {
+            if let (option, value) = unsafe SharedOption.stored(
+                record.key.bytes, record.value.bytes)
+            {
                 return enforce(option, value, at: record.stamp)
             }
             guard let settings = unsafe TableSettingsBody.readStored(Array(record.value)),
-                let table = unsafe self.store.table(.shared, record.key)
+                let table = unsafe self.store.table(.shared, record.key.bytes)
             else { return }
             store.registry.change(table, settings)
             nodeState.wakeAll()
@@ -399,10 +404,10 @@ extension Shard {
     }
 
     private mutating func adopt(_ accounts: [[UInt8]]) {
-        guard let service = unsafe self.accounts.service else { return }
+        guard let service = self.accounts.service else { return }
         for encoded in accounts {
-            guard let account = unsafe Account(encoded: encoded.bytes) else { continue }
-            unsafe service.value.adopt(account)
+            guard let account = Account(encoded: encoded.bytes) else { continue }
+            service.value.adopt(account)
             announce(account)
         }
     }

@@ -259,6 +259,8 @@ extension Shard {
     private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
         guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
         guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
-        return unsafe name.key.withUnsafeBytes { unsafe store.headTable(of: $0, in: name.table) }
+        return unsafe name.key.withUnsafeBytes {
+            unsafe store.headTable(of: $0.bytes, in: name.table)
+        }
     }
 }

@@ -51,7 +51,7 @@ extension Shard {
     /// The group whose write leader runs the writes of a key; nil: the key's table is not spread.
     @inline(never)
     mutating func leaseGroup(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int? {
-        store.isSpread(table) ? unsafe store.group(of: key, in: table) : nil
+        store.isSpread(table) ? unsafe store.group(of: key.bytes, in: table) : nil
     }
 
     mutating func leaseGroup(of name: RecordName) -> Int? {
@@ -119,7 +119,7 @@ extension Shard {
         guard store.isSpread(table) else { return NeededLeases() }
         var groups: GroupSet = []
         for place in facts.keys(words) {
-            groups.insert(group: unsafe store.group(of: words[place].unsafeBuffer, in: table))
+            groups.insert(group: store.group(of: words[place], in: table))
         }
         return NeededLeases(groups: groups, needsCommon: groups.isEmpty)
     }

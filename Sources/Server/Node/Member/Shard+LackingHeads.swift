@@ -46,7 +46,7 @@ extension Shard {
 
     /// Call after a record of another node was merged.
     mutating func checkHead(after record: borrowing JournalRecord, _ entry: Entry) {
-        guard let table = unsafe store.table(record.space, record.table) else { return }
+        guard let table = unsafe store.table(record.space, record.table.bytes) else { return }
         let name = unsafe RecordName(table: table, key: Array(record.key))
         let own = store.lastVersion(of: name)?.stamp ?? Stamp(rawValue: 0)
         if let lack = peers.lackingHeads.byName[name], own >= lack.edit.stamp {

@@ -22,7 +22,7 @@ extension Shard {
     /// Call when anything that decides about strong logs may have changed.
     @inline(never)
     mutating func reviewLogRules() {
-        guard unsafe store.journal != nil else { return }
+        guard store.journal != nil else { return }
         let options = nodeState.options
         let memberCount = peers.exchange.memberCount.load(ordering: .relaxed)
         store.agreesOnLogs = store.isInCluster && memberCount >= 3

@@ -91,7 +91,7 @@ extension Shard {
             guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
             if lacksHead(chore.head) { return false }
             let hash = unsafe chore.head.key.withUnsafeBytes {
-                unsafe store.keyspace.hashing.hash(chore.head.table, $0)
+                unsafe store.keyspace.hashing.hash(chore.head.table, $0.bytes)
             }
             if hasLocks, mustWait(hash) {
                 if waitsForLocks { lockedCount += 1 }

@@ -11,7 +11,7 @@ extension Shard {
     mutating func mend(_ entry: Entry, seen: Stamp, drops: Bool) {
         unsafe entry.value.withUnsafeBytes { bytes in
             guard var record = unsafe JournalRecord(travelled: bytes),
-                let table = unsafe store.table(record.space, record.table)
+                let table = unsafe store.table(record.space, record.table.bytes)
             else { return }
             let key = unsafe Key(table, record.key, store.keyspace.hashing)
             // The next audit finds what has to wait.

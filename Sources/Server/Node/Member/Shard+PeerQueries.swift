@@ -69,12 +69,12 @@ extension Shard {
     mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)
     {
         let table = unsafe name.withUnsafeBytes {
-            unsafe store.registry.number(listenedTo: $0, updating: &store.tables)
+            unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
         }
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return number == 0 ? 0 : nil }
-            guard unsafe store.shard(of: key, in: table) == number else { return nil }
-            let hash = unsafe store.keyspace.hashing.hash(table, key)
+            guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }
+            let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
             return unsafe store.events.interest.listeners(of: table, hash, key)
         }
         guard let count else { return }

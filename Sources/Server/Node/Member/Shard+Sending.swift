@@ -1,5 +1,6 @@
 import Monitoring
 import Replication
+import Safety
 import Storage
 import Cluster
 import Keyspace
@@ -58,14 +59,14 @@ extension Shard {
         let position = store.keyspace.position
         peers.syncs.append(
             Peers.Sync(number: number, stamp: stamp, position: position, flush: flush))
-        if let journal = unsafe store.journal {
-            unsafe journal.value.wantSync(upTo: position, from: 0)
+        if let journal = store.journal {
+            journal.value.wantSync(upTo: position, from: 0)
         }
     }
 
     private mutating func answerSyncs() {
-        while let first = peers.syncs.first, let journal = unsafe store.journal,
-            unsafe journal.value.covers(first.position, from: 0),
+        while let first = peers.syncs.first, let journal = store.journal,
+            journal.value.covers(first.position, from: 0),
             peers.isDone(first.flush), !peers.lackingHeads.holdsSyncs
         {
             peers.exchange.send(.synced(number: first.number, first.stamp))

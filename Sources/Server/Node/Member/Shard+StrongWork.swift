@@ -62,14 +62,16 @@ extension Shard {
         let (kept, name) = (KeptWork(work), unsafe Array(table))
         let ticket = awaitAnswer(line, shape.union(.agreed), pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
-            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
+            let table = unsafe name.withUnsafeBytes {
+                unsafe shard.store.table($0.bytes, adding: false)
+            }
             guard isAgreed, let table else {
                 let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
                 return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
             }
             var work = kept.work
             work.table = table
-            work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key)
+            work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
             shard.propose(work, ticket: ticket)
         })
         propose(request, bytes: kept.byteCount, for: Payer(work.asker), on: number)
@@ -98,7 +100,7 @@ extension Shard {
         }
         propose(
             request, bytes: kept.byteCount, for: Payer(work.asker),
-            on: unsafe store.shard(of: work.key, in: work.table))
+            on: unsafe store.shard(of: work.key.bytes, in: work.table))
     }
 
     private mutating func draft(

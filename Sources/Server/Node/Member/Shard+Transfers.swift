@@ -116,9 +116,11 @@ extension Shard {
     mutating func lacks(_ version: Entry) -> Bool {
         unsafe version.value.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(travelled: bytes),
-                let table = unsafe self.store.table(record.space, record.table)
+                let table = unsafe self.store.table(record.space, record.table.bytes)
             else { return true }
-            guard unsafe store.shard(of: record.key, in: table) == number else { return false }
+            guard unsafe store.shard(of: record.key.bytes, in: table) == number else {
+                return false
+            }
             if let group = unsafe leaseGroup(of: record.key, in: table),
                 store.mapView?.kept.has(group) == false
             {

@@ -1,5 +1,6 @@
 import HTTPAPI
 import Replication
+import Safety
 import Storage
 import Cluster
 import Keyspace
@@ -231,7 +232,7 @@ extension Shard {
                 return true
             }
             let position = store.keyspace.position
-            unsafe store.journal?.value.wantSync(upTo: position, from: 0)
+            store.journal?.value.wantSync(upTo: position, from: 0)
             condition = .synced(position, untilMs: turn.nowMs + UInt64(PeerQuery.versionsTimeoutMs))
         case .closed(let groups):
             // Connections that waited for the lease get one turn before it is given up again.
@@ -289,7 +290,7 @@ extension Shard {
         case .idle(let groups): return !hasRequests(of: groups)
         case .sent(let flush): return peers.isDone(flush)
         case .synced(let position, _):
-            return unsafe store.journal?.value.covers(position, from: 0) == true
+            return store.journal?.value.covers(position, from: 0) == true
         }
     }
 }

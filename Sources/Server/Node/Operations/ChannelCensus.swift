@@ -82,7 +82,7 @@ extension Shard {
         // A node that has just returned still has the members that left meanwhile.
         if !isCatchingUp,
             let table = unsafe ChannelKey.table.withUnsafeBytes({
-                unsafe store.table($0, adding: false)
+                unsafe store.table($0.bytes, adding: false)
             })
         {
             walks = query.memberPrefixes.map { PrefixWalk(table, prefix: $0) }

@@ -208,7 +208,7 @@ extension Shard {
     }
 
     private mutating func userName(_ principal: RecordOwner) -> String {
-        unsafe String(decoding: store.owners.name(of: principal.rawValue), as: UTF8.self)
+        String(decoding: store.owners.name(of: principal.rawValue))
     }
 
     mutating func lists(of asker: Asker) -> TokenLists? {

@@ -51,7 +51,7 @@ extension Shard {
         metrics.notes.isOpen = false
         let place = line.lastPending
         guard place != PendingReplies.none, var note = metrics.notes.byLine[line.number]?.popLast(),
-            unsafe !mail.pending[place].isReady
+            !mail.pending[place].isReady
         else { return }
         note.ticket = mail.pending.ticket(place)
         // The slot is an earlier request's if this one has written nothing yet.
@@ -125,7 +125,7 @@ extension Shard {
 
     mutating func principalName(_ asker: Asker) -> String {
         guard asker.isSignedIn else { return "-" }
-        return unsafe RequestNote.shown(Array(store.owners.name(of: asker.principal.rawValue)))
+        return RequestNote.shown(Array(store.owners.name(of: asker.principal.rawValue)))
     }
 
     /// A 412 that shows the record has no error.

@@ -184,7 +184,7 @@ extension Shard {
             var result = output.result
             // Any other status is the node's: the step did not run, or its writes are not safe.
             if answer?.status != .ok {
-                result = RunResult(delay: answer?.error?.string ?? "The node is too busy")
+                result = unsafe RunResult(delay: answer?.error?.string ?? "The node is too busy")
                 if answer?.status == .contentTooLarge {
                     (result.failures, result.delay) = ([result.delay], "")
                 }
@@ -196,7 +196,7 @@ extension Shard {
                 let work = unsafe TableWork(
                     kind: .logStep, form: run.kind == .entries ? .log : .record,
                     asker: .node(.postgres), table: table,
-                    hash: store.keyspace.hashing.hash(table, key), key: key, value: values)
+                    hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: values)
                 work.with(step) { work in
                     if parcel.route.isStrong {
                         propose(work, ticket: mail.pending.ticket(then: then))
@@ -225,9 +225,9 @@ extension Shard {
             unsafe run.values[run.calls[sentCount].place].withUnsafeBytes { value in
                 let work = unsafe TableWork(
                     kind: .publish, asker: .node(.postgres), table: table,
-                    hash: store.keyspace.hashing.hash(table, key), key: key, value: value)
+                    hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: value)
                 _ = submit(work) { (shard: inout Shard, answer: Answer?) in
-                    let why = answer?.error?.string ?? "The node is too busy"
+                    let why = unsafe answer?.error?.string ?? "The node is too busy"
                     guard let status = answer?.status, status == .accepted || status.isFinal else {
                         parcel.results[place].delay = why
                         return shard.answered(place, of: parcel, parcel.results[place])

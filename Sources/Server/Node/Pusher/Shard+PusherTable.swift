@@ -12,7 +12,9 @@ extension Shard {
     /// Nil while the node loads, or if it can have no more tables.
     mutating func pusherTable() -> TableNumber? {
         if isLoading { return nil }
-        return unsafe ChannelKey.table.withUnsafeBytes { unsafe store.table($0, adding: true) }
+        return unsafe ChannelKey.table.withUnsafeBytes {
+            unsafe store.table($0.bytes, adding: true)
+        }
     }
 
     /// Carries out work on a key, wherever it lives. `then` gets nil if there is no room for it.
@@ -26,7 +28,7 @@ extension Shard {
             unsafe value.withUnsafeBytes { value in
                 let work = unsafe TableWork(
                     kind: kind, asker: asker, table: table,
-                    hash: store.keyspace.hashing.hash(table, key), ttlMs: ttlMs, key: key,
+                    hash: store.keyspace.hashing.hash(table, key.bytes), ttlMs: ttlMs, key: key,
                     value: value)
                 _ = submit(work, then: then)
             }

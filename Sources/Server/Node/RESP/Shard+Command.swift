@@ -129,7 +129,7 @@ extension Shard {
         if facts.hasOneKey {
             let key = words[Int(facts.firstKey)]
             let context = sessions[session].context
-            let target = unsafe store.shard(of: key.unsafeBuffer, in: context.table)
+            let target = store.shard(of: key, in: context.table)
             if target == number, !hasLocks, !isLong(facts, words, context) {
                 let state = respState
                 resp.out.version = context.version
@@ -452,11 +452,11 @@ extension Shard {
             guard words.count > 2,
                 words[1].isOption("object") || words[1].isOption("digest-value")
             else { return .here }
-            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
+            let target = store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .memory:
             guard words.count > 2, words[1].isOption("usage") else { return .here }
-            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
+            let target = store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .function where changesLibraries(words):
             let target = librariesShard()
@@ -473,23 +473,23 @@ extension Shard {
             return target == number ? .here : .shard(target)
         case .object:
             guard words.count == 3 else { return .here }
-            let target = unsafe store.shard(of: words[2].unsafeBuffer, in: context.table)
+            let target = store.shard(of: words[2], in: context.table)
             return target == number ? .here : .shard(target)
         case .sort, .sortRO: if sortsByOtherKeys(words) { return .many }
         default: if facts.acrossShards == .everyShard { return .many }
         }
         var target = -1
         for place in facts.keys(words) {
-            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[place], in: context.table)
             if target < 0 { target = shard }
             if shard != target { return .many }
         }
         if facts.command == .copy, let table = targetTable(facts, words, context) {
-            let shard = unsafe store.shard(of: words[2].unsafeBuffer, in: table)
+            let shard = store.shard(of: words[2], in: table)
             if shard != target { return .many }
         }
         if facts.command == .move, let table = targetTable(facts, words, context) {
-            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: table)
+            let shard = store.shard(of: words[1], in: table)
             if shard != target { return .many }
         }
         return target == number || target < 0 ? .here : .shard(target)

@@ -33,7 +33,7 @@ extension Shard {
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
         let table = unsafe store.table(
-            UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount),
+            UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount).bytes,
             adding: true)
         let id = resp.nextID
         resp.nextID += UInt64(nodeState.shardCount)
@@ -159,7 +159,7 @@ extension Shard {
             let (key, end) = unsafe RESPLookahead.key(bytes.bytes, at: at)
         {
             let name = unsafe UnsafeRawBufferPointer(rebasing: bytes[key])
-            let hash = unsafe store.keyspace.hashing.hash(table, name)
+            let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
             store.keyspace.prepare(hash)
             unsafe hashes[count] = hash
             (at, count) = (end, count &+ 1)

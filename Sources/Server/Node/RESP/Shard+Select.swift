@@ -16,7 +16,7 @@ extension Shard {
     mutating func table(
         selectedBy word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
     ) -> Selection {
-        guard unsafe RESPDatabases.isName(word) else {
+        guard unsafe RESPDatabases.isName(word.bytes) else {
             guard let number = unsafe RESPNumber.integer(word.bytes) else {
                 return .refused(RedisError.notInteger)
             }
@@ -36,7 +36,8 @@ extension Shard {
         guard store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = unsafe store.table(word, for: context.asker, writes: mayCreate) else {
+        guard let table = unsafe store.table(word.bytes, for: context.asker, writes: mayCreate)
+        else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }
         nodeState.redisAdmin.hasSelectedByName.store(

@@ -113,7 +113,7 @@ extension Shard {
             return out.error(Self.wrongPassword)
         }
         if let met = accounts.authenticator.takeNewOwner() { storeOwner(met.id, met.name) }
-        sessions[session].user = unsafe Array(store.owners.name(of: principal.owner))
+        sessions[session].user = Array(store.owners.name(of: principal.owner))
         sessions[session].context.asker = caller.asker
         sessions[session].apiKey = principal.credential.low
         sessions[session].apiKeyEndsAtMs = credential(of: caller).endsAtMs

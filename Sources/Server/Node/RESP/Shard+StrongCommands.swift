@@ -170,7 +170,7 @@ extension Shard {
         guard names.count <= Self.strongKeysMax else { return refuseCommand(.tooLarge) }
         let slots = names.map { name in
             let offset = store.tables[name.table].slotOffset
-            return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+            return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
         }
         let isOfLogs = store.hasStrongLogs(context.table)
         guard slots.allSatisfy({ $0 == slots[0] }) else {

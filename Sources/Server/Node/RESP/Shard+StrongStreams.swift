@@ -118,7 +118,7 @@ extension Shard {
         guard store.hasStrongLogs(context.table), context.step == .whole, !context.ownsLocks,
             let place = facts.keys(words).first, facts.keys(words).allSatisfy({ $0 == place }),
             words[place].count <= Key.bytesMax,
-            unsafe store.shard(of: words[place].unsafeBuffer, in: context.table) == number,
+            store.shard(of: words[place], in: context.table) == number,
             runsOnItsKeys(facts, words), !facts.blocks(words)
         else { return false }
         let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)

@@ -49,7 +49,7 @@ extension Shard {
                 return nil
             }
             let name = unsafe UnsafeRawBufferPointer(rebasing: all[key])
-            return unsafe store.keyspace.hashing.hash(sessions[session].context.table, name)
+            return unsafe store.keyspace.hashing.hash(sessions[session].context.table, name.bytes)
         }
         let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
         guard start > 0 else { return nil }
@@ -57,6 +57,6 @@ extension Shard {
         guard let end = unsafe memchr(key, 0x20, most) else { return nil }
         let name = unsafe UnsafeRawBufferPointer(
             start: key, count: UnsafeRawPointer(end) - UnsafeRawPointer(key))
-        return unsafe store.keyspace.hashing.hash(http.plainTable.number, name)
+        return unsafe store.keyspace.hashing.hash(http.plainTable.number, name.bytes)
     }
 }

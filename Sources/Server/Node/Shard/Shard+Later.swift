@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Storage
 
 /// Work that goes on after some time, or after a commit. It allocates, so it is for cold paths.
@@ -24,7 +25,7 @@ extension Shard {
     ) {
         let position = position ?? store.keyspace.position
         if store.makeSafe(position) { return then(&self, true) }
-        if unsafe store.journal?.value.trouble == .failed { return then(&self, false) }
+        if store.journal?.value.trouble == .failed { return then(&self, false) }
         runLater(on: number) { $0.whenCommitted(position, then) }
     }
 }

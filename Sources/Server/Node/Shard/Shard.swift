@@ -387,7 +387,7 @@ import Wire
             // Another shard may still assign a connection to this one, and its clients may need
             // keys of this one. So all shards end together, when none accepts connections and none
             // has any.
-            return unsafe !nodeState.listens.load(ordering: .sequentiallyConsistent)
+            return !nodeState.listens.load(ordering: .sequentiallyConsistent)
                 && nodeState.isDeserted && hasRested()
                 && !awaitsSnapshot
                 && !store.durability.signals.isDumping && accounts.usage.isClosed

@@ -68,6 +68,6 @@ extension Store {
         guard let groups else { return { _ in true } }
         learn(table)
         let offset = tables[table].slotOffset
-        return { unsafe groups.has(slot: Slot.of($0.key, offset: offset)) }
+        return { unsafe groups.has(slot: Slot.of($0.key.bytes, offset: offset)) }
     }
 }

@@ -3,6 +3,7 @@ import Compression
 import HTTPAPI
 import Identity
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -15,7 +16,7 @@ struct KeyName: Hashable {
     var group: Int {
         unsafe table.withUnsafeBytes { table in
             unsafe key.withUnsafeBytes {
-                unsafe Slot.group(Slot.of($0, offset: Slot.offset(space, table: table)))
+                unsafe Slot.group(Slot.of($0.bytes, offset: Slot.offset(space, table: table.bytes)))
             }
         }
     }
@@ -121,7 +122,7 @@ extension Shard {
         packer.put(work.form.rawValue)
         packer.put(work.consistency.rawValue)
         pack(work.asker, into: &packer)
-        packer.put(unsafe Array(store.contentTypes.text(work.contentType)))
+        packer.put(Array(store.contentTypes.text(work.contentType)))
         packer.put(work.needsSync)
         packer.put(work.isHead)
         packer.put(work.kind == .listeners ? Int64(work.subscribersCounted) : work.ttlMs)
@@ -188,7 +189,7 @@ extension Shard {
         packer.put(extras.isCompressible)
         packer.put(extras.heldCoding.rawValue)
         packer.put(extras.headLength)
-        packer.put(optional: extras.valueType.map { unsafe Array(types.text($0)) })
+        packer.put(optional: extras.valueType.map { Array(types.text($0)) })
         packer.put(answer.body)
         let usage = store.limits.quota?.used(by: RecordOwner(rawValue: extras.quotaOwner))
         packer.put(Int64(usage?.keys ?? -1))
@@ -215,6 +216,7 @@ extension Shard {
 
     private mutating func contentType(_ text: [UInt8]) -> UInt16 {
         let types = store.contentTypes
-        return unsafe text.withUnsafeBytes { unsafe types.number(of: $0) } ?? ContentTypes.unknown
+        return unsafe text.withUnsafeBytes { unsafe types.number(of: $0.bytes) }
+            ?? ContentTypes.unknown
     }
 }

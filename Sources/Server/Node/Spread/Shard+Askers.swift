@@ -2,6 +2,7 @@ import Accounts
 import Cluster
 import Identity
 import Keyspace
+import Safety
 import Storage
 
 /// Users, topic lists and tables have numbers that only this node knows. These functions pack what
@@ -14,14 +15,16 @@ extension Shard {
         let id = store.owners.identifier(of: owner.rawValue)
         packer.put(id.high)
         packer.put(id.low)
-        packer.put(unsafe Array(store.owners.name(of: owner.rawValue)))
+        packer.put(Array(store.owners.name(of: owner.rawValue)))
     }
 
     mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
         let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
         let (name, owners) = (from.takeBytes(), store.owners)
         guard from.isWhole else { return nil }
-        let number = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0) }
+        let number = unsafe name.withUnsafeBytes {
+            unsafe owners.number(adding: id, name: $0.bytes)
+        }
         return number.map { RecordOwner(rawValue: $0) }
     }
 
@@ -68,13 +71,13 @@ extension Shard {
 
     mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
         unsafe name.withUnsafeBytes { name in
-            if let known = unsafe store.tables.number(of: name, in: space),
+            if let known = unsafe store.tables.number(of: name.bytes, in: space),
                 !store.tables[known].isAwaited
             {
                 return known
             }
             return unsafe store.registry.number(
-                of: name, in: space, adding: adding, updating: &store.tables)
+                of: name.bytes, in: space, adding: adding, updating: &store.tables)
         }
     }
 }

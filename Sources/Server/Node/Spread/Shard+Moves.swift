@@ -48,7 +48,8 @@ extension Shard {
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
-        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0) }) else {
+        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0.bytes) })
+        else {
             return
         }
         checkConsistencyChange(of: table) { shard, refusal in
@@ -110,7 +111,7 @@ extension ClusterWalk.Scope {
         guard record.table >= ReservedTable.count, let name = unsafe tables.name(record.table),
             unsafe map.isSpread(info.space, table: name)
         else { return withUnspread }
-        return unsafe groups.has(slot: Slot.of(record.key, offset: info.slotOffset))
+        return unsafe groups.has(slot: Slot.of(record.key.bytes, offset: info.slotOffset))
     }
 
     /// A part of a log whose anchor is gone may be of either kind of table.

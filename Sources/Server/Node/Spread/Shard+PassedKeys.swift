@@ -124,7 +124,7 @@ extension Shard {
         }
         passed.withWork(on: key.name.key, in: table) { work in
             var work = work
-            work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+            work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
             start(work, key, number: number)
         }
     }

@@ -57,7 +57,7 @@ extension Shard {
         guard store.isSpread(work.table), work.form != .log, let mapView = store.mapView else {
             return false
         }
-        let group = unsafe store.group(of: work.key, in: work.table)
+        let group = unsafe store.group(of: work.key.bytes, in: work.table)
         guard mapView.served.has(group), lastWrites(in: group).allSatisfy({ isConfirmed($0) })
         else {
             return true

@@ -159,7 +159,7 @@ import Synchronization
         unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
-        unsafe state.value.stores.pointee.keyEvents.store(
+        state.value.stores.value.keyEvents.store(
             keyEvents?.rawValue ?? 0, ordering: .relaxed)
         FunctionLibraries.adopt(
             loaded.found.libraries, into: state.value.scripts,

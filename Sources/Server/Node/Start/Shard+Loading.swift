@@ -9,19 +9,19 @@ import Keyspace
 /// records. Until then it replies that the node is loading.
 extension Shard {
     /// Also while a node that has joined a cluster waits for the first copy of its records.
-    var isLoading: Bool { unsafe store.journal == nil || peers.isNew }
+    var isLoading: Bool { store.journal == nil || peers.isNew }
 
     /// Takes over this shard's loaded records and its journal, once those of all shards are loaded.
     ///
     /// Called each turn, and again when another shard sends work: that shard may have seen the end
     /// of loading a moment earlier.
     mutating func takeLoaded() {
-        guard unsafe store.journal == nil, store.durability.isLoaded else { return }
+        guard store.journal == nil, store.durability.isLoaded else { return }
         let place = unsafe nodeState.loaded.withLock { unsafe $0[number] }
         let loaded = unsafe place.move()
         unsafe place.deallocate()
-        if let service = unsafe accounts.service {
-            for account in loaded.accounts { unsafe service.value.adopt(account) }
+        if let service = accounts.service {
+            for account in loaded.accounts { service.value.adopt(account) }
         }
         store.open(
             loaded.keyspace, loaded.writer, waker: nodeState.wakers[number],

@@ -325,7 +325,8 @@ extension Shard {
     mutating func mayLock(_ key: UnsafeRawBufferPointer, _ table: TableNumber, _ user: Asker)
         -> Bool
     {
-        unsafe store.reading(table, user).admits(key) || store.writing(table, user).admits(key)
+        unsafe store.reading(table, user).admits(key.bytes)
+            || store.writing(table, user).admits(key.bytes)
     }
 
     mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {

@@ -46,7 +46,7 @@ extension Shard {
 
     mutating func releasePresence(_ line: Line, _ request: SocketRequest) {
         guard case .events(let stream) = line.stream,
-            let table = unsafe store.table(request.table, adding: false),
+            let table = unsafe store.table(request.table.bytes, adding: false),
             case let name = unsafe RecordName(table: table, key: Array(request.key)),
             releasePresences(of: stream, where: { $0.name == name })
         else {

@@ -52,7 +52,7 @@ extension Shard {
         let access = store.reading(table, asker)
         let refused = wanted.first { topic in
             unsafe !topic.bytes.withUnsafeBytes {
-                unsafe topic.isKey ? access.admits($0) : access.admits(prefix: $0)
+                unsafe topic.isKey ? access.admits($0.bytes) : access.admits(prefix: $0.bytes)
             }
         }
         if listener.needsToken, let refused {
@@ -110,7 +110,7 @@ extension Shard {
         var count = 0
         if case .events(let number) = line.stream,
             let table = unsafe store.registry.number(
-                listenedTo: request.table, updating: &store.tables)
+                listenedTo: request.table.bytes, updating: &store.tables)
         {
             for topic in topics(of: request, in: table) where removeTopic(number, topic) {
                 count += 1

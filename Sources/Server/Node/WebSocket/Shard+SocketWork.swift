@@ -141,7 +141,7 @@ extension Shard {
         work.ttlMs = request.ttlMs
         unsafe work.ifMatch = unsafe request.ifMatch
         unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
-        guard let table = unsafe store.table(request.table, for: asker, writes: work.grows)
+        guard let table = unsafe store.table(request.table.bytes, for: asker, writes: work.grows)
         else {
             if !work.grows, case let name = unsafe Array(request.table), isSpread(named: name) {
                 let id = unsafe request.id
@@ -156,7 +156,7 @@ extension Shard {
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
         work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
 
         let id = unsafe request.id
         // A message is checked like a put, but the cluster has nothing to agree on.
@@ -198,7 +198,9 @@ extension Shard {
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
         let answer = { (shard: inout Shard, isAgreed: Bool) in
-            let table = unsafe name.withUnsafeBytes { unsafe shard.store.table($0, adding: false) }
+            let table = unsafe name.withUnsafeBytes {
+                unsafe shard.store.table($0.bytes, adding: false)
+            }
             let why: StaticString =
                 isAgreed ? "The table is new, and nothing was changed: try again" : Self.noMajority
             shard.sendAnswer(
@@ -213,13 +215,14 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest, _ work: TableWork
     ) {
-        let table = unsafe store.table(request.table, adding: false)
+        let table = unsafe store.table(request.table.bytes, adding: false)
         let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
         }
-        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
+        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix.bytes)
+        {
             let topic = unsafe Wanted(table: table, isKey: false, bytes: Array(request.prefix))
             return unsafe sendRefusal(line, session, request.id, topic, work.asker)
         }
@@ -306,7 +309,7 @@ extension Shard {
             unsafe question.id.withUnsafeBytes { id in
                 let shown = unsafe SocketAnswer(
                     id: id, status: answer.status, body: answer.body, isRecord: answer.tag != nil)
-                sendSocketAnswer(line, shown, answer.error, long)
+                unsafe sendSocketAnswer(line, shown, answer.error, long)
             }
         } else {
             close(line)
@@ -403,13 +406,17 @@ extension Shard {
         let head = Array("{\"id\":".utf8) + question.id + ",\"status\":200,\"keys\":".utf8
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
-        if let last { unsafe count += cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes.unsafeBuffer) + 1 }
+        if let last {
+            unsafe count +=
+                cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes.unsafeBuffer) + 1
+        }
         var writer = writer(line)
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
         commit(line, writer)
         guard append(line, keys.bytes),
-                hasReplyRoom(line) else { return false }
+            hasReplyRoom(line)
+        else { return false }
         writer = self.writer(line)
         if let last {
             writer.write(cursorName)

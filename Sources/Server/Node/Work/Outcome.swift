@@ -1,5 +1,6 @@
 import Cluster
 import HTTPAPI
+import Safety
 import Storage
 import Keyspace
 import Wire
@@ -119,9 +120,10 @@ import Wire
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
         case .withoutValue(let record):
             unsafe RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, .tooLong)
         case .record(let record):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
         case .value(let record): RecordText.byteCount(valueOf: record)
         case .stored(let text): text.byteCount
         case .made(let text): text.count
@@ -129,10 +131,12 @@ import Wire
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
         case .offset: 11 + LogOffset.quotedBytes
         case .placed(let record, _):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
                 + 10 + LogOffset.quotedBytes
         case .counted(let record, let count):
-            unsafe RecordText.byteCount(record, owner: owners.name(of: record.owner.rawValue))
+            unsafe RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let sentence): ErrorText.bodyCount(sentence)
         case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence)
@@ -155,10 +159,11 @@ import Wire
         case .none, .later: break
         case .withoutValue(let record):
             unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), .tooLong, into: &writer)
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, .tooLong,
+                into: &writer)
         case .record(let record):
             unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
         case .value(let record): RecordText.write(valueOf: record, into: &writer)
         case .stored(let text): text.write(into: &writer)
         case .made(let text): unsafe writer.write(text)
@@ -173,14 +178,14 @@ import Wire
             writer.write("}")
         case .placed(let record, let offset):
             unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .counted(let record, let count):
             unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
+                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"after\":")
             writer.write(decimal: count)
@@ -236,7 +241,7 @@ extension Store {
     /// The error for a write whose table could not be created.
     @inline(never)
     mutating func tableRefusal(_ name: UnsafeRawBufferPointer, _ asker: Asker) -> Outcome {
-        guard unsafe mayWrite(inNew: name, asker) else {
+        guard unsafe mayWrite(inNew: name.bytes, asker) else {
             return .error(.forbidden, Store.mayNotWrite(registry.inherited, asker))
         }
         return .error(
@@ -248,10 +253,10 @@ extension Store {
     /// The reply to a write for which the journal has no room.
     var journalRefusal: Outcome {
         mutating get {
-            guard let journal = unsafe journal else {
+            guard let journal = journal else {
                 return .error(.serviceUnavailable, "The node is still loading")
             }
-            let trouble = unsafe journal.value.trouble ?? .full
+            let trouble = journal.value.trouble ?? .full
             return .error(.serviceUnavailable, trouble.sentence)
         }
     }

@@ -44,7 +44,8 @@ extension Shard {
                 .put, key, by: .system, reach: .all, value: Value(.bytes, value))
             command.isSequel = isSequel
             return unsafe name.withUnsafeBytes {
-                unsafe store.changeSide($0, of: key, command, chargesGuest: chargesGuest).status
+                unsafe store.changeSide($0.bytes, of: key, command, chargesGuest: chargesGuest)
+                    .status
             }
         }
         guard status == .created || status == .updated else {

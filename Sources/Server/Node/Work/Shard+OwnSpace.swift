@@ -22,9 +22,9 @@ extension Shard {
         let space = Self.space(of: user)
         let name = unsafe UnsafeRawBufferPointer(
             start: TableName.defaultName.utf8Start, count: TableName.defaultName.utf8CodeUnitCount)
-        if let known = unsafe store.tables.number(of: name, in: space) { return known }
+        if let known = unsafe store.tables.number(of: name.bytes, in: space) { return known }
         return unsafe store.registry.number(
-            of: name, in: space, adding: true, updating: &store.tables)
+            of: name.bytes, in: space, adding: true, updating: &store.tables)
     }
 
     /// Converts the outcome for a record to the reply format of `/v1/kv`.

@@ -2,6 +2,7 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -75,7 +76,7 @@ extension Shard {
         }
         var command = unsafe Command(
             .put, key, by: work.asker.principal,
-            reach: access.reach(at: work.key, deletes: work.kind == .delete),
+            reach: access.reach(at: work.key.bytes, deletes: work.kind == .delete),
             value: work.form == .record
                 ? Value(.json, work.value)
                 : Value(.bytes, work.value, contentType: work.contentType))
@@ -144,7 +145,7 @@ extension Shard {
     mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.reading(work.table, work.asker)
         if access.reach == .all { return nil }
-        let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key))
+        let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
         return isOpen ? nil : unseen(work, record)
     }
 
@@ -188,7 +189,8 @@ extension Shard {
     private mutating func accessRefusal(
         _ work: TableWork, _ record: Record?, _ access: Access
     ) -> Outcome? {
-        guard unsafe access.reach(at: work.key, deletes: work.kind == .delete) != .nothing else {
+        guard unsafe access.reach(at: work.key.bytes, deletes: work.kind == .delete) != .nothing
+        else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
         if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
@@ -299,8 +301,9 @@ extension Shard {
         case .conditionFailed: return .error(.preconditionFailed, "There is no such record")
         case .outOfMemory: return .outOfMemory
         case .overQuota:
-            let owner = unsafe store.owners.name(of: store.ownerOverQuota.rawValue)
-            return unsafe Outcome(status: .insufficientStorage, body: .overQuota(owner))
+            let owner = store.owners.name(of: store.ownerOverQuota.rawValue)
+            return unsafe Outcome(
+                status: .insufficientStorage, body: .overQuota(owner.unsafeBuffer))
         case .tooLarge, .grownTooLarge:
             return .error(
                 .contentTooLarge, "The key or the value is too long: see --max-value")

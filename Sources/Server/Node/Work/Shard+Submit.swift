@@ -70,7 +70,7 @@ extension Shard {
                 return .pending
             }
         }
-        let target = unsafe store.shard(of: work.key, in: work.table)
+        let target = unsafe store.shard(of: work.key.bytes, in: work.table)
         guard target == number else {
             guard hasRoom(for: work, at: target) else { return .busy }
             _ = post(work, to: target, ticket: ticket(&self))

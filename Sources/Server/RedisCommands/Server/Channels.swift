@@ -343,7 +343,7 @@ public import Pools
     }
 
     private func hash(_ bytes: UnsafeRawBufferPointer, kind: Kind) -> UInt64 {
-        unsafe hashing.hash(kind.rawValue, bytes)
+        unsafe hashing.hash(kind.rawValue, bytes.bytes)
     }
 
     private func find(_ bytes: UnsafeRawBufferPointer, kind: Kind) -> UInt32 {

@@ -65,7 +65,7 @@ extension Call {
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
             var page = unsafe store.keyspace.list(
-                table, prefix: nothing, after: nothing, steps: .max)
+                table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
             while let record = store.keyspace.next(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
                 one.append(digest(of: record))
@@ -127,7 +127,7 @@ extension Call {
                 value += repeatElement(0, count: size - value.count)
             }
             let isMade = unsafe key.withUnsafeBytes { key in
-                guard unsafe store.shard(of: key, in: context.table) == store.shard,
+                guard unsafe store.shard(of: key.bytes, in: context.table) == store.shard,
                     unsafe !isThere(key.bytes)
                 else { return true }
                 return unsafe value.withUnsafeBytes {

@@ -139,7 +139,7 @@ extension Call {
         guard apply(edits, groupAt: 3, keyAt: 2) else { return }
         note(event, keyAt: 2)
         if event == .xgroupSetID {
-            unsafe store.wakeClients(of: words[2].unsafeBuffer, in: context.table)
+            store.wakeClients(of: words[2], in: context.table)
         }
     }
 
@@ -225,7 +225,7 @@ extension Call {
         guard change(ConsumerGroup.sideName(name), nil, keyAt: 2) else { return }
         unlist(name)
         note(.xgroupDestroy, keyAt: 2)
-        unsafe store.wakeClients(of: words[2].unsafeBuffer, in: context.table)
+        store.wakeClients(of: words[2], in: context.table)
         out.integer(1)
     }
 }

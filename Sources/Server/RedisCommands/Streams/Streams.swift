@@ -111,7 +111,7 @@ extension Call {
         let key = words[place]
         var write = unsafe LogWrite(
             Key(context.table, key.unsafeBuffer, store.keyspace.hashing), by: context.asker.author,
-            reach: store.writing(context.table, context.asker).reach(at: key.unsafeBuffer))
+            reach: store.writing(context.table, context.asker).reach(at: key))
         write.creates = creates
         return write
     }
@@ -373,7 +373,7 @@ extension Call {
             if let length = trimming.length { return LogTrim(count: length) }
             return trimming.firstID.map { LogTrim(before: $0) }
         }
-        let tuned = unsafe store.shared.streamTrimStep.load(ordering: .relaxed)
+        let tuned = store.shared.streamTrimStep.load(ordering: .relaxed)
         let step = min(max(1, tuned), Self.countedEntriesMax)
         let limit = trimming.limit == 0 ? .max : trimming.limit ?? 100 * step
         let count = (log?.count ?? 0) + adding

@@ -51,7 +51,7 @@ public struct Durability: @unchecked Sendable {
         // So these threads run promptly.
         let workers = try WorkerPool.start(
             name: "disk", threads: wakers.count + 1, queuedJobsMax: jobsMax, turns: .promptly)
-        return unsafe Durability(
+        return Durability(
             disk: disk, policy: configuration.fsync,
             snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
             snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
@@ -133,7 +133,7 @@ public struct Durability: @unchecked Sendable {
     /// a snapshot has to read and pack all of them. So a node with many writes does not spend its
     /// time on snapshots.
     func snapshotDueBytes(recordBytes: Int) -> UInt64 {
-        unsafe max(
+        max(
             snapshotAfterBytes, 2 * signals.bytes.load(ordering: .relaxed),
             UInt64(recordBytes))
     }

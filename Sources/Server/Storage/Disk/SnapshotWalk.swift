@@ -2,6 +2,7 @@ import Identity
 import Journal
 import Keyspace
 import Machine
+import Safety
 import Synchronization
 
 /// One shard's progress through the running snapshot, which scans ("walks") all its records.
@@ -71,8 +72,8 @@ extension Store {
         let signals = durability.sharedSignals
         if shard == 0, nowMs >= snapshot.nextMs { snapshotByTime() }
         if snapshot.stage == .none {
-            let latest = unsafe signals.value.number.load(ordering: .relaxed)
-            guard snapshot.number != latest, unsafe signals.value.isRunning else {
+            let latest = signals.value.number.load(ordering: .relaxed)
+            guard snapshot.number != latest, signals.value.isRunning else {
                 return nil
             }
             snapshot.number = latest
@@ -84,21 +85,21 @@ extension Store {
         // A failed journal gets no new segment. The snapshot then fails in its last stage, as after
         // any other failure.
         if snapshot.stage == .rotating,
-            unsafe journal.value.journalFailure != nil || journal.value.rotate()
+            journal.value.journalFailure != nil || journal.value.rotate()
         {
-            unsafe snapshot.segment = journal.value.openSequence
-            unsafe snapshotter.begin(
+            snapshot.segment = journal.value.openSequence
+            snapshotter.begin(
                 shard, start: journal.value.writer.appended, segment: snapshot.segment)
             snapshot.stage = .waiting
         }
-        if snapshot.stage == .rotating, unsafe journal.value.trouble != nil {
+        if snapshot.stage == .rotating, journal.value.trouble != nil {
             snapshotter.failBackup(
                 because:
                     "the disk has no room for a snapshot; free space, or stop the node and back up its directory"
             )
         }
         if snapshot.stage == .waiting,
-            unsafe signals.value.stage.load(ordering: .acquiring) == .walking
+            signals.value.stage.load(ordering: .acquiring) == .walking
         {
             beginWalk()
         }
@@ -108,11 +109,11 @@ extension Store {
             continueEnding(snapshotter, longWriters: longWriters, activeWriters: activeWriters)
         }
         if snapshot.stage == .syncing,
-            unsafe journal.value.covers(snapshot.end, from: snapshot.segment)
+            journal.value.covers(snapshot.end, from: snapshot.segment)
                 || journal.value.writer.state == .failed
         {
             snapshot.stage = .none
-            snapshotter.synced(journalFailure: unsafe journal.value.journalFailure)
+            snapshotter.synced(journalFailure: journal.value.journalFailure)
         }
         return startNs
     }
@@ -121,7 +122,7 @@ extension Store {
     public var hasWalk: Bool {
         let signals = durability.sharedSignals
         if snapshot.stage != .none || dump.isWalking { return true }
-        return unsafe (shard == 0 && nowMs >= snapshot.nextMs)
+        return (shard == 0 && nowMs >= snapshot.nextMs)
             || snapshot.number != signals.value.number.load(ordering: .relaxed)
             || dump.number != signals.value.dump.load(ordering: .relaxed)
     }
@@ -140,7 +141,7 @@ extension Store {
     private mutating func continueEnding(
         _ snapshotter: Snapshotter, longWriters: Int, activeWriters: Int
     ) {
-        let stage = unsafe durability.signals.stage.load(ordering: .acquiring)
+        let stage = durability.signals.stage.load(ordering: .acquiring)
         if snapshot.stage == .walked, stage == .calming {
             snapshot.stage = .calming
         }
@@ -149,7 +150,7 @@ extension Store {
             snapshotter.calmed()
         }
         if snapshot.stage == .calm,
-            unsafe durability.signals.stage.load(ordering: .acquiring) == .settling
+            durability.signals.stage.load(ordering: .acquiring) == .settling
         {
             snapshot.stage = .settling
         }
@@ -158,17 +159,17 @@ extension Store {
             snapshotter.settled()
         }
         if snapshot.stage == .settled,
-            unsafe durability.signals.stage.load(ordering: .acquiring) == .ending,
+            durability.signals.stage.load(ordering: .acquiring) == .ending,
             let journal
         {
             snapshot.stage = .ended
-            unsafe snapshot.end = journal.value.writer.appended
-            unsafe journal.value.wantSync(
+            snapshot.end = journal.value.writer.appended
+            journal.value.wantSync(
                 upTo: snapshot.end, from: snapshot.segment)
             snapshotter.ended(shard, end: snapshot.end)
         }
         if snapshot.stage == .ended,
-            unsafe durability.signals.stage.load(ordering: .acquiring) == .syncing
+            durability.signals.stage.load(ordering: .acquiring) == .syncing
         {
             snapshot.stage = .syncing
         }
@@ -235,7 +236,7 @@ extension Store {
             let owner = owners.identifier(of: record.owner.rawValue)
             unsafe rows.add(
                 JournalRecord(
-                    walked: record, slot: Slot.of(record.key, offset: info.slotOffset),
+                    walked: record, slot: Slot.of(record.key.bytes, offset: info.slotOffset),
                     owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
                     table: tables.name(record.table) ?? nobody,
                     contentType: types.stored(record)))
@@ -269,11 +270,11 @@ extension Store {
     /// last one.
     public mutating func noteJournalGrowth() {
         guard let journal else { return }
-        let written = unsafe journal.value.writer.bytesWritten
+        let written = journal.value.writer.bytesWritten
         // During a snapshot the growth of other shards' journals matters, too.
         let isWatching = isJournalBehind || snapshot.stage != .none
         guard written != snapshot.countedJournalBytes || isWatching else { return }
-        let total = unsafe durability.signals.journalBytes
+        let total = durability.signals.journalBytes
             .add(written &- snapshot.countedJournalBytes, ordering: .relaxed).newValue
         snapshot.countedJournalBytes = written
         // Keys are spread evenly, so each of the other shards has about as many bytes.
@@ -281,7 +282,7 @@ extension Store {
         let dueBytes = durability.snapshotDueBytes(recordBytes: recordBytes)
         if total >= dueBytes { requestSnapshot() }
         isJournalBehind =
-            unsafe total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
+            total >= 2 * dueBytes + UInt64(Store.lateBytesMax)
             && durability.signals.isRunning
     }
 
@@ -293,7 +294,7 @@ extension Store {
     /// Whether the journal is large enough for a snapshot to be useful.
     public var hasSnapshotWork: Bool {
         mutating get {
-            unsafe durability.signals.journalBytes.load(ordering: .relaxed)
+            durability.signals.journalBytes.load(ordering: .relaxed)
                 >= SnapshotWalk.journalBytesMin
         }
     }
@@ -305,9 +306,9 @@ extension Store {
 
     /// The journal's own files may have filled the disk. A snapshot replaces them with a smaller file.
     public mutating func relieveDisk() {
-        guard let journal, unsafe journal.value.isRetrying,
-            unsafe journal.value.trouble == .full,
-            unsafe journal.value.writer.state != .unopened,
+        guard let journal, journal.value.isRetrying,
+            journal.value.trouble == .full,
+            journal.value.writer.state != .unopened,
             hasSnapshotWork
         else { return }
         requestSnapshot()

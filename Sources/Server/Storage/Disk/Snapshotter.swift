@@ -2,6 +2,7 @@ public import Cluster
 import Journal
 import Keyspace
 import Machine
+import Safety
 public import Synchronization
 
 /// Takes the node's snapshots: decides when, and owns the file that all shards write to.
@@ -82,8 +83,8 @@ public import Synchronization
         self.epoch = epoch
         self.wakers = wakers
         self.log = log
-        unsafe self.signals = unsafe signals
-        unsafe signals.value.number.store(manifest.snapshot, ordering: .relaxed)
+        self.signals = signals
+        signals.value.number.store(manifest.snapshot, ordering: .relaxed)
         state = Guarded(
             State(manifest: manifest, journalEnds: Array(repeating: nil, count: epoch.shards)))
         self.worker = worker
@@ -97,14 +98,14 @@ public import Synchronization
         let isStarted = state.withLock { state in
             guard state.run == nil, nowMs >= state.retryMs else { return false }
             let none = [CommitPosition](repeating: 0, count: epoch.shards)
-            unsafe state.run = Run(
+            state.run = Run(
                 starts: none, segments: Array(repeating: 0, count: epoch.shards), ends: none,
                 missing: epoch.shards, beganMs: nowMs,
                 journalBytesAtStart: signals.value.journalBytes.load(ordering: .relaxed),
                 backup: state.isBackupWaiting ? state.backup : nil)
             state.isBackupWaiting = false
-            unsafe signals.value.number.add(1, ordering: .relaxed)
-            unsafe signals.value.stage.store(.beginning, ordering: .releasing)
+            signals.value.number.add(1, ordering: .relaxed)
+            signals.value.stage.store(.beginning, ordering: .releasing)
             noteProgress(state)
             return true
         }
@@ -187,9 +188,9 @@ public import Synchronization
 
     private func endingBackup(_ state: State) -> (snapshot: UInt64, groups: GroupSet)? {
         guard let backup = state.run?.backup else { return nil }
-        switch unsafe signals.value.stage.load(ordering: .acquiring) {
+        switch signals.value.stage.load(ordering: .acquiring) {
         case .cutting, .calming, .settling, .ending:
-            return (unsafe signals.value.number.load(ordering: .relaxed), backup.groups)
+            return (signals.value.number.load(ordering: .relaxed), backup.groups)
         case .idle, .beginning, .walking, .syncing, .finishing: return nil
         }
     }
@@ -206,7 +207,7 @@ public import Synchronization
 
     /// Lets the snapshot go on, if it waits for a cut.
     public func endCutting() {
-        let result = unsafe signals.value.stage.compareExchange(
+        let result = signals.value.stage.compareExchange(
             expected: .cutting, desired: .calming, ordering: .acquiringAndReleasing)
         if result.exchanged { wakeAll() }
     }
@@ -258,7 +259,7 @@ public import Synchronization
             return countDown(&state)
         }
         guard isLast else { return }
-        unsafe signals.value.stage.store(.finishing, ordering: .releasing)
+        signals.value.stage.store(.finishing, ordering: .releasing)
         WorkerStep.submit(to: worker) { [self] in finish() }
     }
 
@@ -270,7 +271,7 @@ public import Synchronization
             return true
         }
         guard isLast else { return }
-        unsafe signals.value.stage.store(next, ordering: .releasing)
+        signals.value.stage.store(next, ordering: .releasing)
         wakeAll()
     }
 
@@ -332,7 +333,7 @@ public import Synchronization
 
     private func makeFile() {
         let header = state.withLock { state in
-            unsafe SnapshotHeader(
+            SnapshotHeader(
                 epoch: epoch, number: signals.value.number.load(ordering: .relaxed),
                 starts: state.run?.starts ?? [])
         }
@@ -345,7 +346,7 @@ public import Synchronization
         // Shards scan their records even if the file could not be created. So every snapshot, good
         // or failed, passes through the same stages.
         state.withLock { $0.run?.missing = epoch.shards }
-        unsafe signals.value.stage.store(.walking, ordering: .releasing)
+        signals.value.stage.store(.walking, ordering: .releasing)
         wakeAll()
     }
 
@@ -362,9 +363,9 @@ public import Synchronization
                     .covered(by: file.header, firstSegments: run.segments)
                 try manifest.write(disk)
                 state.withLock { $0.manifest = manifest }
-                unsafe signals.value.journalBytes.subtract(
+                signals.value.journalBytes.subtract(
                     run.journalBytesAtStart, ordering: .relaxed)
-                unsafe signals.value.bytes.store(UInt64(file.bytes), ordering: .relaxed)
+                signals.value.bytes.store(UInt64(file.bytes), ordering: .relaxed)
                 // A file that can't be removed now is removed at the next start.
                 for path in (try? manifest.unneeded(disk)) ?? [] { try? disk.remove(path) }
             } catch {
@@ -403,8 +404,8 @@ public import Synchronization
                 .snapshotFailed,
                 state.metrics.lastFailed ? "The last snapshot was not written." : nil)
             // Under the lock, so that this cannot overwrite the stage of the next snapshot.
-            unsafe signals.value.stage.store(.idle, ordering: .releasing)
-            unsafe signals.value.ended.add(1, ordering: .releasing)
+            signals.value.stage.store(.idle, ordering: .releasing)
+            signals.value.ended.add(1, ordering: .releasing)
         }
         serveWaitingBackup(at: nowMs)
         wakeAll()

@@ -180,7 +180,8 @@ public struct DumpImport {
     ) {
         var record = head
         unsafe table.withUnsafeBytes { table in
-            record.slot = unsafe Slot.of(key, offset: Slot.offset(.shared, table: table))
+            record.slot = unsafe Slot.of(
+                key.bytes, offset: Slot.offset(.shared, table: table.bytes))
             unsafe record.table = table
             unsafe record.key = key
             unsafe record.value = value

@@ -32,7 +32,7 @@ extension Store {
     /// Does this turn's part of the running dump. Called at a moment when nothing else uses the
     /// keyspace, once it is loaded. Returns when the copying of records began; nil: there was none.
     public mutating func continueDump() -> UInt64? {
-        let latest = unsafe durability.signals.dump.load(ordering: .acquiring)
+        let latest = durability.signals.dump.load(ordering: .acquiring)
         guard dump.isWalking || dump.number != latest else { return nil }
         guard let dumper = durability.dumper else { return nil }
         if !dump.isWalking { beginDump(latest, dumper) }
@@ -109,7 +109,8 @@ extension Store {
         if dump.stream != nil { return continueStream(in: table, rows) }
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var page = unsafe dump.after.withUnsafeBytes {
-            unsafe keyspace.list(table, prefix: none, after: $0, steps: DumpWalk.stepRecords)
+            unsafe keyspace.list(
+                table, prefix: none.bytes, after: $0.bytes, steps: DumpWalk.stepRecords)
         }
         while !rows.isFull, let record = keyspace.next(&page, at: wallMs) {
             if dump.primaryGroups[table]?.has(record) == false { continue }

@@ -1,5 +1,6 @@
 import Journal
 import Machine
+import Safety
 import Synchronization
 
 /// Writes dumps for Redis, for SAVE and BGSAVE. One dump runs at a time, while the node continues
@@ -67,7 +68,7 @@ import Synchronization
         self.dialect = dialect
         shards = wakers.count
         self.worker = worker
-        unsafe self.signals = unsafe signals
+        self.signals = signals
         self.wakers = wakers
         self.log = log
         state = Guarded(State(metrics: Metrics(lastSaveS: startedS)))
@@ -86,7 +87,7 @@ import Synchronization
         guard isStarted else { return nil }
         // The file must be open before a shard hands over rows.
         WorkerStep.submit(to: worker) { [self] in open(libraries) }
-        let number = unsafe signals.value.dump.add(1, ordering: .releasing).newValue
+        let number = signals.value.dump.add(1, ordering: .releasing).newValue
         wakeAll()
         return number
     }
@@ -180,7 +181,7 @@ import Synchronization
             state.metrics.beganMs = nil
             state.run = nil
         }
-        unsafe signals.value.dumpsEnded.add(1, ordering: .releasing)
+        signals.value.dumpsEnded.add(1, ordering: .releasing)
         wakeAll()
     }
 }

@@ -95,7 +95,8 @@ struct StreamImport: ~Copyable {
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(LogParts.table))]
         for (number, name) in names {
-            var page = unsafe keyspace.list(number, prefix: all, after: all, steps: .max)
+            var page = unsafe keyspace.list(
+                number, prefix: all.bytes, after: all.bytes, steps: .max)
             while let record = keyspace.next(&page, at: nowMs) { try take(record, name) }
         }
         for (number, _) in names {
@@ -122,11 +123,11 @@ struct StreamImport: ~Copyable {
         _ write: LogWrite, _ entries: [NewLogEntry], in table: UnsafeRawBufferPointer
     ) -> Bool {
         let offset = unsafe ReservedTable.name(LogParts.table).withUnsafeBytes {
-            unsafe Slot.offset(.shared, table: table) &- Slot.offset(.shared, table: $0)
+            unsafe Slot.offset(.shared, table: table.bytes) &- Slot.offset(.shared, table: $0.bytes)
         }
         let reply = unsafe entries.withUnsafeBufferPointer {
             unsafe keyspace.plan(write, $0, into: &plan, at: nowMs) {
-                unsafe Slot.of(write.key.bytes, offset: offset)
+                unsafe Slot.of(write.key.bytes.bytes, offset: offset)
             }
         }
         guard reply.status == .done, let head = plan.head else { return reply.status == .done }

@@ -1,6 +1,7 @@
 public import Cluster
 import Glibc
 import Keyspace
+import Safety
 import Synchronization
 
 /// Tells any shard, without a lock, whether a key may have a hook. It is a counting Bloom filter of
@@ -36,18 +37,18 @@ import Synchronization
 
     /// The number of a topic. Its table counts as hooked from now on.
     public func topic(
-        _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer, isPrefix: Bool
+        _ table: RawSpan, _ key: RawSpan, isPrefix: Bool
     )
         -> UInt64
     {
-        let start = unsafe table.reduce(seed, Self.mix)
+        let start = Self.mix(seed, table)
         let marker = Self.number(start, Self.wholeTable)
         // Other topics may share these counters, and must not take them back to zero.
         for probe in 0..<3 {
             unsafe counters[Self.place(marker, probe)].store(.max, ordering: .releasing)
         }
-        return unsafe Self.number(
-            key.reduce(start, Self.mix), isPrefix ? UInt64(key.count) : Self.wholeKey)
+        return Self.number(
+            Self.mix(start, key), isPrefix ? UInt64(key.count) : Self.wholeKey)
     }
 
     /// Adds a topic (1), or removes it (-1).
@@ -64,10 +65,10 @@ import Synchronization
     /// Calls `visit` with each topic that may name the key, until it returns true.
     @inline(__always)
     public func hasTopic(
-        _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer,
+        _ table: RawSpan, _ key: RawSpan,
         where visit: (UInt64) -> Bool
     ) -> Bool {
-        var hash = unsafe table.reduce(seed, Self.mix)
+        var hash = Self.mix(seed, table)
         guard has(Self.number(hash, Self.wholeTable)) else { return false }
         for length in 0...key.count {
             if unsafe lengths[length & 2047].load(ordering: .acquiring) > 0,
@@ -75,7 +76,7 @@ import Synchronization
             {
                 return true
             }
-            if length < key.count { hash = unsafe Self.mix(hash, key[length]) }
+            if length < key.count { hash = Self.mix(hash, key[length]) }
         }
         // A look at a counter usually misses the cache.
         guard unsafe lengths[Int(Self.wholeKey)].load(ordering: .acquiring) > 0 else {
@@ -92,6 +93,13 @@ import Synchronization
             return false
         }
         return true
+    }
+
+    @inline(__always)
+    private static func mix(_ start: UInt64, _ bytes: RawSpan) -> UInt64 {
+        var hash = start
+        for index in 0..<bytes.count { hash = mix(hash, bytes[index]) }
+        return hash
     }
 
     @inline(__always)

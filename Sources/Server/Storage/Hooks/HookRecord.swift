@@ -22,12 +22,12 @@ public enum HookRecord {
 
     private static let tag: [UInt8] = {
         let offset = unsafe ReservedTable.name(ReservedTable.hooks).withUnsafeBytes {
-            unsafe Slot.offset(.shared, table: $0)
+            unsafe Slot.offset(.shared, table: $0.bytes)
         }
         var number = 0
         while true {
             let tag = Array("{\(number)}".utf8)
-            let slot = unsafe tag.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+            let slot = unsafe tag.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
             if Slot.group(slot) == 0 { return tag }
             number += 1
         }

@@ -92,7 +92,8 @@ extension Store {
         if change.table < ReservedTable.count {
             // The node learns in other ways of all else that happens to a hook.
             guard change.table == ReservedTable.hooks, change.kind == .expired else { return }
-        } else if unsafe change.endsPresence || !mayHaveHook(change.table, change.record.key) {
+        } else if unsafe change.endsPresence || !mayHaveHook(change.table, change.record.key.bytes)
+        {
             return
         }
         // If a webhook has no room for a deletion, a scan must find it later.
@@ -122,8 +123,8 @@ extension Store {
                 found.append(record)
             }
         }
-        for record in found where unsafe mayHaveHook(record.table, record.key) {
-            let group = unsafe group(of: record.key, in: record.table)
+        for record in found where unsafe mayHaveHook(record.table, record.key.bytes) {
+            let group = unsafe group(of: record.key.bytes, in: record.table)
             guard isOwed(record.stamp, record.expiry, group) else { continue }
             let kind: Change.Kind =
                 record.expiry != nil ? .expired : record.isTombstone ? .deleted : .updated
@@ -160,13 +161,14 @@ extension Store {
         asker.grants == 0 ? nil : unsafe Array(grants.topics(asker.grants))
     }
 
-    private mutating func mayHaveHook(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> Bool {
+    private mutating func mayHaveHook(_ table: TableNumber, _ key: RawSpan) -> Bool {
         guard space(of: table) == .shared else { return false }
         let name = unsafe tableName(table)
-        guard let filter = hooked.filter, unsafe filter.hasTopic(name, key, where: { _ in true })
+        guard let filter = hooked.filter,
+            unsafe filter.hasTopic(name.bytes, key, where: { _ in true })
         else { return false }
         guard let groups = filter.groups else { return true }
-        return unsafe groups.has(group(of: key, in: table))
+        return groups.has(group(of: key, in: table))
     }
 
     /// The entries at the end of a log that `isNew`. nil: a hook has nothing to send. `after` is
@@ -200,6 +202,6 @@ extension Store {
         guard !hooked.isAnnounced else { return }
         hooked.isAnnounced = true
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        unsafe changedKeys.append(.hooked, none, in: change.table, of: change.owner)
+        unsafe changedKeys.append(.hooked, none.bytes, in: change.table, of: change.owner)
     }
 }

@@ -100,7 +100,7 @@ public struct StoredValues {
 
     private func contentType(of record: borrowing JournalRecord) -> UInt16 {
         guard unsafe record.contentType.count > 0 else { return ContentTypes.unknown }
-        return unsafe contentTypes.number(of: record.contentType) ?? ContentTypes.unknown
+        return unsafe contentTypes.number(of: record.contentType.bytes) ?? ContentTypes.unknown
     }
 
     /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
@@ -127,14 +127,14 @@ public struct StoredValues {
     }
 
     private mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
-        if let known = unsafe tables.number(of: name, in: space) { return known }
-        return unsafe registry.number(of: name, in: space, adding: true, updating: &tables)
+        if let known = unsafe tables.number(of: name.bytes, in: space) { return known }
+        return unsafe registry.number(of: name.bytes, in: space, adding: true, updating: &tables)
     }
 
     private mutating func findOwner(_ owner: OwnerID) {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let id = Identifier(high: owner.high, low: owner.low)
-        guard let number = unsafe owners.number(adding: id, name: nameless) else {
+        guard let number = unsafe owners.number(adding: id, name: nameless.bytes) else {
             failure = LoadFailure("the data files contain more users than a node supports")
             return
         }
@@ -156,11 +156,11 @@ public struct StoredValues {
             loader.owners.name(account)
         }
         unsafe forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
-            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
+            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key.bytes, loader.owners)
             guard let id = unsafe Identifier(key.bytes), value.count > 2 else { return }
             // The name is a JSON string of plain characters.
             let name = unsafe UnsafeRawBufferPointer(rebasing: value[1..<value.count - 1])
-            _ = unsafe loader.owners.number(adding: id, name: name)
+            _ = unsafe loader.owners.number(adding: id, name: name.bytes)
         }
         unsafe forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
             if let id = unsafe Identifier(key.bytes),
@@ -179,7 +179,7 @@ public struct StoredValues {
         }
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var cleared = unsafe keyspace.list(
-            ReservedTable.cleared, prefix: all, after: all, steps: .max)
+            ReservedTable.cleared, prefix: all.bytes, after: all.bytes, steps: .max)
         while let record = keyspace.next(&cleared, at: nowMs) {
             if let mark = unsafe ClearingRecord(record.key, upTo: record.stamp) {
                 clearings.append(mark)
@@ -191,15 +191,15 @@ public struct StoredValues {
                 return
             }
             if unsafe key.elementsEqual(KeyEventClasses.storedName) {
-                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value))
+                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value.bytes))
                 return
             }
-            if let (option, value) = unsafe SharedOption.stored(key, value) {
+            if let (option, value) = unsafe SharedOption.stored(key.bytes, value.bytes) {
                 return loader.found.rules.append(option.rule(value))
             }
             guard let settings = unsafe loader.parseSettings(Array(value)),
                 let table = unsafe loader.registry.number(
-                    of: key, in: .shared, adding: true, updating: &loader.tables)
+                    of: key.bytes, in: .shared, adding: true, updating: &loader.tables)
             else { return }
             loader.registry.change(table, settings)
         }
@@ -208,12 +208,12 @@ public struct StoredValues {
     /// Finishes the clearing of a table that an earlier run had begun.
     mutating func resume(_ clearing: ClearingRecord) {
         let table = unsafe clearing.table.withUnsafeBytes { name in
-            unsafe registry.number(of: name, in: .shared, adding: false, updating: &tables)
+            unsafe registry.number(of: name.bytes, in: .shared, adding: false, updating: &tables)
         }
         guard let table else { return }
         let offset = tables[table].slotOffset
         keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
-            let slot = unsafe Slot.of(record.key, offset: offset)
+            let slot = unsafe Slot.of(record.key.bytes, offset: offset)
             return Slot.shard(ofGroup: Slot.group(slot), shards: clearing.shards) == clearing.shard
         }
     }
@@ -223,7 +223,7 @@ public struct StoredValues {
         _ body: (inout ShardLoader, UnsafeRawBufferPointer, UnsafeRawBufferPointer) -> Void
     ) {
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe keyspace.list(table, prefix: all, after: all, steps: .max)
+        var page = unsafe keyspace.list(table, prefix: all.bytes, after: all.bytes, steps: .max)
         while let record = keyspace.next(&page, at: nowMs) {
             unsafe body(&self, record.key, record.value)
         }

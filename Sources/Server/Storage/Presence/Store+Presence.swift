@@ -18,7 +18,7 @@ extension Store {
     private static let tags: [UInt16] = {
         var tags = [UInt16](repeating: 0, count: Slot.count)
         for tag in 0...UInt16.max where tag & 255 != 0x7D && tag >> 8 != 0x7D {
-            let crc = unsafe withUnsafeBytes(of: tag.bigEndian) { unsafe Slot.crc16($0) }
+            let crc = unsafe withUnsafeBytes(of: tag.bigEndian) { unsafe Slot.crc16($0.bytes) }
             tags[Int(crc) % Slot.count] = tag
         }
         return tags
@@ -26,7 +26,7 @@ extension Store {
 
     public mutating func hash(of name: RecordName) -> UInt64 {
         let hashing = keyspace.hashing
-        return unsafe name.key.withUnsafeBytes { unsafe hashing.hash(name.table, $0) }
+        return unsafe name.key.withUnsafeBytes { unsafe hashing.hash(name.table, $0.bytes) }
     }
 
     public mutating func record(named name: RecordName) -> Record? {
@@ -65,7 +65,7 @@ extension Store {
     private mutating func markerKey(_ name: RecordName, _ origin: Origin) -> [UInt8] {
         learn(name.table)
         let offset = tables[name.table].slotOffset &- tables[ReservedTable.holds].slotOffset
-        let slot = unsafe name.key.withUnsafeBytes { unsafe Slot.of($0, offset: offset) }
+        let slot = unsafe name.key.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
         let tag = Self.tags[Int(slot)]
         var key: [UInt8] = [0x7B, UInt8(tag >> 8), UInt8(tag & 255), 0x7D, origin]
         let path = unsafe Array(tableName(name.table)) + [UInt8(ascii: "/")] + name.key
@@ -120,8 +120,8 @@ extension Store {
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
         let value = from.left > 0 ? from.takeBytes() : []
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard from.isWhole, let owner = unsafe owners.number(adding: id, name: nameless),
-            let table = unsafe tableName.withUnsafeBytes({ unsafe self.table(.shared, $0) })
+        guard from.isWhole, let owner = unsafe owners.number(adding: id, name: nameless.bytes),
+            let table = unsafe tableName.withUnsafeBytes({ unsafe self.table(.shared, $0.bytes) })
         else { return }
         let name = RecordName(table: table, key: key)
         let marker = PresenceMarker(
@@ -144,7 +144,8 @@ extension Store {
     /// Fills the index from the markers that earlier runs have left.
     public mutating func readMarkers() {
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe keyspace.list(ReservedTable.holds, prefix: all, after: all, steps: .max)
+        var page = unsafe keyspace.list(
+            ReservedTable.holds, prefix: all.bytes, after: all.bytes, steps: .max)
         while let record = keyspace.next(&page, at: wallMs) {
             unsafe note(marker: Array(record.value), isStored: true)
         }

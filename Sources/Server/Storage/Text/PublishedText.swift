@@ -45,7 +45,7 @@ extension Store {
     ) {
         guard events.hasSubscribers else { return }
         unsafe message.key.withUnsafeBytes { key in
-            let hash = unsafe keyspace.hashing.hash(table, key)
+            let hash = unsafe keyspace.hashing.hash(table, key.bytes)
             let interest = unsafe events.interest.interest(in: table, hash, key)
             guard interest.hasListeners else { return }
             let text = message.isLost ? [] : PublishedText.make(message)

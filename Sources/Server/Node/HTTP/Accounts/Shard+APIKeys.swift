@@ -33,7 +33,7 @@ extension Shard {
                 line, shape, .forbidden,
                 "Only the admin can make a key with the scope admin or backend")
         }
-        guard let owner = unsafe UserName(store.owners.name(of: principal.owner).bytes) else {
+        guard let owner = UserName(store.owners.name(of: principal.owner)) else {
             return replyError(line, shape, .forbidden, "Only a user of this node can make keys")
         }
         guard accounts.keyRing.reserve(for: principal.user) else {

@@ -170,7 +170,7 @@ extension Shard {
         let address = client(of: request, from: peer)
         let ticket = awaitAnswer(line, shape)
         let isAsked = unsafe sendLogin(
-            store.owners.name(of: principal.owner).bytes, secret.bytes, from: address,
+            store.owners.name(of: principal.owner), secret.bytes, from: address,
             ticket: ticket,
             onlyKnown: true, newSecret: newSecret.bytes)
         if !isAsked { deliverBusy(ticket) }
@@ -205,7 +205,7 @@ extension Shard {
         unsafe id.withUnsafeBytes { id in
             let work = unsafe TableWork(
                 kind: .get, form: form, asker: .admin, table: ReservedTable.usage,
-                hash: store.keyspace.hashing.hash(ReservedTable.usage, id), key: id)
+                hash: store.keyspace.hashing.hash(ReservedTable.usage, id.bytes), key: id)
             switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
             case .done(let outcome): replyOutcome(line, shape, outcome)
             case .pending: break

@@ -72,7 +72,7 @@ extension Shard {
         var user = RecordOwner.anonymous
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if case .user(let id) = subject,
-            let number = unsafe store.owners.number(adding: id, name: nameless)
+            let number = unsafe store.owners.number(adding: id, name: nameless.bytes)
         {
             user = RecordOwner(rawValue: number)
         }

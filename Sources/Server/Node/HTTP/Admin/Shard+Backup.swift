@@ -195,7 +195,7 @@ extension Shard {
                 line, shape, .conflict, "A snapshot is being taken, or failed a moment ago")
         }
         http.snapshotWaiters.append(awaitAnswer(line, shape))
-        unsafe http.snapshotsEnded = store.durability.signals.ended.load(
+        http.snapshotsEnded = store.durability.signals.ended.load(
             ordering: .relaxed)
     }
 
@@ -205,7 +205,7 @@ extension Shard {
             return
         }
         let hasEnded =
-            unsafe store.durability.signals.ended.load(ordering: .acquiring)
+            store.durability.signals.ended.load(ordering: .acquiring)
             != http.snapshotsEnded
         guard hasEnded || hasDiskTrouble else { return }
         let metrics = snapshotter.metrics

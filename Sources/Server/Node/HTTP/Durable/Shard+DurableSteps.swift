@@ -93,7 +93,7 @@ extension Shard {
             var work = unsafe TableWork(
                 kind: writes ? .logStep : .get, form: .log,
                 asker: call.credential.asker(atMs: turn.wallMs),
-                table: table, hash: store.keyspace.hashing.hash(table, key), key: key,
+                table: table, hash: store.keyspace.hashing.hash(table, key.bytes), key: key,
                 value: bytes)
             work.consistency = call.consistency
             work.needsSync = writes && call.consistency == .strong
@@ -103,7 +103,7 @@ extension Shard {
                     shard.wait(call)
                     return shard.mail.pending.ticket { shard, answer in
                         withExtendedLifetime(logStep) {}
-                        answered(&shard, answer.status, answer.error)
+                        unsafe answered(&shard, answer.status, answer.error)
                     }
                 }
             }
@@ -139,7 +139,7 @@ extension Shard {
     }
 
     mutating func table(named name: LogName) -> TableNumber? {
-        unsafe name.table.withUnsafeBytes { unsafe store.table($0, adding: false) }
+        unsafe name.table.withUnsafeBytes { unsafe store.table($0.bytes, adding: false) }
     }
 
     // MARK: On the log's shard
@@ -175,7 +175,7 @@ extension Shard {
     mutating func logWrite(by work: TableWork, _ key: Key) -> LogWrite {
         unsafe LogWrite(
             key, by: work.asker.principal,
-            reach: store.writing(work.table, work.asker).reach(at: work.key))
+            reach: store.writing(work.table, work.asker).reach(at: work.key.bytes))
     }
 
     // MARK: The reply

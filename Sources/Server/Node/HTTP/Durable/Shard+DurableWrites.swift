@@ -77,7 +77,7 @@ extension Shard {
         if makesTable, request.method == .put || (writes && store.isInCluster) {
             let asker = credential.asker(atMs: turn.wallMs)
             let refusal = unsafe name.table.withUnsafeBytes { table in
-                unsafe store.table(table, for: asker, writes: true) == nil
+                unsafe store.table(table.bytes, for: asker, writes: true) == nil
                     ? DurableReply(store.tableRefusal(table, asker)) : nil
             }
             if let refusal { throw refusal }

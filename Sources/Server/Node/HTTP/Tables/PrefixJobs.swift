@@ -3,6 +3,7 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -166,7 +167,7 @@ struct PrefixDeletion: GatherJob {
         let isAtEnd = keys.isEmpty && walk.isAtEnd
         // Events leave only when their writes are safe.
         if isAtEnd || eventsAhead >= Self.eventsAheadMax, !shard.store.makeSafe(position) {
-            if unsafe shard.store.journal?.value.trouble != nil {
+            if shard.store.journal?.value.trouble != nil {
                 return .done(PrefixTally(shard.store.journalRefusal))
             }
             return wait(at: shard.turn.nowMs, "The disk has not confirmed the deletions")
@@ -226,7 +227,7 @@ struct PrefixDeletion: GatherJob {
     /// nil: the key holds a strong log, and the result comes in `agreed`.
     private mutating func delete(_ key: [UInt8], on shard: inout Shard) -> Outcome? {
         unsafe key.withUnsafeBytes { key -> Outcome? in
-            let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key)
+            let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key.bytes)
             if shard.hasLocks, shard.mustWait(hash) { return .later }
             if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key) > 0 {
                 eventsAhead += 1
@@ -248,7 +249,7 @@ struct PrefixDeletion: GatherJob {
         let ticket = shard.mail.pending.ticket { _, answer in
             var tally = PrefixTally(count: answer.status == .ok ? 1 : 0)
             if answer.status.rawValue >= 500 {
-                tally.failure = (answer.status, answer.error?.string ?? "")
+                tally.failure = unsafe (answer.status, answer.error?.string ?? "")
             }
             results.withLock { [tally] in $0.append(tally) }
         }

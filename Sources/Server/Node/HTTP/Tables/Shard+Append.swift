@@ -24,11 +24,11 @@ extension Shard {
         } catch {
             return replyError(line, shape, error.status, error.sentence)
         }
-        guard let table = unsafe store.table(path.table, for: work.asker, writes: true) else {
+        guard let table = unsafe store.table(path.table.bytes, for: work.asker, writes: true) else {
             return unsafe replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
         addLocalRights(&work, line, request)
         let submitted = work.with(options) { [shape] work in
             submit(work, from: line) { $0.awaitAnswer(line, shape) }

@@ -123,7 +123,9 @@ extension Shard {
             }
             let asker = listing.credential.asker(atMs: shard.turn.wallMs)
             let prefix = listing.prefix
-            guard let refusal = unsafe shard.refusal(ofPrefix: prefix.bytes.unsafeBuffer, in: table, to: asker)
+            guard
+                let refusal = unsafe shard.refusal(
+                    ofPrefix: prefix.bytes.unsafeBuffer, in: table, to: asker)
             else {
                 return shard.startListing(line, listing, of: table)
             }
@@ -467,7 +469,8 @@ extension Shard {
             var query = ListQuery()
             unsafe query.prefix = unsafe prefix
             query.limit = listing.limit
-            unsafe query.writeLink(path: path.bytes.unsafeBuffer, last: last.bytes.unsafeBuffer, into: &writer)
+            unsafe query.writeLink(
+                path: path.bytes.unsafeBuffer, last: last.bytes.unsafeBuffer, into: &writer)
         }
         return unsafe append(line, UnsafeRawBufferPointer(writer.written).bytes)
             && hasReplyRoom(line)
@@ -518,10 +521,8 @@ extension Shard {
         let access = store.reading(table, asker)
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
-        var scan = unsafe store.keyspace.list(
-            table, prefix: prefix.bytes.unsafeBuffer, after: after.bytes.unsafeBuffer, steps: ListingPage.stepsMax)
-        // The scan refers to the bytes of the prefix.
-        defer { extendLifetime(prefix) }
+        var scan = store.keyspace.list(
+            table, prefix: prefix.bytes, after: after.bytes, steps: ListingPage.stepsMax)
         var last: Record?
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if isAsked?(record) != false, access.covers(record),
@@ -546,29 +547,31 @@ extension Shard {
         _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage
     ) -> Bool {
         let keyCount = unsafe LooseText.byteCount(record.key)
-        let owner = unsafe store.owners.name(of: record.owner.rawValue)
+        let owner = store.owners.name(of: record.owner.rawValue)
         var detail = RecordText.Detail.whole
         var textCount = keyCount + (withRecords ? 1 : 0)
         var long: SharedBytes? = nil
         if withRecords {
             switch store.render(
                 .record, record, of: table, .text, mayWait: true,
-                measure: { unsafe RecordText.byteCount(record, owner: owner) },
-                write: { unsafe RecordText.write(record, owner: owner, into: &$0) })
+                measure: { unsafe RecordText.byteCount(record, owner: owner.unsafeBuffer) },
+                write: { unsafe RecordText.write(record, owner: owner.unsafeBuffer, into: &$0) })
             {
             case .later: return false
             case .text(let text): long = text
             case .length(let count): textCount += count
             case .tooLong:
                 detail = .tooLong
-                textCount += unsafe RecordText.byteCount(record, owner: owner, detail)
+                textCount += unsafe RecordText.byteCount(record, owner: owner.unsafeBuffer, detail)
             }
         }
         unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
             unsafe LooseText.write(record.key, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
-            if long == nil { unsafe RecordText.write(record, owner: owner, detail, into: &writer) }
+            if long == nil {
+                unsafe RecordText.write(record, owner: owner.unsafeBuffer, detail, into: &writer)
+            }
         }
         return true
     }
@@ -578,7 +581,7 @@ extension Shard {
     ) {
         listing.isAsked[number] = true
         let message = pageRequest(line, listing, after: after)
-waitForRoom(message.view, from: number)
+        waitForRoom(message.view, from: number)
     }
 
     private mutating func postList(
@@ -589,14 +592,16 @@ waitForRoom(message.view, from: number)
     }
 
     /// The message that asks a shard for its next page.
-    private mutating func pageRequest(_ line: Line, _ listing: Listing, after: [UInt8]) -> KeptMessage {
+    private mutating func pageRequest(_ line: Line, _ listing: Listing, after: [UInt8])
+        -> KeptMessage
+    {
         let head = Message.List(
             connection: line.number, serial: listing.serial, table: listing.table,
             withRecords: listing.withRecords, asker: listing.credential.asker(atMs: turn.wallMs),
             payer: payer(of: line), prefixCount: UInt32(listing.prefix.count),
             afterCount: UInt32(after.count))
         let names = listing.prefix + after
-return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
+        return KeptMessage(head, bodyCount: names.count) { $0.write(names.bytes) }
     }
 
     mutating func receiveList(_ message: MessageView, from shard: Int) {

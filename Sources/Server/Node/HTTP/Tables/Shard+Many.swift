@@ -80,7 +80,7 @@ extension Shard {
         }
         work.consistency = consistency
         work.needsSync = consistency == .strong && kind == .store
-        let table = unsafe store.table(name.unsafeBuffer, for: work.asker, writes: kind == .store)
+        let table = store.table(name, for: work.asker, writes: kind == .store)
         let unknownTable = table == nil && kind == .read ? Array(name) : nil
         guard table != nil || unknownTable.map({ isSpread(named: $0) }) == true else {
             return unsafe kind == .store
@@ -166,9 +166,9 @@ extension Shard {
             }
         }
         unsafe work.key = unsafe key.unsafeBuffer
-        work.hash = unsafe store.keyspace.hashing.hash(work.table, key.unsafeBuffer)
+        work.hash = store.keyspace.hashing.hash(work.table, key)
         let slot = request.window.count
-        let target = unsafe store.shard(of: key.unsafeBuffer, in: work.table)
+        let target = store.shard(of: key, in: work.table)
         guard mail.pending.hasFreeForRequest else { return false }
         if store.isInCluster, isPassed(work, of: request) {
             request.window.append(LongText(text(request, key)))

@@ -41,7 +41,7 @@ extension Shard {
             return replyError(line, shape, .insufficientStorage, .tooManyTables)
         }
         work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
         work.isHead = shape.contains(.headOnly)
         switch submit(work, from: line, ticket: { $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)
@@ -79,7 +79,8 @@ extension Shard {
             return (.contentTooLarge, .valueTooLong(count, max: store.limits.valueBytesMax))
         }
         if let type = unsafe request.field(.contentType) {
-            guard let number = unsafe store.contentTypes.number(of: type, for: work.asker) else {
+            guard let number = unsafe store.contentTypes.number(of: type.bytes, for: work.asker)
+            else {
                 return (
                     .unsupportedMediaType,
                     "The content type is over 255 bytes, or you already use 256 content types"
@@ -97,7 +98,7 @@ extension Shard {
     ) -> ByteWriter {
         var writer = beginReply(line, shape, status)
         HTTPReplyHead.begin("Content-Type", into: &writer)
-        unsafe writer.write(store.contentTypes.text(type))
+        writer.write(store.contentTypes.text(type))
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field(
             "Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)

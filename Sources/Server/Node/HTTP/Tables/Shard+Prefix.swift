@@ -29,7 +29,7 @@ extension Shard {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
         // The query is decoded into the memory that has the table's name.
-        let table = unsafe store.table(path.table, adding: false)
+        let table = unsafe store.table(path.table.bytes, adding: false)
         let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         let query: ListQuery
         switch unsafe ListQuery.parse(

@@ -16,11 +16,11 @@ extension Shard {
         if let refusal = prepareWrite(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = unsafe store.table(path.table, for: work.asker, writes: true) else {
+        guard let table = unsafe store.table(path.table.bytes, for: work.asker, writes: true) else {
             return unsafe replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         work.table = table
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
         addLocalRights(&work, line, request)
         switch submit(work, ticket: { $0.awaitAnswer(line, shape) }) {
         case .done(let outcome): replyOutcome(line, shape, outcome)

@@ -13,7 +13,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath,
         withRecords: Bool
     ) {
-        let table = unsafe store.table(path.table, adding: false)
+        let table = unsafe store.table(path.table.bytes, adding: false)
         let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
         listTable(line, request, shape, table, withRecords: withRecords, name: name)
     }
@@ -38,7 +38,7 @@ extension Shard {
             if isOwn { countUse(by: asker, isServed: false) }
             replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
-            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix) {
+            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix.bytes) {
                 if isOwn { countUse(by: asker, isServed: false) }
                 return asker.isSignedIn
                     ? replyError(
@@ -59,7 +59,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         guard request.method == .put else {
-            guard let table = unsafe store.table(path.table, adding: false) else {
+            guard let table = unsafe store.table(path.table.bytes, adding: false) else {
                 return unsafe mayBeElsewhere(path.table)
                     ? replySettings(line, shape, ofUnknown: Array(path.table))
                     : replyError(line, shape, .notFound, .noSuchTable)
@@ -70,7 +70,7 @@ extension Shard {
         case .refused(let refusal):
             replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
         case .settings(var settings):
-            guard let table = unsafe store.table(path.table, adding: true) else {
+            guard let table = unsafe store.table(path.table.bytes, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }
             if store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
@@ -113,7 +113,7 @@ extension Shard {
         deletes: Bool = false
     ) -> (status: HTTPStatus, sentence: StaticString)? {
         let access = deletes ? store.writing(table, asker) : store.reading(table, asker)
-        if unsafe access.admits(prefix: prefix) { return nil }
+        if unsafe access.admits(prefix: prefix.bytes) { return nil }
         guard asker.isSignedIn else { return (.unauthorized, "This table needs a valid token") }
         let rules = store.rules(of: table)
         return (

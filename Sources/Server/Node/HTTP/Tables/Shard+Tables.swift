@@ -41,7 +41,9 @@ extension Shard {
         if let refusal = prepare(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = unsafe store.table(path.table, for: work.asker, writes: work.kind == .put)
+        guard
+            let table = unsafe store.table(
+                path.table.bytes, for: work.asker, writes: work.kind == .put)
         else {
             if work.kind != .put, unsafe pass(work, inUnknown: path.table, line, request, shape) {
                 return
@@ -68,7 +70,7 @@ extension Shard {
         work.table = table
         // On one node 'strong' means that the write is on the disk.
         work.needsSync = consistency == .strong
-        work.hash = unsafe store.keyspace.hashing.hash(table, work.key)
+        work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
         addLocalRights(&work, line, request)
         work.isHead = shape.contains(.headOnly)
 
@@ -188,7 +190,7 @@ extension Shard {
     mutating func replyAnswer(
         _ line: Line, _ shape: ReplyShape, _ answer: Answer, _ long: SharedBytes?
     ) {
-        if answer.status.isRefusal { reportRefusal(line, answer.status, answer.error) }
+        if answer.status.isRefusal { unsafe reportRefusal(line, answer.status, answer.error) }
         let writer = unsafe beginAnswer(
             line, shape, answer.status, tag: answer.tag, answer.extras, count: answer.body.count)
         commit(line, writer)

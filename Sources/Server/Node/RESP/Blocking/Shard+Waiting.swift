@@ -112,7 +112,7 @@ extension Shard {
         while let key = resp.waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
             let hash = unsafe key.name.withUnsafeBytes {
-                unsafe store.keyspace.hashing.hash(key.table, $0)
+                unsafe store.keyspace.hashing.hash(key.table, $0.bytes)
             }
             if !(hasLocks && mustWait(hash)), mayServe(key) {
                 serve(key)
@@ -321,7 +321,7 @@ extension Shard {
         transaction.heldForWaiting = held
         var parts: [RESPTransaction.Part] = []
         for place in keys {
-            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[place], in: context.table)
             if let part = parts.firstIndex(where: { $0.shard == shard }) {
                 parts[part].words.append(place)
             } else {
@@ -458,7 +458,7 @@ extension Shard {
         {
             return true
         }
-        let target = unsafe mail.pending[line.lastPending].waitsOn
+        let target = mail.pending[line.lastPending].waitsOn
         let ticket = mail.pending.ticket(line.lastPending)
         if target > 0 {
             sendWaitNotice(
@@ -486,7 +486,7 @@ extension Shard {
     /// Cancels the wait of a blocked connection. Such a connection is closed when its client
     /// leaves.
     mutating func forgetWaiting(_ place: UInt32) {
-        let target = unsafe mail.pending[place].waitsOn
+        let target = mail.pending[place].waitsOn
         let ticket = mail.pending.ticket(place)
         if target > 0 { return sendWaitNotice(.leave, ticket, [], to: Int(target) - 1) }
         endParked(ticket)

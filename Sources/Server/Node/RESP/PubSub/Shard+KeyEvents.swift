@@ -12,7 +12,7 @@ extension Shard {
     /// that Redis does not know.
     mutating func setNotifiedEvents(_ text: String) -> Bool {
         guard let classes = KeyEventClasses(text) else { return false }
-        unsafe store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
+        store.shared.keyEvents.store(classes.rawValue, ordering: .relaxed)
         store(
             KeyEventClasses.storedName, StoredSetting.value(classes.text),
             in: ReservedTable.settings)
@@ -49,7 +49,7 @@ extension Shard {
         guard let database = store.selectArgument(of: changed.table) else { return }
         if store.mapView != nil {
             let place = unsafe changed.key.withUnsafeBytes {
-                unsafe store.place(of: $0, in: changed.table)
+                unsafe store.place(of: $0.bytes, in: changed.table)
             }
             guard place == .here else { return }
         }

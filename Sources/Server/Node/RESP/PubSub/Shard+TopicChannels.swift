@@ -61,13 +61,13 @@ extension Shard {
     private mutating func messageDelay(of words: RESPWords, by asker: Asker) -> MessageDelay? {
         guard !isLoading, let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer),
             let table = unsafe path.table.withUnsafeBytes({
-                unsafe store.table($0, for: asker, writes: true)
+                unsafe store.table($0.bytes, for: asker, writes: true)
             })
         else { return nil }
         return unsafe path.key.withUnsafeBytes { key in
             let work = unsafe TableWork(
                 kind: .publish, asker: asker, table: table,
-                hash: store.keyspace.hashing.hash(table, key), key: key)
+                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             return messageDelay(work, by: asker.author, valueBytes: words[2].count)
         }
     }
@@ -82,27 +82,27 @@ extension Shard {
         else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !isLoading else { return out.error("LOADING the node is still loading") }
         let table = unsafe path.table.withUnsafeBytes {
-            unsafe store.table($0, for: asker, writes: true)
+            unsafe store.table($0.bytes, for: asker, writes: true)
         }
         guard let table else { return out.error(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
             _ = unsafe deliver(words[1].unsafeBuffer, key) { shard, reader in
-                if unsafe shard.store.reading(table, reader).covers(key, of: asker.author) {
+                if unsafe shard.store.reading(table, reader).covers(key.bytes, of: asker.author) {
                     count += 1
                 }
                 return false
             }
-            guard unsafe store.shard(of: key, in: table) == number else {
+            guard unsafe store.shard(of: key.bytes, in: table) == number else {
                 return out.integer(count)
             }
             // Only a node that has the record knows who may write its key.
-            guard unsafe store.place(of: key, in: table) == .here else {
+            guard unsafe store.place(of: key.bytes, in: table) == .here else {
                 return out.error("TRYAGAIN another node holds this topic's key")
             }
             var work = unsafe TableWork(
                 kind: .check, asker: asker, table: table,
-                hash: store.keyspace.hashing.hash(table, key), key: key)
+                hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             var outcome = runWork(work)
             unsafe work.value = unsafe words[2].unsafeBuffer
             if outcome.status == .ok {
@@ -134,11 +134,11 @@ extension Shard {
             }
             unsafe message.value.withUnsafeBytes { value in
                 _ = unsafe deliver(channel, value, visit: countWaiting) {
-                    unsafe $0.store.reading(table, $1).covers(key, of: owner)
+                    unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
                 }
             }
             guard waiting > 0 else { return }
-            let hash = unsafe store.keyspace.hashing.hash(table, key)
+            let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
             slowPublisher(
                 owner, of: hasPattern ? .prefix(table, []) : .key(hash: hash),
                 forBytes: waiting * Bandwidth.wireBytes(channel.count + message.value.count))

@@ -86,7 +86,7 @@ extension Shard {
 
     /// A notification names no database, so equal keys of all databases count as one.
     private func trackedHash(_ key: UnsafeRawBufferPointer) -> UInt64 {
-        unsafe store.keyspace.hashing.hash(0, key)
+        unsafe store.keyspace.hashing.hash(0, key.bytes)
     }
 
     // MARK: Reads
@@ -235,7 +235,7 @@ extension Shard {
     /// A client that may not read a record must not learn that it changed.
     private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
         unsafe entry.key.withUnsafeBytes {
-            unsafe store.reading(entry.table, asker).covers($0, of: entry.owner)
+            unsafe store.reading(entry.table, asker).covers($0.bytes, of: entry.owner)
         }
     }
 
@@ -351,7 +351,7 @@ extension Shard {
     private func countTrackers(_ change: Int) {
         let redisAdmin = nodeState.redisAdmin
         redisAdmin.clients.withLock { _ in
-            let count = unsafe store.shared.trackers.add(
+            let count = store.shared.trackers.add(
                 change, ordering: .sequentiallyConsistent)
             redisAdmin.set(.trackers, count.newValue > 0)
         }

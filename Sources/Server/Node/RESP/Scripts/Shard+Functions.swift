@@ -105,7 +105,7 @@ extension Shard {
     /// The shard that has the record of all libraries.
     mutating func librariesShard() -> Int {
         unsafe StoredSetting.functionsName.withUnsafeBytes {
-            unsafe store.shard(of: $0, in: ReservedTable.settings)
+            unsafe store.shard(of: $0.bytes, in: ReservedTable.settings)
         }
     }
 
@@ -127,7 +127,8 @@ extension Shard {
         let isStored = unsafe StoredSetting.functionsName.withUnsafeBytes { name in
             unsafe RDBPayload.make(libraries: next.texts).withUnsafeBytes { bytes in
                 let key = unsafe Key(ReservedTable.settings, name, store.keyspace.hashing)
-                let reach = unsafe store.writing(ReservedTable.settings, .admin).reach(at: name)
+                let reach = unsafe store.writing(ReservedTable.settings, .admin).reach(
+                    at: name.bytes)
                 let reply = unsafe store.change(
                     Command(
                         .put, key, by: Asker.admin.author, reach: reach, value: Value(.bytes, bytes)

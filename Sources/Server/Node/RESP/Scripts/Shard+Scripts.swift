@@ -182,8 +182,8 @@ extension Shard {
         }
         for place in facts.keys(words) {
             let key = words[place]
-            let shard = unsafe store.shard(of: key.unsafeBuffer, in: table)
-            let hash = unsafe store.keyspace.hashing.hash(table, key.unsafeBuffer)
+            let shard = store.shard(of: key, in: table)
+            let hash = store.keyspace.hashing.hash(table, key)
             let isLocked = transaction.lockSets.contains {
                 $0.shard == shard && ($0.lockSet.isAll || $0.lockSet.keys.contains(hash))
             }

@@ -139,7 +139,7 @@ extension Shard {
                 redisAdmin.tune(name, to: value)
             }
             if name == "stream-node-max-entries", let step = Int(value) {
-                unsafe store.shared.streamTrimStep.store(step, ordering: .relaxed)
+                store.shared.streamTrimStep.store(step, ordering: .relaxed)
             }
         }
         out.ok()

@@ -38,7 +38,7 @@ extension Shard {
         case "doctor":
             out.verbatim(
                 "txt",
-                unsafe store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
+                store.shared.shardsAtMemoryLimit.load(ordering: .relaxed) > 0
                     ? "The records have reached --max-memory: writes are refused, or old records are evicted.\n"
                     : "Memory is fine: records use less than --max-memory.\n")
         case "malloc-stats": out.bulk("Stats not supported for the current allocator")

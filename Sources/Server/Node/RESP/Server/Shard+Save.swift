@@ -30,7 +30,7 @@ extension Shard {
         guard !resp.saves.isEmpty, let dumper = store.durability.dumper else {
             return
         }
-        let ended = unsafe store.durability.signals.dumpsEnded.load(ordering: .acquiring)
+        let ended = store.durability.signals.dumpsEnded.load(ordering: .acquiring)
         let waiters = resp.saves
         resp.saves.removeAll()
         let reply = dumper.metrics.lastFailed ? "-ERR\r\n" : "+OK\r\n"
@@ -66,7 +66,7 @@ extension Shard {
                 scratch.isInTransaction
                     ? "Background saving scheduled" : "Background saving started")
         }
-        guard unsafe !store.durability.signals.isRunning else {
+        guard !store.durability.signals.isRunning else {
             return out.error("ERR Background append only file rewriting already in progress")
         }
         guard store.durability.snapshotter?.request(at: turn.nowMs) == true else {

@@ -133,7 +133,7 @@ extension Shard {
             }
             beginAudit()
             out.simple("OK")
-        case "keyslot": unsafe out.integer(Int(Slot.of(words[2].unsafeBuffer)))
+        case "keyslot": out.integer(Int(Slot.of(words[2])))
         case "myid": out.bulk(id)
         case "info":
             let size = masters.count { !$0.slots.isEmpty }

@@ -61,7 +61,7 @@ extension Shard {
         case .slot(let slot): groups = GroupSet(group: slot.group)
         case .slots:
             let table = sessions[session].context.table
-            groups = GroupSet(group: unsafe store.group(of: words[1].unsafeBuffer, in: table))
+            groups = GroupSet(group: store.group(of: words[1], in: table))
         case .none, .everything, .refused: break
         }
         let refused = sessions[session].refusedGroups ?? []
@@ -144,7 +144,8 @@ extension Shard {
     /// sent to the new replica.
     mutating func releaseIfMoved(_ client: WaitingClients.Client) {
         let hasMoved = client.keys.contains { key in
-            unsafe key.name.withUnsafeBytes { unsafe store.place(of: $0, in: key.table) } != .here
+            unsafe key.name.withUnsafeBytes { unsafe store.place(of: $0.bytes, in: key.table) }
+                != .here
         }
         guard hasMoved else { return }
         let ticket = client.ticket

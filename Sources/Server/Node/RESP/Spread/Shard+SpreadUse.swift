@@ -30,7 +30,7 @@ extension Shard {
 
     mutating func tableSlot(of key: UnsafeRawBufferPointer, in table: TableNumber) -> TableSlot {
         guard key.count <= Key.bytesMax else { return TableSlot(table: table, slot: 0) }
-        let slot = unsafe Slot.of(key, offset: store.tables[table].slotOffset)
+        let slot = unsafe Slot.of(key.bytes, offset: store.tables[table].slotOffset)
         return TableSlot(table: table, slot: slot)
     }
 
@@ -88,7 +88,7 @@ extension Shard {
             return spreadUse(facts, words, context)
         }
         let table = unsafe path.table.withUnsafeBytes {
-            unsafe store.table($0, for: context.asker, writes: true)
+            unsafe store.table($0.bytes, for: context.asker, writes: true)
         }
         guard let table, store.isSpread(table) else { return .none }
         return .slot(unsafe path.key.withUnsafeBytes { unsafe tableSlot(of: $0, in: table) })

@@ -176,7 +176,8 @@ extension Shard {
             words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
         let everyKey = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey) else {
+        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey.bytes)
+        else {
             return refuseCommand(RedisError.noPermission)
         }
         // A walk goes on after its client has left, so connections do not bound their number.

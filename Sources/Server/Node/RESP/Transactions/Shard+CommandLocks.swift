@@ -18,26 +18,26 @@ extension Shard {
             // transaction's steps use keys.
             for place in 1..<words.count
             where context.ownsLocks && words[place].count <= Key.bytesMax {
-                unsafe lockSet.keys.insert(
-                    store.keyspace.hashing.hash(context.table, words[place].unsafeBuffer))
+                lockSet.keys.insert(
+                    store.keyspace.hashing.hash(context.table, words[place]))
             }
         case .flushdb, .flushall: lockSet.isAll = true
         case .object:
             if words.count == 3 {
-                unsafe lockSet.keys.insert(
-                    store.keyspace.hashing.hash(context.table, words[2].unsafeBuffer))
+                lockSet.keys.insert(
+                    store.keyspace.hashing.hash(context.table, words[2]))
             }
         default:
             for place in facts.keys(words) {
                 let table =
                     facts.command == .copy && place == 2
                     ? targetTable(facts, words, context) ?? context.table : context.table
-                unsafe lockSet.keys.insert(
-                    store.keyspace.hashing.hash(table, words[place].unsafeBuffer))
+                lockSet.keys.insert(
+                    store.keyspace.hashing.hash(table, words[place]))
             }
             if facts.command == .move, let table = targetTable(facts, words, context) {
-                unsafe lockSet.keys.insert(
-                    store.keyspace.hashing.hash(table, words[1].unsafeBuffer))
+                lockSet.keys.insert(
+                    store.keyspace.hashing.hash(table, words[1]))
             }
         }
         return lockSet

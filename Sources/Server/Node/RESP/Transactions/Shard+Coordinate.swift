@@ -226,8 +226,8 @@ extension Shard {
             }
             return
         }
-        let shard = unsafe store.shard(of: key, in: table)
-        let hash = unsafe store.keyspace.hashing.hash(table, key)
+        let shard = unsafe store.shard(of: key.bytes, in: table)
+        let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
         transaction.lockSets[shard].lockSet.keys.insert(hash)
     }
 

@@ -53,7 +53,7 @@ extension Shard {
                 resp.out.error("ERR Command not allowed inside a transaction")
                 return true
             }
-        case .select where unsafe RESPDatabases.isName(words[1].unsafeBuffer):
+        case .select where RESPDatabases.isName(words[1]):
             sessions[session].queue?.selectsByName += 1
             if sessions[session].queue?.selectsByName ?? 0 > CommandQueue.selectsByNameMax {
                 sessions[session].queue?.isBroken = true
@@ -114,7 +114,7 @@ extension Shard {
         }
         var isLocal = !hasLocks
         for place in 1..<words.count where words[place].count <= Key.bytesMax {
-            if unsafe store.shard(of: words[place].unsafeBuffer, in: context.table) != number {
+            if store.shard(of: words[place], in: context.table) != number {
                 isLocal = false
             }
         }
@@ -249,14 +249,16 @@ extension Shard {
         }
         for one in watched {
             unsafe one.key.withUnsafeBytes {
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(one.table, $0))
+                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(one.table, $0.bytes))
             }
         }
         return lockSet.isEmpty || !transactions.locks.blocks(lockSet)
     }
 
     mutating func shard(of watched: WatchedKey) -> Int {
-        unsafe watched.key.withUnsafeBytes { unsafe self.store.shard(of: $0, in: watched.table) }
+        unsafe watched.key.withUnsafeBytes {
+            unsafe self.store.shard(of: $0.bytes, in: watched.table)
+        }
     }
 
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after

@@ -88,7 +88,7 @@ extension Shard {
     ) {
         var parts: [RESPTransaction.Part] = []
         for place in facts.keys(words) {
-            let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[place], in: context.table)
             var part = parts.firstIndex { $0.shard == shard }
             if part == nil {
                 part = parts.count
@@ -365,7 +365,7 @@ extension Shard {
         guard let copying = options else { return answered(transaction, number, refusal) }
         switch transaction.step {
         case 0:
-            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[1], in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 1
             var stepContext = context
@@ -384,7 +384,7 @@ extension Shard {
                 return answered(transaction, number, missing)
             }
             let shard = unsafe target.withUnsafeBytes {
-                unsafe self.store.shard(of: $0, in: copying.table)
+                unsafe self.store.shard(of: $0.bytes, in: copying.table)
             }
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 2
@@ -401,7 +401,7 @@ extension Shard {
                 return answered(transaction, number, reply)
             }
             guard let del = resp.facts(of: .del) else { return true }
-            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[1], in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 3
             sendPart(transaction, 0, del, context, [Array("del".utf8), source])
@@ -430,9 +430,9 @@ extension Shard {
         }
         let source = Array(words[1])
         let target = Array(words[2])
-        let shards = unsafe [
-            store.shard(of: words[1].unsafeBuffer, in: context.table),
-            store.shard(of: words[2].unsafeBuffer, in: context.table),
+        let shards = [
+            store.shard(of: words[1], in: context.table),
+            store.shard(of: words[2], in: context.table),
         ]
         guard let index = resp.facts(of: .lindex),
             let length = resp.facts(of: .llen),

@@ -15,13 +15,13 @@ extension Shard {
     ) -> Bool {
         let keys = facts.keys(words)
         guard let first = keys.first else { return true }
-        let home = unsafe store.shard(of: words[first].unsafeBuffer, in: context.table)
+        let home = store.shard(of: words[first], in: context.table)
         switch transaction.step {
         case 0:
             var parts: [RESPTransaction.Part] = []
             var seen = Set<[UInt8]>()
             for place in keys {
-                let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+                let shard = store.shard(of: words[place], in: context.table)
                 // A key that is named again is lent once.
                 if shard == home || !seen.insert(Array(words[place])).inserted { continue }
                 if let part = parts.firstIndex(where: { $0.shard == shard }) {
@@ -123,7 +123,7 @@ extension Shard {
         } else {
             one += [Array(words[place]), Array(words[words.count - 1])]
         }
-        let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+        let shard = store.shard(of: words[place], in: context.table)
         transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
         transaction.step = step + 1
         sendPart(transaction, 0, facts, context, one)
@@ -137,9 +137,9 @@ extension Shard {
         _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
         let (source, target, member) = (Array(words[1]), Array(words[2]), Array(words[3]))
-        let shards = unsafe [
-            store.shard(of: words[1].unsafeBuffer, in: context.table),
-            store.shard(of: words[2].unsafeBuffer, in: context.table),
+        let shards = [
+            store.shard(of: words[1], in: context.table),
+            store.shard(of: words[2], in: context.table),
         ]
         guard let count = resp.facts(of: .scard),
             let look = resp.facts(of: .sismember),

@@ -30,7 +30,7 @@ extension Shard {
         let source = Array(words[1])
         switch transaction.step {
         case 0:
-            let shard = unsafe store.shard(of: words[1].unsafeBuffer, in: context.table)
+            let shard = store.shard(of: words[1], in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 1
             sendPart(transaction, 0, facts, asked, [name, source])
@@ -70,7 +70,7 @@ extension Shard {
                     all.append(RESPText.bulk(block) ?? [])
                 }
             }
-            let home = unsafe store.shard(of: words[first].unsafeBuffer, in: context.table)
+            let home = store.shard(of: words[first], in: context.table)
             transaction.parts = [RESPTransaction.Part(shard: home, words: [])]
             transaction.step = 3
             asked.step = .borrow
@@ -107,7 +107,7 @@ extension Shard {
                     continue
                 }
                 let shard = unsafe key.withUnsafeBytes {
-                    unsafe self.store.shard(of: $0, in: context.table)
+                    unsafe self.store.shard(of: $0.bytes, in: context.table)
                 }
                 if let at = named.firstIndex(where: { $0.shard == shard }) {
                     named[at].keys.append(key)

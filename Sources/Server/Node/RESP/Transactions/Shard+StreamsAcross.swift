@@ -51,7 +51,7 @@ extension Shard {
         }
         var asked = context
         if step < keys.count { asked.step = .check }
-        let shard = unsafe store.shard(of: words[place].unsafeBuffer, in: context.table)
+        let shard = store.shard(of: words[place], in: context.table)
         transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
         transaction.step = step + 1
         sendPart(transaction, 0, facts, asked, one)

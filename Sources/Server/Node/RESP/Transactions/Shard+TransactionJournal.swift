@@ -1,6 +1,7 @@
 import Journal
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -90,8 +91,8 @@ extension Shard {
 
     private var hasJournalFailed: Bool {
         mutating get {
-            guard let journal = unsafe store.journal else { return false }
-            return unsafe journal.value.journalFailure != nil
+            guard let journal = store.journal else { return false }
+            return journal.value.journalFailure != nil
         }
     }
 

@@ -85,7 +85,7 @@ extension Shard {
     ) -> Bool {
         let (facts, hashing) = (entry.facts, store.keyspace.hashing)
         // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
-        func hash(_ place: Int) -> UInt64 { unsafe hashing.hash(0, words[place].unsafeBuffer) }
+        func hash(_ place: Int) -> UInt64 { hashing.hash(0, words[place]) }
         let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
         weighing.next += 1
         weighing.target = nil
@@ -158,7 +158,7 @@ extension Shard {
         context.step = .weigh
         var shards = Set<Int>()
         for place in entry.facts.keys(words) {
-            unsafe shards.insert(store.shard(of: words[place].unsafeBuffer, in: context.table))
+            shards.insert(store.shard(of: words[place], in: context.table))
         }
         for shard in shards {
             guard let ticket = takePlace(transaction, RESPTransaction.partSlot) else {
