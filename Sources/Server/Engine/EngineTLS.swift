@@ -29,7 +29,7 @@ internal import Glibc
         unsafe SSL_CTX_set_default_verify_paths(context)
         unsafe SSL_CTX_set_verify(context, verifies ? SSL_VERIFY_PEER : SSL_VERIFY_NONE, nil)
         guard let handle = unsafe SSL_new(context) else { return nil }
-        unsafe self.handle = unsafe handle
+        unsafe self.handle = handle
         // The buffer may move before a write is retried, and partial writes are allowed.
         let modes = SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER | SSL_MODE_ENABLE_PARTIAL_WRITE
         unsafe SSL_ctrl(handle, SSL_CTRL_MODE, Int(modes), nil)

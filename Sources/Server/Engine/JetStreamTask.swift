@@ -160,7 +160,8 @@ struct Tidying: JetStreamTask {
 
     /// The time in the form of RFC 3339.
     private var keptSince: String {
-        var (seconds, parts) = unsafe (keptSinceS, tm())
+        var seconds = keptSinceS
+        var parts = unsafe tm()
         var text = [UInt8](repeating: 0, count: 32)
         unsafe gmtime_r(&seconds, &parts)
         let count = unsafe strftime(&text, 32, "%Y-%m-%dT%H:%M:%SZ", &parts)
@@ -177,7 +178,9 @@ struct Tidying: JetStreamTask {
         switch step {
         case .look:
             guard let state = answer.state else { return .done }
-            (subjects, first, last) = (state.subjects, state.firstSequence, state.lastSequence)
+            subjects = state.subjects
+            first = state.firstSequence
+            last = state.lastSequence
             if state.bytes > bytesMax { from = first + (last - min(last, first)) / 4 }
             step = .firstKept
         case .firstKept:

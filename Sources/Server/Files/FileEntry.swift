@@ -12,11 +12,16 @@ public struct FileEntry: Sendable, Equatable {
     public var id: VersionID?
 
     public init(folder name: [UInt8], timeMs: Int64 = 0) {
-        (self.name, self.timeMs, isFolder) = (name, timeMs, true)
+        self.name = name
+        self.timeMs = timeMs
+        isFolder = true
     }
 
     init(_ id: VersionID, size: Int, sha256: String) {
-        (name, self.id, self.size, self.sha256) = ([], id, size, sha256)
+        name = []
+        self.id = id
+        self.size = size
+        self.sha256 = sha256
     }
 
     /// nil: the value is neither a file nor a folder.

@@ -38,7 +38,8 @@ extension FileStore {
     /// On the keeper. It visits every missing file, so unless it `isDue` it counts only after a change.
     func countMissing(isDue: Bool) {
         guard let source = locked({ $0.waiting == nil ? $0.source : nil }) else { return }
-        let (heard, isCaughtUp) = (Set(source.nodes.keys), source.isCaughtUp)
+        let heard = Set(source.nodes.keys)
+        let isCaughtUp = source.isCaughtUp
         let isReturning = source.isReturning
         let nowMs = Clock.monotonicMs()
         let shortfall: Shortfall? = locked { state in
@@ -69,7 +70,8 @@ extension FileStore {
         // A node that catches up has not seen all records.
         if state.counted.isCaughtUp { found.whole = state.index.groups }
         for id in state.index.missing {
-            let (sinceMs, fetch) = (state.index.versions[id]?.missedMs ?? 0, state.fetches[id])
+            let sinceMs = state.index.versions[id]?.missedMs ?? 0
+            let fetch = state.fetches[id]
             let isOld = sinceMs <= state.oldUntilMs
             let isLost = fetch?.failure == nowhere && fetch?.failures ?? 0 >= failuresUntilLost
             if isOld { found.old[id.group, default: 0] += 1 }

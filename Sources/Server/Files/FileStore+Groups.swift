@@ -17,7 +17,8 @@ extension FileStore {
         keeper.run { [self] in
             locked { state in
                 if let map, map <= state.map { return }
-                (state.map, state.replicas) = (map ?? 0, replicas)
+                state.map = map ?? 0
+                state.replicas = replicas
                 state.index.keep(groups: groups, nowMs: Clock.monotonicMs())
                 for id in state.index.missing { fetchIfMissing(id, &state) }
             }

@@ -88,7 +88,8 @@ public final class FileStore: Sendable {
         source.report(Shortfall())
         keeper.run(isUrgent: true) { [self] in
             locked {
-                ($0.source, $0.index.outdatedBytesMax) = (source, quotaBytes)
+                $0.source = source
+                $0.index.outdatedBytesMax = quotaBytes
                 if isInCluster { $0.index.graceMs = VersionIndex.graceInClusterMs }
             }
             readDirectory(keepingMs: isInCluster ? Self.patienceMs : 0)
@@ -117,7 +118,8 @@ public final class FileStore: Sendable {
         keeper.run { [self] in
             let entry = unsafe value?.withUnsafeBytes { unsafe FileEntry(json: $0) }
             let folder = Tag(hashing: Array(key.prefix { $0 != FilePath.slash }))
-            let (tag, nowMs) = (Tag(hashing: key), Clock.monotonicMs())
+            let tag = Tag(hashing: key)
+            let nowMs = Clock.monotonicMs()
             locked {
                 $0.index.note(tag, in: folder, entry, origin: origin, nowMs: nowMs)
                 if let id = entry?.id { fetchIfMissing(id, &$0) }
@@ -227,7 +229,8 @@ public final class FileStore: Sendable {
     }
 
     private func readDirectory(keepingMs: UInt64) {
-        let (nowMs, wallMs) = (Clock.monotonicMs(), Clock.wallMs())
+        let nowMs = Clock.monotonicMs()
+        let wallMs = Clock.wallMs()
         for id in ((try? directory.list(FileDirectory.versions)) ?? []).compactMap({ VersionID($0) }
         ) {
             locked { $0.index.change(id, nowMs: nowMs + keepingMs) { $0.isHere = true } }
@@ -284,7 +287,9 @@ public final class HeldVersion: Sendable {
     private let remote: Guarded<RemoteVersion>?
 
     init(_ id: VersionID?, in store: FileStore, remote: RemoteVersion? = nil) {
-        (self.id, self.store, self.remote) = (id, store, remote.map { Guarded($0) })
+        self.id = id
+        self.store = store
+        self.remote = remote.map { Guarded($0) }
         Self.count(1, id, in: store, afterMs: 0)
     }
 

@@ -97,7 +97,9 @@ public final class UploadFile: @unchecked Sendable {
         _ partial: VersionIndex.Partial, _ allowance: Allowance, storedBefore: Int,
         in store: FileStore
     ) {
-        (self.partial, self.allowance, self.store) = (partial, allowance, store)
+        self.partial = partial
+        self.allowance = allowance
+        self.store = store
         self.storedBefore = storedBefore
     }
 
@@ -105,7 +107,8 @@ public final class UploadFile: @unchecked Sendable {
 
     public func write(_ bytes: UnsafeRawBufferPointer) throws(FileFailure) {
         guard partial.size + bytes.count <= store.fileBytesMax else { throw .tooLarge }
-        let (count, freeBytes) = (bytes.count, try store.directory.freeBytes())
+        let count = bytes.count
+        let freeBytes = try store.directory.freeBytes()
         let charged = store.locked { state in
             Result { () throws(FileFailure) in try charge(count, of: freeBytes, &state.index) }
         }
@@ -144,7 +147,9 @@ public final class UploadFile: @unchecked Sendable {
             store.keeper.run { [self] in
                 store.locked {
                     $0.index.change(partial.id, nowMs: Clock.monotonicMs()) {
-                        ($0.isHere, $0.size, $0.payer) = (true, partial.size, partial.folder)
+                        $0.isHere = true
+                        $0.size = partial.size
+                        $0.payer = partial.folder
                     }
                 }
                 let entry = FileEntry(partial.id, size: partial.size, sha256: checksum.text)

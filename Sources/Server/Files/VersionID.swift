@@ -48,7 +48,8 @@ struct Checksum {
     }
 
     var bytes: [UInt8] {
-        var (state, digest) = (state, [UInt8](repeating: 0, count: 32))
+        var state = state
+        var digest = [UInt8](repeating: 0, count: 32)
         unsafe SHA256_Final(&digest, &state)
         return digest
     }

@@ -90,8 +90,11 @@ struct VersionIndex {
             records[key] = (id, folder, entry.size)
             chargeQuota(entry.size, to: folder)
             change(id, nowMs: nowMs) {
-                ($0.size, $0.sha256, $0.origin) = (entry.size, entry.sha256, origin)
-                ($0.records, $0.isCutOff) = ($0.records + 1, false)
+                $0.size = entry.size
+                $0.sha256 = entry.sha256
+                $0.origin = origin
+                $0.records = $0.records + 1
+                $0.isCutOff = false
                 $0.payer = folder
             }
         }

@@ -37,7 +37,10 @@ final class AuditScan {
         _ question: Audit.Question, of asker: Origin, id: UInt64, _ scope: AuditMessage.Scope,
         map: Placement?, complete: Stamp
     ) {
-        (self.asker, self.id, self.scope, self.map) = (asker, id, scope, map)
+        self.asker = asker
+        self.id = id
+        self.scope = scope
+        self.map = map
         self.complete = complete
         switch question {
         case .sums: sums = Array(repeating: 0, count: Audit.buckets)
@@ -74,7 +77,8 @@ final class AuditScan {
             name.put(record.space.rawValue)
             name.put(table)
             name.put(unsafe Array(record.key))
-            var (sum, stamp) = (UInt64(0), record.stamp)
+            var sum = UInt64(0)
+            var stamp = record.stamp
             if !entry.isTombstone, !record.isExpired(at: scope.expiryMs) {
                 let seed = record.stamp.rawValue ^ UInt64(truncatingIfNeeded: record.expiresAt)
                 sum = unsafe name.bytes.withUnsafeBytes { unsafe Self.hash($0, seed) }

@@ -52,7 +52,8 @@ extension ClusterThread {
         case .done(let ticket, let failure):
             let what = asked.removeValue(forKey: ticket)
             if case .replicaCheck = what, failure == nil {
-                (awaitsReplicasUntilMs, viewDueMs) = (0, 0)
+                awaitsReplicasUntilMs = 0
+                viewDueMs = 0
             }
             guard case .provision(let count) = what else { return }
             if let failure {

@@ -54,18 +54,21 @@ extension ClusterThread {
     /// This node may have missed changes of any member.
     func fallBehind() {
         guard replica != nil else { return }
-        (fitness.missed, fitness.wasAway) = (Set(others), true)
+        fitness.missed = Set(others)
+        fitness.wasAway = true
         beginCatchingUp()
     }
 
     /// A member that counted as dead has sent a message.
     func noteReturn(of origin: Origin) {
-        (viewDueMs, health.sendDueMs) = (0, 0)
+        viewDueMs = 0
+        health.sendDueMs = 0
         if fitness.missed.contains(origin) { beginCatchingUp() }
     }
 
     private func beginCatchingUp() {
-        (fitness.needsRound, fitness.round) = (true, nil)
+        fitness.needsRound = true
+        fitness.round = nil
         fitness.patientUntilMs = nowMs + settings.silenceMaxMs
         if fitness.wasAway { refuseFlows() }
     }
@@ -163,9 +166,11 @@ extension ClusterThread {
             fitness.round = Fitness.Round(beganMs: nowMs, limitMs: 2 * round.limitMs)
             return
         }
-        (fitness.needsRound, fitness.round) = (false, nil)
+        fitness.needsRound = false
+        fitness.round = nil
         fitness.missed.subtract(alive)
         exchange.refusesUntilMs.store(0, ordering: .relaxed)
-        (viewDueMs, health.sendDueMs) = (0, 0)
+        viewDueMs = 0
+        health.sendDueMs = 0
     }
 }

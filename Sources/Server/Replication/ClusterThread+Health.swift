@@ -45,7 +45,8 @@ extension ClusterThread {
     /// Called at the beginning of a turn.
     func readClocks() {
         nowMs = Int64(Clock.monotonicMs())
-        let (systemMs, wasFar) = (Int64(Clock.wallMs()), clock.isFar)
+        let systemMs = Int64(Clock.wallMs())
+        let wasFar = clock.isFar
         // Without other members, there is no better time than the system's.
         if replica == nil { clock = ClusterClock(systemMs: systemMs, at: nowMs) }
         wallMs = clock.tick(
@@ -114,7 +115,8 @@ extension ClusterThread {
         let own = ownHealth
         guard own != health.own || nowMs >= health.sendDueMs else { return }
         if own != .well, health.own == .well { refuseFlows() }
-        (health.own, health.sendDueMs) = (own, nowMs + settings.heartbeatMs)
+        health.own = own
+        health.sendDueMs = nowMs + settings.heartbeatMs
         health.ballot = ballot
         let clocks = ClusterClock.Reading(
             systemMs: Int64(Clock.wallMs()), usedMs: wallMs, stampMs: stampMs)
@@ -208,6 +210,7 @@ extension ClusterThread {
         log.warn(
             "writes lost to later writes", ("count", Int(lost - health.lostCount)),
             ("hint", "another node changed the same keys while it was unreachable"))
-        (health.lostCount, health.lostDueMs) = (lost, nowMs + Self.lostEveryMs)
+        health.lostCount = lost
+        health.lostDueMs = nowMs + Self.lostEveryMs
     }
 }

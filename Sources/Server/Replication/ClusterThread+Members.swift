@@ -20,7 +20,8 @@ extension ClusterThread {
     // MARK: The handshake
 
     func receiveJoin(_ call: JoinCall, _ body: [UInt8]) {
-        let (shard, ticket) = (call.shard, call.ticket)
+        let shard = call.shard
+        let ticket = call.ticket
         func refuse(_ status: UInt16, _ why: String) {
             exchange.send(.refusal(ticket: ticket, status: status, why: why), to: shard)
         }

@@ -33,8 +33,10 @@ struct Moves {
     var counted: (copies: CopyCount?, progress: [UInt64]?)
 
     mutating func forget(_ origin: Origin) {
-        (announced[origin], reports[origin]) = (nil, nil)
-        (silentSinceMs[origin], weights[origin]) = (nil, nil)
+        announced[origin] = nil
+        reports[origin] = nil
+        silentSinceMs[origin] = nil
+        weights[origin] = nil
         givenUp.remove(origin)
     }
 }
@@ -125,14 +127,16 @@ extension ClusterThread {
         if !fitness.wasAway, let old, let map = ownReplica.map, map.number > old.number {
             moves.pace.note(map, after: old, at: nowMs)
         }
-        (moves.planDueMs, moves.wantsRound) = (0, false)
+        moves.planDueMs = 0
+        moves.wantsRound = false
         publishMapView()
     }
 
     /// Tells the shards of a new map, or that a member has died, returned or changed its fitness.
     func publishMapView() {
         guard let map = replica?.map else { return }
-        let (before, heard) = (moves.mapView, fitness.heard)
+        let before = moves.mapView
+        let heard = fitness.heard
         let unfit = heard.subtracting(fitness.well).union(isFit ? [] : [journal.next.origin])
         guard map.number != before?.map.number || heard != before?.living || unfit != before?.unfit
         else { return }
@@ -161,13 +165,16 @@ extension ClusterThread {
     var copyCount: CopyCount {
         var count = CopyCount()
         let me = journal.next.origin
-        (count.map, count.needsMajority) = (moves.mapView?.map, needsMajority)
+        count.map = moves.mapView?.map
+        count.needsMajority = needsMajority
         count.members = Set(journal.next.membership.origins)
         count.living = count.members.filter { members.isAlive($0, at: nowMs) }
         // This node's last report may be old: it waits for the engine.
         var own = Report(number: count.map?.number ?? 0, whole: [])
         let files = exchange.files.withLock { $0 }
-        (own.isNew, own.files, count.totals) = (isClosed, files?.counts, files?.totals ?? [])
+        own.isNew = isClosed
+        own.files = files?.counts
+        count.totals = files?.totals ?? []
         count.reports = moves.reports
         count.reports[me] = own
         return count
@@ -177,7 +184,8 @@ extension ClusterThread {
         let me = journal.next.origin
         guard isConnected, report != moves.reports[me] || nowMs >= moves.reportDueMs else { return }
         let zone = settings.options().zone ?? ""
-        (moves.announced[me], moves.reports[me]) = ((zone, nowMs), report)
+        moves.announced[me] = (zone, nowMs)
+        moves.reports[me] = report
         let isForPlanner = report != nil && needsMap(members: others.count + 1)
         moves.reportDueMs = nowMs + (isForPlanner ? settings.heartbeatMs : Self.announceEveryMs)
         for origin in others { send(.standing(zone: zone, report), to: origin) }
@@ -187,7 +195,8 @@ extension ClusterThread {
 
     func noteStanding(of origin: Origin, zone: String, _ report: Report?) {
         if moves.announced.updateValue((zone, nowMs), forKey: origin) == nil {
-            (moves.reportDueMs, viewDueMs) = (0, 0)
+            moves.reportDueMs = 0
+            viewDueMs = 0
         }
         moves.reports[origin] = report
     }
@@ -251,7 +260,8 @@ extension ClusterThread {
         guard catchUp == .done, hasMajority, !awaitsMembers, moves.pace.allowsMap(at: nowMs)
         else { return nil }
         guard plans else { return moves.weights.isEmpty ? nil : planner.reweigh(replica?.map) }
-        let (planner, number) = (planner, replica?.map?.number)
+        let planner = planner
+        let number = replica?.map?.number
         if moves.plan?.planner != planner || moves.plan?.number != number {
             moves.plan = (planner, number, planner.step(replica?.map))
         }

@@ -85,7 +85,8 @@ extension ClusterThread {
                 silent = living.filter { query.marks[$0] == nil }
                 result = hasAllWrites(of: living, query) ? 0 : nil
             case .logRules(let digest):
-                (question, repeatMs) = (.askLogRules(id: id, digest: digest), Self.soonMs)
+                question = .askLogRules(id: id, digest: digest)
+                repeatMs = Self.soonMs
                 isLate = nowMs >= query.beganMs + Self.queryMs
                 // A member that has just joined has written nothing, and may not listen yet.
                 let writers = living.filter { replica?.marks[$0]?.epoch ?? 0 > 0 }
@@ -124,7 +125,8 @@ extension ClusterThread {
                     )
                     continue
                 }
-                (result, repeatMs) = (nil, Self.connectionsMs / 2)
+                result = nil
+                repeatMs = Self.connectionsMs / 2
             }
             if result != nil || isLate {
                 queries[id] = nil

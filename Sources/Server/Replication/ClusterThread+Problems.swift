@@ -50,7 +50,8 @@ extension ClusterThread {
     private func reportCopies(_ copies: CopyCount?) {
         var isWatching = moves.counted.progress != nil
         if copies != moves.counted.copies {
-            let (groups, files) = (copies?.shortGroups.count ?? 0, copies?.shortFiles ?? 0)
+            let groups = copies?.shortGroups.count ?? 0
+            let files = copies?.shortFiles ?? 0
             let refusing = copies?.refusingGroups.count ?? 0
             if copies?.awaitsFirstCopy != true {
                 // Without a map no command makes a copy, and the silent member is the problem.

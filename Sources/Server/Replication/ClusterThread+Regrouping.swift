@@ -98,8 +98,12 @@ extension ClusterThread {
         regrouping = nil
         for number in walks.keys { exchange.sendAll(.endWalk(number: number)) }
         exchange.sendAll(.verdict(isAgreed: false))
-        (walks, asked, copying) = ([:], [:], nil)
-        (removals, providedFor, leader) = ([], 0, "")
+        walks = [:]
+        asked = [:]
+        copying = nil
+        removals = []
+        providedFor = 0
+        leader = ""
         alive.formIntersection(membership.origins)
         readClocks()
         startedMs = nowMs

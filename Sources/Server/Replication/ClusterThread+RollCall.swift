@@ -139,7 +139,8 @@ extension ClusterThread {
     private var ownCall: RollCall? {
         let file = settings.alone ?? journal.next
         guard var me = file.membership[file.origin] else { return nil }
-        (me.address, me.engineAddress) = (settings.address, settings.engineAddress)
+        me.address = settings.address
+        me.engineAddress = settings.engineAddress
         return RollCall(
             clusterID: file.clusterID, number: file.membership.number, sender: me,
             progress: .init(epoch: file.epoch, claim: file.claim), wallMs: wallMs)

@@ -299,7 +299,8 @@ extension ClusterThread {
 
     func tendReceipts() {
         guard !receiptWaits.isEmpty else { return }
-        let (others, living) = (others, responsive)
+        let others = others
+        let living = responsive
         // For each member and lease, the lowest mark that a client waits for.
         var wanted: [Origin: [Int?: Mark]] = [:]
         for place in receiptWaits.indices where !hasUnchainedWrites {

@@ -21,13 +21,16 @@ public struct NodeClient {
 
     public init(_ url: NodeURL, silenceMsMax: Int) {
         self.silenceMsMax = silenceMsMax
-        (address, isSecure, isFromSettings) = (url.address, url.isSecure, url.isFromSettings)
+        address = url.address
+        isSecure = url.isSecure
+        isFromSettings = url.isFromSettings
     }
 
     /// For requests between members. They seal their bodies, which therefore need no TLS.
     init(member: Address, silenceMsMax: Int) {
         self.init(NodeURL(member, isSecure: false), silenceMsMax: silenceMsMax)
-        (connectMsMax, hasSealedBodies) = (3000, true)
+        connectMsMax = 3000
+        hasSealedBodies = true
     }
 
     /// Returns a token.

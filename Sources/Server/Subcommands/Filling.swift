@@ -28,7 +28,8 @@ final class Filling {
     private(set) var pendingChanges = 0
 
     init(_ node: NodeClient, _ request: BackupRequest) {
-        (self.node, self.request) = (node, request)
+        self.node = node
+        self.request = request
     }
 
     /// Returns the cluster's options, as JSON.
@@ -123,7 +124,8 @@ final class Filling {
             || batch.bytes + record.count > Self.batchBytesMax
         {
             try flush()
-            (batch.space, batch.table) = (space, table)
+            batch.space = space
+            batch.table = table
         }
         batch.records.append(record)
         batch.bytes += record.count
@@ -137,7 +139,8 @@ final class Filling {
         packer.put(batch.table)
         packer.put(UInt32(batch.records.count))
         for record in batch.records { packer.put(record) }
-        (batch.records, batch.bytes) = ([], 0)
+        batch.records = []
+        batch.bytes = 0
         _ = try post(packer.bytes)
     }
 

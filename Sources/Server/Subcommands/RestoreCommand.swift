@@ -87,7 +87,8 @@ public enum RestoreCommand {
         throws -> Int
     {
         try backup.finish()
-        let (disk, rows) = (try target.stagingDisk(), SnapshotRows(shard: 0))
+        let disk = try target.stagingDisk()
+        let rows = SnapshotRows(shard: 0)
         let snapshot = try SnapshotFile.ofNewNode(disk)
         var lost = 0
         var moved: Set<VersionID> = []

@@ -130,9 +130,8 @@ final class UnpackedBackup {
 
         for table in 0..<TableNumber(tables.count)
         where table != ReservedTable.logs && table != ReservedTable.cleared {
-            let (info, name) = (
-                tables[table], unsafe tables.name(table).map { unsafe Array($0) } ?? []
-            )
+            let info = tables[table]
+            let name = unsafe tables.name(table).map { unsafe Array($0) } ?? []
             let isSpread =
                 label != nil && table >= ReservedTable.count
                 && map.isSpread(info.space, table: name)

@@ -20,7 +20,8 @@ struct BusyRun {
         {
             report.add("server.cpu_delivery", (user + system) * 1000, .ns, "a delivery, in all")
         }
-        let (heard, read) = (try quiet.report(), try reader.report())
+        let heard = try quiet.report()
+        let read = try reader.report()
         report.add(heard.latency("by the kernel") ?? heard.latency("delivery"), as: "quiet topic")
         report.add(read.latency("latency"), as: "GET")
         report.refusals += (heard.refusals + read.refusals).map { "beside the busy topic, \($0)" }

@@ -87,14 +87,17 @@ struct Session {
     /// Connects to the server again, or else to another member of its cluster.
     private mutating func reconnect() -> Bool {
         if connect() { return true }
-        let (host, port) = (settings.host, settings.port)
+        let host = settings.host
+        let port = settings.port
         for member in topology?.others ?? [] {
-            (settings.host, settings.port) = (member.host, member.port)
+            settings.host = member.host
+            settings.port = member.port
             guard connect() else { continue }
             printError("-> Switching to the node at \(member.host):\(member.port)")
             return true
         }
-        (settings.host, settings.port) = (host, port)
+        settings.host = host
+        settings.port = port
         return false
     }
 

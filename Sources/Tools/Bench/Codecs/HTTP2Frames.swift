@@ -134,8 +134,10 @@ struct HTTP2Reader {
         guard length <= HTTP2Frames.payloadBytesMax else {
             return Step(kind: .violation, consumed: 0)
         }
-        let (type, flags) = (carry[3], carry[4])
-        let (from, end) = (place, header + length)
+        let type = carry[3]
+        let flags = carry[4]
+        let from = place
+        let end = header + length
         var step = Step(consumed: min(bytes.count, end - from))
         step.stream = number(at: 5) & HTTP2Frames.streamMax
         place += step.consumed

@@ -173,7 +173,8 @@ struct HTTPReplyReader {
         var line = 0
         while let end = head.search(for: 0x0A, from: line) {
             if Self.isField(head.extracting(line..<end), "content-length:") {
-                var (start, stop) = (line + 15, end)
+                var start = line + 15
+                var stop = end
                 while start < stop, Self.isSpace(head[start]) { start += 1 }
                 while start < stop, Self.isSpace(head[stop - 1]) { stop -= 1 }
                 guard let value = Self.number(head.extracting(start..<stop), radix: 10)

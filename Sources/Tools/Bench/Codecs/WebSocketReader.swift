@@ -95,7 +95,8 @@ struct WebSocketReader {
 
     private static func head(_ bytes: RawSpan) -> Found {
         guard bytes.count >= 2 else { return .needMore }
-        let (first, second) = (bytes[0], bytes[1])
+        let first = bytes[0]
+        let second = bytes[1]
         // Reserved bits, and a mask, which a server's frames must not have.
         guard first & 0x70 == 0, second & 0x80 == 0 else { return .wrong }
         let opcode = first & 0x0F

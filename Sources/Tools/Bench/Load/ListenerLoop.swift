@@ -553,7 +553,8 @@ import Synchronization
     private mutating func time(
         _ stamp: Stamp, newestBefore: UInt32, isNew: Bool, _ moment: Moment, _ log: EventLog
     ) {
-        let (nowNs, arrivedNs) = (moment.nowNs, moment.arrivedNs)
+        let nowNs = moment.nowNs
+        let arrivedNs = moment.arrivedNs
         let tookNs = nowNs > stamp.sentNs ? nowNs - stamp.sentNs : 0
         figures.delivery.record(tookNs)
         if tookNs > plan.staleNs { figures.stale += 1 }

@@ -25,7 +25,7 @@ import Safety
     ) {
         client = TLSClient(options, host: host, offer: isHTTP2 ? "h2" : nil)
         self.savesMemory = savesMemory
-        unsafe sessions = unsafe Array(repeating: nil, count: count)
+        unsafe sessions = Array(repeating: nil, count: count)
     }
 
     deinit {
@@ -45,7 +45,7 @@ import Safety
             }
             unsafe SSL_set_bio(session, BIO_new(BIO_s_mem()), BIO_new(BIO_s_mem()))
             unsafe SSL_free(sessions[Int(index)])
-            unsafe sessions[Int(index)] = unsafe session
+            unsafe sessions[Int(index)] = session
         } catch {
             close(fd)
             throw SystemError("TLS handshake", EPROTO, hint: "\(error)")
