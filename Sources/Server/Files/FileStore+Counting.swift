@@ -23,7 +23,7 @@ public struct Shortfall: Sendable {
 
 extension FileStore {
     /// When one of these changes, all files that are missing at that moment become old.
-    struct Circumstances: Equatable {
+    struct ClusterConditions: Equatable {
         var map: UInt64 = 0
         var heard: Set<UInt8> = []
         var isCaughtUp = false
@@ -35,7 +35,7 @@ extension FileStore {
     /// One failure may be that of a busy node.
     private static let failuresUntilLost = 3
 
-    /// On the keeper. It visits every missing file, so unless it `isDue` it counts only after a change.
+    /// On the indexer. It visits every missing file, so unless it `isDue` it counts only after a change.
     func countMissing(isDue: Bool) {
         guard let source = locked({ $0.waiting == nil ? $0.source : nil }) else { return }
         let heard = Set(source.nodes.keys)
@@ -43,7 +43,7 @@ extension FileStore {
         let isReturning = source.isReturning
         let nowMs = Clock.monotonicMs()
         let shortfall: Shortfall? = locked { state in
-            let present = Circumstances(
+            let present = ClusterConditions(
                 map: state.map, heard: heard, isCaughtUp: isCaughtUp, isReturning: isReturning)
             guard isDue || present != state.counted else { return nil }
             if !heard.isSubset(of: state.counted.heard) {

@@ -14,7 +14,7 @@ extension FileStore {
     /// Takes the groups that this node keeps, and for each group the nodes that must have it. Each
     /// shard reports each map, so an older one may come later. nil: there is no map.
     public func place(map: UInt64?, keeping groups: UInt128, replicas: [[UInt8]]) {
-        keeper.run { [self] in
+        indexer.run { [self] in
             locked { state in
                 if let map, map <= state.map { return }
                 state.map = map ?? 0
@@ -78,7 +78,7 @@ extension FileStore {
 
     /// Another node reads a version. If its record has gone, the bytes stay for another while.
     func noteReader(of id: VersionID) {
-        keeper.run { [self] in
+        indexer.run { [self] in
             locked {
                 guard $0.index.versions[id]?.records == 0, !$0.replicas.isEmpty else { return }
                 $0.index.change(id, nowMs: Clock.monotonicMs()) { _ in }
@@ -112,8 +112,8 @@ extension FileStore {
         let isSafe =
             !replicas.isEmpty && replicas.allSatisfy { living[$0] != nil }
             && replicas.allSatisfy { source?.has(id, size: size, at: living[$0] ?? "") == true }
-        // On the keeper, a download that has begun holds the version by now.
-        keeper.run { [self] in
+        // On the indexer, a download that has begun holds the version by now.
+        indexer.run { [self] in
             let isGone = locked {
                 if isSafe, $0.map == map, $0.backups == 0 {
                     return $0.index.giveUp(id, nowMs: Clock.monotonicMs())

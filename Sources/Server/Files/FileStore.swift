@@ -5,7 +5,7 @@ import Synchronization
 /// The bytes of all files of a node. Any thread may call it, and no call waits: each answers through
 /// a closure, on one of the store's own threads.
 ///
-/// The *keeper* is one thread. It takes the changes of records and the beginnings of transfers in
+/// The *indexer* is one thread. It takes the changes of records and the beginnings of transfers in
 /// their order, so an upload sees the room that a deletion before it has freed. *Workers* wait for
 /// the disk, and *fetchers* and *readers* for other nodes. None of them exists before `start`.
 public final class FileStore: Sendable {
@@ -41,7 +41,7 @@ public final class FileStore: Sendable {
         /// Under a map: for each group, the nodes that must have its versions.
         var replicas: [[UInt8]] = []
         var map: UInt64 = 0
-        var counted = Circumstances()
+        var counted = ClusterConditions()
         var oldUntilMs: UInt64 = 0
         var fetchedPieces: UInt64 = 0
         var isSweeping = false
@@ -56,7 +56,7 @@ public final class FileStore: Sendable {
     let directory: FileDirectory
     let fileBytesMax: Int
     let quotaBytes: Int
-    let keeper = TaskQueue()
+    let indexer = TaskQueue()
     let workers = TaskQueue()
     let fetchers = TaskQueue()
     let readers = TaskQueue()
@@ -86,7 +86,7 @@ public final class FileStore: Sendable {
     {
         guard !isStarted.exchange(true, ordering: .relaxed) else { return false }
         source.report(Shortfall())
-        keeper.run(isUrgent: true) { [self] in
+        indexer.run(isUrgent: true) { [self] in
             locked {
                 $0.source = source
                 $0.index.outdatedBytesMax = quotaBytes
@@ -95,14 +95,14 @@ public final class FileStore: Sendable {
             readDirectory(keepingMs: isInCluster ? Self.patienceMs : 0)
         }
         do throws(SystemError) {
-            try keeper.start("file keeper", threads: 1)
+            try indexer.start("file keeper", threads: 1)
             try workers.start("file worker", threads: 4)
             try fetchers.start("file fetcher", threads: 2)
             try readers.start("file reader", threads: 4)
             _ = try Thread.start(name: "file timer") { [self] in
                 while true {
                     sleep(1)
-                    keeper.run { [self] in tend(sync) }
+                    indexer.run { [self] in tend(sync) }
                 }
             }
         } catch {
@@ -115,7 +115,7 @@ public final class FileStore: Sendable {
 
     /// A record of the table has changed. `value` is nil if it is gone.
     public func note(key: [UInt8], value: [UInt8]?, origin: UInt8) {
-        keeper.run { [self] in
+        indexer.run { [self] in
             let entry = unsafe value?.withUnsafeBytes { unsafe FileEntry(json: $0) }
             let folder = Tag(hashing: Array(key.prefix { $0 != FilePath.slash }))
             let tag = Tag(hashing: key)
@@ -128,7 +128,7 @@ public final class FileStore: Sendable {
     }
 
     public func open() {
-        keeper.run { [self] in
+        indexer.run { [self] in
             for task in locked({ $0.waiting.take() }) ?? [] { task() }
             countMissing(isDue: true)
         }
@@ -145,8 +145,8 @@ public final class FileStore: Sendable {
         guard let id = entry.id else { return reply(.failure(.isFolder)) }
         whenOpen { [self] in
             let held = HeldVersion(id, in: self)
-            // The keeper counts the hold before it may hand the version over to its replicas.
-            onWorkerAfterKeeper { [self] in
+            // The indexer counts the hold before it may hand the version over to its replicas.
+            onWorkerAfterIndexer { [self] in
                 let isWhole = directory.status(FileDirectory.name(id))?.size == entry.size
                 if isWhole { return reply(.success(held)) }
                 guard locked({ $0.index.keeps(id) }) else {
@@ -194,7 +194,7 @@ public final class FileStore: Sendable {
         }
     }
 
-    // MARK: The keeper
+    // MARK: The indexer
 
     func locked<Answer>(_ body: (inout State) -> Answer) -> Answer {
         state.withLock { state in
@@ -214,13 +214,13 @@ public final class FileStore: Sendable {
     }
 
     func whenOpen(_ task: @escaping TaskQueue.Task) {
-        keeper.run { [self] in
+        indexer.run { [self] in
             if locked({ $0.waiting?.append(task) }) == nil { task() }
         }
     }
 
-    private func onWorkerAfterKeeper(_ task: @escaping TaskQueue.Task) {
-        keeper.run { [self] in workers.run(task) }
+    private func onWorkerAfterIndexer(_ task: @escaping TaskQueue.Task) {
+        indexer.run { [self] in workers.run(task) }
     }
 
     func remove(_ partials: [VersionIndex.Partial]) {
@@ -264,7 +264,7 @@ public final class FileStore: Sendable {
         }
         guard sweeps else { return }
         sync { [self] isSynced in
-            keeper.run { [self] in
+            indexer.run { [self] in
                 let due = locked {
                     isSynced && $0.backups == 0 ? $0.index.takeUnused(dueAt: nowMs) : []
                 }
@@ -296,7 +296,7 @@ public final class HeldVersion: Sendable {
     deinit { Self.count(-1, id, in: store, afterMs: lingersMs.load(ordering: .relaxed)) }
 
     private static func count(_ step: Int, _ id: VersionID?, in store: FileStore, afterMs: UInt64) {
-        store.keeper.run {
+        store.indexer.run {
             store.locked { state in
                 guard let id else { return state.backups += step }
                 state.index.change(id, nowMs: Clock.monotonicMs() + afterMs) { $0.holds += step }

@@ -144,7 +144,7 @@ public final class UploadFile: @unchecked Sendable {
                 return reply(.failure(error))
             }
             let held = HeldVersion(partial.id, in: store)
-            store.keeper.run { [self] in
+            store.indexer.run { [self] in
                 store.locked {
                     $0.index.change(partial.id, nowMs: Clock.monotonicMs()) {
                         $0.isHere = true
@@ -160,13 +160,14 @@ public final class UploadFile: @unchecked Sendable {
 
     /// From now until `end`, questions about this upload's length wait.
     public func beginEnding() {
-        store.keeper.run { [self] in store.locked { $0.ending[partial.target, default: []] += [] } }
+        store.indexer.run { [self] in store.locked { $0.ending[partial.target, default: []] += [] }
+        }
     }
 
     /// Call this once, when no piece is in flight. An upload that `isStored` makes the user's other
     /// attempts at the path worthless: to go on with one of them would replace the newer file.
     public func end(keeping keeps: Bool, isStored: Bool = false) {
-        store.keeper.run { [self] in
+        store.indexer.run { [self] in
             partial.endsAtMs = Clock.monotonicMs() + FileStore.partialMs
             let (dropped, waiting) = store.locked { state in
                 state.index.charge(-partial.size, to: partial.folder)

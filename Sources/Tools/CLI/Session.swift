@@ -130,9 +130,9 @@ struct Session {
         }
     }
 
-    private enum Answer { case reply(RESPValue), lost(String), interrupted }
+    private enum CommandOutcome { case reply(RESPValue), lost(String), interrupted }
 
-    private mutating func ask(_ words: [[UInt8]]) -> Answer {
+    private mutating func ask(_ words: [[UInt8]]) -> CommandOutcome {
         guard let link, link.send(Self.request(words)) else {
             self.link = nil
             return .lost("Server closed the connection")
@@ -194,7 +194,7 @@ struct Session {
     }
 
     /// The next reply.
-    private mutating func nextReply() -> Answer {
+    private mutating func nextReply() -> CommandOutcome {
         while let link {
             switch parser.next() {
             case .reply(let value): return .reply(value)
