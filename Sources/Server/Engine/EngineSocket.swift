@@ -1,7 +1,10 @@
 internal import Glibc
 internal import Machine
+import Safety
 
 /// A non-blocking TCP connection with input and output buffers.
+///
+/// It is safe because it owns the room that it reads into, and lends its input only as a span.
 @safe final class EngineSocket {
     enum Progress: Equatable {
         case goesOn
@@ -139,9 +142,8 @@ internal import Machine
 
     /// Passes the unread bytes to `body`. They are valid only during that call.
     func look<Result>(_ body: (RawSpan) -> Result) -> Result {
-        unsafe input.withUnsafeBytes { bytes in
-            unsafe body(UnsafeRawBufferPointer(rebasing: bytes[inputStart...]).bytes)
-        }
+        let received = input
+        return body(received.bytes.extracting(droppingFirst: inputStart))
     }
 
     func text(_ range: Range<Int>) -> String {

@@ -4,6 +4,8 @@ internal import Glibc
 /// TLS over the socket of a link whose engine is on another machine. The server's certificate has
 /// to name the host that we connect to, and an authority that this machine trusts has to have
 /// signed it.
+///
+/// It is safe because it owns OpenSSL's session, and keeps no pointer to a caller's bytes.
 @safe public final class EngineTLS {
     public enum Outcome {
         case moved(Int)

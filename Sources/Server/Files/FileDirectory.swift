@@ -1,5 +1,6 @@
 import Glibc
 import Machine
+import Safety
 
 /// The bytes on the disk. Every call waits for it, so no shard makes one.
 ///
@@ -77,13 +78,12 @@ struct FileDirectory: Sendable {
         return Int(clamping: disk.f_bavail * disk.f_frsize) - reserve
     }
 
-    func write(_ bytes: UnsafeRawBufferPointer, to name: String, at offset: Int) throws(FileFailure)
-    {
+    func write(_ bytes: RawSpan, to name: String, at offset: Int) throws(FileFailure) {
         try requireRoom(bytes.count)
         let fd = try open(name, O_WRONLY)
         defer { close(fd) }
         var done = 0
-        while let start = bytes.baseAddress, done < bytes.count {
+        while let start = unsafe bytes.unsafeBuffer.baseAddress, done < bytes.count {
             let count = unsafe pwrite(fd, start + done, bytes.count - done, offset + done)
             guard count > 0 else { throw failure("write", name) }
             done += count

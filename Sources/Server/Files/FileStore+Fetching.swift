@@ -1,4 +1,5 @@
 import Machine
+import Safety
 
 /// The other nodes of a cluster. `piece` waits for the network.
 public protocol FileSource: Sendable {
@@ -127,10 +128,8 @@ extension FileStore {
                 progress.nodes?.removeFirst()
                 return false
             }
-            unsafe try piece.span.withUnsafeBytes { bytes throws(FileFailure) in
-                unsafe progress.checksum.add(bytes)
-                unsafe try directory.write(bytes, to: name, at: progress.offset)
-            }
+            progress.checksum.add(piece.bytes)
+            try directory.write(piece.bytes, to: name, at: progress.offset)
             progress.offset += piece.count
             locked { $0.fetchedPieces += 1 }
             if progress.offset < version.size { return false }

@@ -3,6 +3,8 @@ import Machine
 
 /// Threads that run tasks in the order of their arrival. Its users bound the number of tasks: each
 /// transfer has at most two here.
+///
+/// It is safe because its semaphore is never freed.
 @safe final class TaskQueue: @unchecked Sendable {
     typealias Task = @Sendable () -> Void
 

@@ -1,5 +1,6 @@
 import Machine
 import Pools
+import Safety
 
 /// Who uploads to which path. A broken-off upload is found by this.
 public struct UploadTarget: Sendable {
@@ -103,9 +104,9 @@ public final class UploadFile: @unchecked Sendable {
         self.storedBefore = storedBefore
     }
 
-    public func hash(_ bytes: UnsafeRawBufferPointer) { unsafe checksum.add(bytes) }
+    public func hash(_ bytes: RawSpan) { checksum.add(bytes) }
 
-    public func write(_ bytes: UnsafeRawBufferPointer) throws(FileFailure) {
+    public func write(_ bytes: RawSpan) throws(FileFailure) {
         guard partial.size + bytes.count <= store.fileBytesMax else { throw .tooLarge }
         let count = bytes.count
         let freeBytes = try store.directory.freeBytes()
@@ -114,10 +115,10 @@ public final class UploadFile: @unchecked Sendable {
         }
         try charged.get()
         do throws(FileFailure) {
-            unsafe try store.directory.write(bytes, to: name, at: partial.size)
+            try store.directory.write(bytes, to: name, at: partial.size)
             partial.size += bytes.count
         } catch {
-            store.locked { $0.index.charge(-bytes.count, to: partial.folder) }
+            store.locked { $0.index.charge(-count, to: partial.folder) }
             throw error
         }
     }
@@ -199,7 +200,7 @@ public final class UploadFile: @unchecked Sendable {
                 if range.lowerBound == 0 { try store.directory.resize(name, to: partial.size) }
                 if let source {
                     unsafe try source.read(at: range.lowerBound, into: room)
-                    unsafe try write(UnsafeRawBufferPointer(room))
+                    unsafe try write(UnsafeRawBufferPointer(room).bytes)
                 } else if count > 0 {
                     unsafe try store.directory.read(name, at: range.lowerBound, into: room)
                 }
@@ -207,7 +208,7 @@ public final class UploadFile: @unchecked Sendable {
                 end(keeping: false)
                 return reply(.failure(error))
             }
-            unsafe hash(UnsafeRawBufferPointer(room))
+            unsafe hash(UnsafeRawBufferPointer(room).bytes)
             if count == range.count { return reply(.success(self)) }
             prime(from: source, range.dropFirst(count), then: reply)
         }

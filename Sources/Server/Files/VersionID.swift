@@ -1,5 +1,6 @@
 import COpenSSL
 import Machine
+import Safety
 
 /// 128 bits that name the bytes of one version of a file. The node draws them at random.
 public struct VersionID: Hashable, Sendable, CustomStringConvertible {
@@ -21,7 +22,7 @@ public struct VersionID: Hashable, Sendable, CustomStringConvertible {
     /// A name of fixed size for any bytes.
     init(hashing bytes: [UInt8]) {
         var sum = Checksum()
-        unsafe bytes.withUnsafeBytes { unsafe sum.add($0) }
+        sum.add(bytes.bytes)
         self.init(sum.bytes)
     }
 
@@ -43,8 +44,8 @@ struct Checksum {
 
     init() { unsafe SHA256_Init(&state) }
 
-    mutating func add(_ bytes: UnsafeRawBufferPointer) {
-        unsafe SHA256_Update(&state, bytes.baseAddress, bytes.count)
+    mutating func add(_ bytes: RawSpan) {
+        unsafe SHA256_Update(&state, bytes.unsafeBuffer.baseAddress, bytes.count)
     }
 
     var bytes: [UInt8] {

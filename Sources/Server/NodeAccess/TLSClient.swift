@@ -31,6 +31,8 @@ public struct TLSOptions: Equatable, Sendable {
 }
 
 /// Makes the TLS handshakes of one thread with one host. The calls block.
+///
+/// It is safe because it owns OpenSSL's context, and gives out a session only as a pointer.
 @safe public final class TLSClient {
     private static let handshakeTimeoutSeconds = 10
 

@@ -3,13 +3,13 @@ import Engine
 import Glibc
 public import Keyspace
 public import Machine
-import Safety
+public import Safety
 public import Synchronization
 
 /// Ordered, non-blocking queues between the shards and the cluster thread.
 ///
 /// A standalone node has an empty exchange: each shard checks only one flag per turn.
-@safe public final class ClusterExchange: @unchecked Sendable {
+public final class ClusterExchange: @unchecked Sendable {
     public enum FlowNews: Sendable {
         case packets([FlowPacket], from: Origin)
         /// See `FlowLinks.Output.broke`.
@@ -137,7 +137,7 @@ public import Synchronization
     }
 
     private let shards: [Guarded<[ForShard]>]
-    @usableFromInline let hasParcels: UnsafeMutablePointer<Atomic<Bool>>
+    @usableFromInline let hasParcels: ImmortalArray<Atomic<Bool>>
     private let shardWakers: [Waker]
     private let thread = Guarded<[ForThread]>([])
     private let isThreadCalled = Atomic(false)
@@ -148,8 +148,7 @@ public import Synchronization
     /// The end of the lease under which the shards may run read-modify-write commands (see `WriteLease`),
     /// by the monotonic clock.
     public let leaseUntilMs = Atomic<UInt64>(0)
-    private let groupLeasesUntilMs = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
-        capacity: Slot.groups)
+    private let groupLeasesUntilMs = ImmortalArray(count: Slot.groups) { _ in Atomic<UInt64>(0) }
     /// `ClusterClock.offsetMs`.
     public let clockOffsetMs = Atomic(Int64(Clock.wallMs()) - Int64(Clock.monotonicMs()))
     /// This node's writes that lost to those of a member which was out of reach.
@@ -159,8 +158,7 @@ public import Synchronization
     /// Until this monotonic time, the node refuses requests that other members pass to it.
     public let refusesUntilMs = Atomic<UInt64>(0)
     /// The highest stamp of this node's own writes. The shards' outboxes raise it.
-    public nonisolated(unsafe) let newestStamp = UnsafeMutablePointer<Atomic<UInt64>>.allocate(
-        capacity: 1)
+    public let newestStamp = Immortal(Atomic<UInt64>(0))
     /// The stamp of the strong log after this node's last proposal.
     public let agreedStamp = Atomic<UInt64>(0)
     /// Unlike `view`, it is known from the start. `topology` follows each change.
@@ -189,10 +187,7 @@ public import Synchronization
     private let isRunning = Atomic(false)
 
     public init(shardWakers: [Waker], cluster: ClusterFile?) throws(SystemError) {
-        unsafe newestStamp.initialize(to: Atomic(0))
-        for group in 0..<Slot.groups {
-            unsafe (groupLeasesUntilMs + group).initialize(to: Atomic(0))
-        }
+
         self.shardWakers = shardWakers
         memberCount = Atomic(cluster?.membership.members.count ?? 1)
         startsNew = cluster?.isNew ?? false
@@ -205,10 +200,7 @@ public import Synchronization
         }
         view = Guarded(first)
         shards = shardWakers.map { _ in Guarded([]) }
-        unsafe hasParcels = .allocate(capacity: shardWakers.count)
-        for shard in shardWakers.indices {
-            unsafe (hasParcels + shard).initialize(to: Atomic(false))
-        }
+        hasParcels = ImmortalArray(count: shardWakers.count) { _ in Atomic(false) }
         waker = try Waker.make()
         if let mapView = first?.mapView { sendAll(.placement(mapView)) }
     }
@@ -225,11 +217,11 @@ public import Synchronization
 
     /// What `leaseUntilMs` is for the lease of a group.
     public func groupLeaseUntilMs(of group: Int) -> UInt64 {
-        unsafe groupLeasesUntilMs[group].load(ordering: .acquiring)
+        groupLeasesUntilMs[group].load(ordering: .acquiring)
     }
 
     func lendLease(of group: Int, untilMs: UInt64) {
-        unsafe groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
+        groupLeasesUntilMs[group].store(untilMs, ordering: .releasing)
     }
 
     public func report(logRules digest: [UInt8], of shard: Int) {
@@ -276,7 +268,7 @@ public import Synchronization
     public func send(_ parcel: ForShard, to shard: Int) {
         invariant(shards.indices.contains(shard), "a parcel for shard \(shard) of \(shardCount)")
         shards[shard].withLock { $0.append(parcel) }
-        if unsafe !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
+        if !hasParcels[shard].exchange(true, ordering: .acquiringAndReleasing) {
             shardWakers[shard].wake()
         }
     }
@@ -312,11 +304,11 @@ public import Synchronization
 
     @inlinable
     public func hasParcels(for shard: Int) -> Bool {
-        unsafe hasParcels[shard].load(ordering: .acquiring)
+        hasParcels[shard].load(ordering: .acquiring)
     }
 
     public func take(for shard: Int) -> [ForShard] {
-        _ = unsafe hasParcels[shard].exchange(false, ordering: .acquiringAndReleasing)
+        _ = hasParcels[shard].exchange(false, ordering: .acquiringAndReleasing)
         return shards[shard].withLock { parcels in
             let taken = parcels
             parcels = []

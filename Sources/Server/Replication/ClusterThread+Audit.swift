@@ -3,6 +3,7 @@ import Engine
 import Journal
 import Keyspace
 import Machine
+import Safety
 
 /// What the audits of this node have done since its start.
 public struct AuditCounts: Sendable {
@@ -81,7 +82,8 @@ final class AuditScan {
             var stamp = record.stamp
             if !entry.isTombstone, !record.isExpired(at: scope.expiryMs) {
                 let seed = record.stamp.rawValue ^ UInt64(truncatingIfNeeded: record.expiresAt)
-                sum = unsafe name.bytes.withUnsafeBytes { unsafe Self.hash($0, seed) }
+                let nameBytes = name.bytes
+                sum = Self.hash(nameBytes.bytes, seed)
                 sum = unsafe Self.hash(record.value, of: record.valueKind, sum) | 1
                 // Each node drops expired fields by itself, and the stamp stays. Such a hash counts
                 // as too new to compare.
@@ -103,20 +105,20 @@ final class AuditScan {
             let list = unsafe ListForm(value)
             var elements: [UInt8] = []
             list.append(0..<list.used, to: &elements)
-            return unsafe elements.withUnsafeBytes { unsafe hash($0, seed) }
+            return hash(elements.bytes, seed)
         }
-        guard kind.hasMembers else { return unsafe hash(value, seed) }
+        guard kind.hasMembers else { return unsafe hash(value.bytes, seed) }
         let members = unsafe Members(value)
         var sum = seed
         members.each(0..<members.count) {
             let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.endMs)
-            sum &+= unsafe hash($0.value, hash($0.name, seed ^ numbers))
+            sum &+= unsafe hash($0.value.bytes, hash($0.name.bytes, seed ^ numbers))
         }
         return sum
     }
 
     /// The same on every node, unlike the hashes of the keyspace.
-    private static func hash(_ bytes: UnsafeRawBufferPointer, _ seed: UInt64) -> UInt64 {
+    private static func hash(_ bytes: RawSpan, _ seed: UInt64) -> UInt64 {
         var sum = seed &+ UInt64(bytes.count)
         func mix(_ word: UInt64) {
             sum = (sum ^ word) &* 0x9E37_79B9_7F4A_7C15
@@ -124,9 +126,9 @@ final class AuditScan {
         }
         let whole = bytes.count & ~7
         for place in stride(from: 0, to: whole, by: 8) {
-            mix(unsafe bytes.loadUnaligned(fromByteOffset: place, as: UInt64.self))
+            mix(bytes.integer(at: place))
         }
-        for place in whole..<bytes.count { mix(UInt64(unsafe bytes[place])) }
+        for place in whole..<bytes.count { mix(UInt64(bytes[place])) }
         return sum
     }
 }

@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Machine
+import Safety
 import Synchronization
 
 /// The state of this node and of the other members, apart from who is alive.
@@ -38,7 +39,7 @@ extension ClusterThread {
 
     /// The time in the newest stamp that this node has given or seen.
     var stampMs: Int64 {
-        let own = Stamp(rawValue: unsafe exchange.newestStamp.pointee.load(ordering: .relaxed))
+        let own = Stamp(rawValue: exchange.newestStamp.value.load(ordering: .relaxed))
         return max(wallMs, own.milliseconds, replica?.newestStamp.milliseconds ?? 0)
     }
 

@@ -2,6 +2,7 @@ public import Cluster
 import Engine
 import Machine
 import Options
+import Safety
 
 /// What the cluster's thread knows of this node's files. The other members get only the `counts`.
 struct OwnFiles: Sendable {
@@ -58,9 +59,9 @@ public struct FilePort: Sendable {
     }
 
     /// nil: no member has sent it.
-    public func open(_ body: UnsafeRawBufferPointer) -> Question? {
+    public func open(_ body: RawSpan) -> Question? {
         guard body.count <= Self.questionBytesMax,
-            let bytes = unsafe keys?.open(Array(body), for: Self.purpose)
+            let bytes = keys?.open(Array(body), for: Self.purpose)
         else { return nil }
         let text = String(decoding: bytes.dropFirst(JoinMessages.nonceBytes), as: UTF8.self)
         return Question(text: text, nonce: Array(bytes.prefix(JoinMessages.nonceBytes)))

@@ -2,6 +2,7 @@ public import Cluster
 import Identity
 import Journal
 public import Keyspace
+public import Safety
 public import Synchronization
 
 /// This shard's changes that the other nodes of a cluster do not have yet. A short record goes whole,
@@ -42,13 +43,13 @@ public import Synchronization
     /// nil stands for all of Redis' databases, also those that this shard does not know yet.
     public var flushes: [TableNumber?: Stamp] = [:]
     /// The highest stamp of this node's own writes, on any shard.
-    let newestStamp: UnsafeMutablePointer<Atomic<UInt64>>
+    let newestStamp: Immortal<Atomic<UInt64>>
 
     /// `origin` is 0 for a node that is alone.
-    public init(origin: Origin, newestStamp: UnsafeMutablePointer<Atomic<UInt64>>) {
+    public init(origin: Origin, newestStamp: Immortal<Atomic<UInt64>>) {
         self.origin = origin
         isReplicating = origin > 0
-        unsafe self.newestStamp = newestStamp
+        self.newestStamp = newestStamp
     }
 
     public var isBacklogged: Bool { unsafeBytes > Self.unsafeBytesMax }
@@ -70,7 +71,7 @@ extension Store {
         guard change.position > 0, change.kind != .expired, !Self.isForThisNode(change.table)
         else { return }
         if change.stamp.origin == outbox.origin {
-            unsafe outbox.newestStamp.pointee.max(change.stamp.rawValue, ordering: .relaxed)
+            outbox.newestStamp.value.max(change.stamp.rawValue, ordering: .relaxed)
         }
         // A deletion is never delayed, because its tombstone may be gone before a later transfer.
         if change.kind == .updated, outbox.isBacklogged { return shareLate(change) }

@@ -4,6 +4,8 @@ import NodeAccess
 
 /// TLS on the socket of a `Link`. No call blocks after the handshake, because a readable socket may
 /// hold only a session ticket or a part of a record.
+///
+/// It is safe because it owns OpenSSL's session, and gives it each array with its true length.
 @safe final class SecureLink {
     private let handle: OpaquePointer
 

@@ -73,12 +73,12 @@ final class Upload {
             finishTask(failure, on: &shard)
         }
         files.onWorker {
-            unsafe file.hash(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
+            unsafe file.hash(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]).bytes)
             done(nil)
         }
         files.onWorker {
             do throws(FileFailure) {
-                unsafe try file.write(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]))
+                unsafe try file.write(UnsafeRawBufferPointer(rebasing: piece.bytes[..<count]).bytes)
                 done(nil)
             } catch {
                 done(error)

@@ -203,7 +203,7 @@ extension Shard {
     @inline(never)
     mutating func routePiece(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         let (port, files, memory) = (filePort, fileStore, clientMemory)
-        guard let question = unsafe port.open(request.body),
+        guard let question = unsafe port.open(request.body.bytes),
             case let words = question.text.split(separator: " "),
             words.count == 2, let id = VersionID(words[0]), let offset = Int(words[1])
         else {

@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Replication
+import Safety
 import Storage
 import Synchronization
 
@@ -10,9 +11,9 @@ extension Shard {
     /// The stamp of this node's newest write, or of its newest proposal to the strong log.
     func writeToken(isAgreed: Bool = false) -> Stamp {
         Stamp(
-            rawValue: unsafe isAgreed
+            rawValue: isAgreed
                 ? peers.exchange.agreedStamp.load(ordering: .acquiring) & ~0xFF
-                : peers.exchange.newestStamp.pointee.load(ordering: .relaxed))
+                : peers.exchange.newestStamp.value.load(ordering: .relaxed))
     }
 
     /// A strong write needs no note: every strong read sees it.

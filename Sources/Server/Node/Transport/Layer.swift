@@ -64,7 +64,7 @@ extension Transport {
             layers[layer].sendWaits = true
             return flushEncrypted(line, layer)
         case .stream:
-            let stream = streams[Int(line.number)]!
+            let stream = unsafe streams[Int(line.number)]!
             unsafe stream.send(bytes, count: count)
             unsafe awaitFrames(of: stream.carrier)
             return false
@@ -86,7 +86,7 @@ extension Transport {
             layers[layer].finishes = true
             _ = flushEncrypted(line, layer)
         case .stream:
-            let stream = streams[Int(line.number)]!
+            let stream = unsafe streams[Int(line.number)]!
             unsafe stream.finishSending()
             unsafe awaitFrames(of: stream.carrier)
         case .guest: awaitFrames(of: line.number)
