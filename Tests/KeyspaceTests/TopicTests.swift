@@ -1,3 +1,4 @@
+import Safety
 import TestBytes
 import Testing
 
@@ -9,7 +10,7 @@ import Testing
     private func topic<T>(
         _ table: TableNumber, _ text: String, isKey: Bool, _ body: (Topic) -> T
     ) -> T {
-        Array(text.utf8).withUnsafeBytes { body(Topic(table, isKey: isKey, $0, hashing)) }
+        body(Topic(table, isKey: isKey, Array(text.utf8), hashing))
     }
 
     private func shards(
@@ -125,7 +126,7 @@ import Testing
 
     @Test func `subscriptions are found by key and by every prefix, in order`() {
         var index = TopicIndex(hashing: hashing, subscriptionsMax: 10_000)
-        var model: [(table: TableNumber, isKey: Bool, text: String, number: UInt32)] = []
+        var model: [(table: TableNumber, isKey: Bool, text: String, number: SubscriptionID)] = []
         var dice = SplitMix(state: 5)
         // Up to 24 bytes lie in the index itself, longer ones on the heap.
         let texts =
@@ -163,18 +164,14 @@ import Testing
 
     private func heard(
         _ index: borrowing TopicIndex, _ table: TableNumber, _ key: String
-    ) -> [UInt32] {
-        let room = UnsafeMutablePointer<UInt32>.allocate(capacity: TopicIndex.matchesMax)
-        defer { room.deallocate() }
-        let count = Array(key.utf8).withUnsafeBytes {
-            index.match(table, hashing.hash(table, $0), $0, into: room)
-        }
-        var found: [UInt32] = []
-        for place in 0..<count {
-            var number = index.firstSubscription(ofTopic: room[place])
-            while number != TopicIndex.none {
+    ) -> [SubscriptionID] {
+        let topics = key.withBytes { index.matches(table, hashing.hash(table, $0), $0) }
+        var found: [SubscriptionID] = []
+        for topic in topics {
+            var number = index.firstSubscription(ofTopic: topic)
+            while number != .null {
                 found.append(number)
-                number = index.subscription(after: number)
+                number = index[number].next
             }
         }
         return found

@@ -38,7 +38,7 @@ extension Store {
         let key = unsafe change.record.key
         let hash = unsafe keyspace.hashing.hash(change.table, key.bytes)
         if !events.presences.isEmpty, notePresence(change, hash) { return }
-        let interest = unsafe events.interest.interest(in: change.table, hash, key)
+        let interest = unsafe events.interest.interest(in: change.table, hash, key.bytes)
         guard interest.isWanted, unsafe isServed(key.bytes, in: change.table) else {
             _ = events.recent.passOver()
             return
@@ -151,7 +151,7 @@ extension Store {
         unsafe writer.write(key)
         if textCount > 0 { return text.write(into: &writer) }
         unsafe events.interest.passOver(
-            change.table, hash, key, events.recent.lastSeq)
+            change.table, hash, key.bytes, events.recent.lastSeq)
     }
 
     /// Whether there is time and memory for the copies of a long event: one here, and for each
@@ -205,7 +205,7 @@ extension Store {
     private mutating func writeEvent(_ late: LateEvents.Late, mayWait: Bool) {
         unsafe late.key.withUnsafeBytes { bytes in
             let interest = unsafe events.interest.interest(
-                in: late.table, late.hash, bytes)
+                in: late.table, late.hash, bytes.bytes)
             // If the record is gone, its removal has produced a separate event.
             guard interest.isWanted, unsafe isServed(bytes.bytes, in: late.table),
                 let record = unsafe keyspace.get(
@@ -215,7 +215,7 @@ extension Store {
                 // Nobody is subscribed now, so the event is not rendered. A client that reconnects
                 // gets the current value instead.
                 let seq = events.recent.passOver()
-                return unsafe events.interest.passOver(late.table, late.hash, bytes, seq)
+                return unsafe events.interest.passOver(late.table, late.hash, bytes.bytes, seq)
             }
             let change = Change(
                 kind: .updated, table: late.table, version: record.version, stamp: record.stamp,

@@ -106,9 +106,7 @@ public struct LateEvents {
         if topic.isKey { return places[topic.hash] == nil ? [] : [topic.hash] }
         return queue[first...].compactMap { late in
             guard let late else { return nil }
-            let isCovered = unsafe late.key.withUnsafeBytes {
-                unsafe topic.covers(late.table, late.hash, $0)
-            }
+            let isCovered = topic.covers(late.table, late.hash, late.key.bytes)
             return isCovered ? late.hash : nil
         }
     }

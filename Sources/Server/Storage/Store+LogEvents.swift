@@ -36,7 +36,7 @@ extension Store {
         let logHead = LogEventHead(offset == log.end ? .closed : .wake, at: offset)
         record(unsafe LogEventText(logHead, table: table, key: key), of: change, hash, interest)
         guard logHead.kind == .wake else { return }
-        unsafe events.interest.passOver(change.table, hash, key, events.recent.lastSeq)
+        unsafe events.interest.passOver(change.table, hash, key.bytes, events.recent.lastSeq)
     }
 
     private mutating func record(

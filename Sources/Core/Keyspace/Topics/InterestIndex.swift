@@ -8,17 +8,16 @@ import Safety
 ///
 /// A topic is known by its hash alone. Where two topics share a hash, a shard may get a message that none
 /// of its clients wants: it compares the bytes before it delivers.
-@safe
 public struct InterestIndex: ~Copyable {
     /// When a topic's last subscriber left, and its neighbours in the list of abandoned topics.
     struct Absence: BitwiseCopyable {
         var leftMs: UInt64
-        var earlier: UInt32
-        var later = HashBuckets.none
+        var earlier: SlotID<Entry>
+        var later = SlotID<Entry>.null
     }
 
     struct Entry: ChainLink {
-        var next: UInt32
+        var next = SlotID<Entry>.null
         var table: TableNumber
         var hash: UInt64
         /// Valid while `count` is above 0.
@@ -56,18 +55,18 @@ public struct InterestIndex: ~Copyable {
 
     private let hashing: KeyHash
     private var entries: Slab<Entry>
-    private var buckets: HashBuckets
+    private var buckets = HashBuckets<Entry>()
     private var prefixes = PrefixLengths()
     private var leftCount = 0
     private let leftCountMax: Int
-    private var firstLeft = HashBuckets.none
-    private var lastLeft = HashBuckets.none
+    private var firstLeft = SlotID<Entry>.null
+    private var lastLeft = SlotID<Entry>.null
 
     public init(hashing: KeyHash, lingeringBytesMax: Int = .max) {
         self.hashing = hashing
         leftCountMax = min(Self.leftMax, lingeringBytesMax / Self.topicBytes)
         entries = Slab(countMax: Int(Int32.max))
-        buckets = HashBuckets()
+
     }
 
     /// The number of topics with subscribers.
@@ -82,90 +81,83 @@ public struct InterestIndex: ~Copyable {
     /// Adds a shard's subscription to a topic. `seq` is the number of the latest change.
     public mutating func add(_ topic: Topic, of shard: Int, after seq: UInt64) {
         let mark = topic.mark
-        var number = find(topic.hash, topic.table, mark)
-        if number == HashBuckets.none {
-            if buckets.mustGrow(entries.count + 1) { buckets.grow(entries) }
-            let bucket = buckets.bucket(topic.hash)
-            guard
-                let new = entries.take(
-                    Entry(
-                        next: buckets.first(bucket), table: topic.table, hash: topic.hash,
-                        shards: ShardSet(), mark: mark, since: seq))
-            else { return }
-            buckets.setFirst(bucket, new)
-            if !topic.isKey { unsafe prefixes.add(topic.table, length: topic.bytes.count) }
-            number = new
-        } else if unsafe entries.place(number).pointee.count == 0 {
-            takeOutOfLeft(number)
-            unsafe entries.place(number).pointee.shards = ShardSet()
+        var id = find(topic.hash, topic.table, mark)
+        if id == .null {
+            let entry = Entry(
+                table: topic.table, hash: topic.hash, shards: ShardSet(), mark: mark, since: seq)
+            guard let new = entries.insert(entry) else { return }
+            buckets.link(new, in: &entries)
+            if !topic.isKey { prefixes.add(topic.table, length: topic.key.count) }
+            id = new
+        } else if entries[id].count == 0 {
+            takeOutOfLeft(id)
+            entries[id].shards = ShardSet()
         }
-        let entry = unsafe entries.place(number)
-        unsafe entry.pointee.shards.insert(shard)
-        unsafe entry.pointee.count += 1
+        entries[id].shards.insert(shard)
+        entries[id].count += 1
     }
 
     /// Removes a shard's subscription. `isLast` means that the shard has no other for this topic.
     public mutating func remove(_ topic: Topic, of shard: Int, isLast: Bool, at nowMs: UInt64) {
-        let number = find(topic.hash, topic.table, topic.mark)
-        guard number != HashBuckets.none else { return }
-        let entry = unsafe entries.place(number)
-        guard unsafe entry.pointee.count > 0 else { return }
-        unsafe entry.pointee.count -= 1
-        if isLast { unsafe entry.pointee.shards.remove(shard) }
-        guard unsafe entry.pointee.count == 0 else { return }
-        unsafe entry.pointee.absence = Absence(leftMs: nowMs, earlier: lastLeft)
-        if lastLeft == HashBuckets.none {
-            firstLeft = number
+        let id = find(topic.hash, topic.table, topic.mark)
+        guard id != .null else { return }
+        guard entries[id].count > 0 else { return }
+        entries[id].count -= 1
+        if isLast { entries[id].shards.remove(shard) }
+        guard entries[id].count == 0 else { return }
+        entries[id].absence = Absence(leftMs: nowMs, earlier: lastLeft)
+        if lastLeft == .null {
+            firstLeft = id
         } else {
-            unsafe entries.place(lastLeft).pointee.absence.later = number
+            entries[lastLeft].absence.later = id
         }
-        lastLeft = number
+        lastLeft = id
         leftCount += 1
         if leftCount > leftCountMax { forget(firstLeft) }
     }
 
     /// Says that one of a topic's subscriptions is a feed, which `listeners` does not count.
     public mutating func countFeed(of topic: Topic, begins: Bool) {
-        let number = find(topic.hash, topic.table, topic.mark)
-        guard number != HashBuckets.none else { return }
-        unsafe entries.place(number).pointee.feedCount &+= begins ? 1 : .max
+        let id = find(topic.hash, topic.table, topic.mark)
+        guard id != .null else { return }
+        entries[id].feedCount &+= begins ? 1 : .max
     }
 
     /// Whether a topic has subscribers, or is kept for returning ones.
     public func knows(_ topic: Topic) -> Bool {
-        find(topic.hash, topic.table, topic.mark) != HashBuckets.none
+        find(topic.hash, topic.table, topic.mark) != .null
     }
 
     /// Drops up to `most` topics whose last subscriber left before `timeMs`.
     public mutating func forget(leftBefore timeMs: UInt64, most: Int) {
         var left = most
-        while left > 0, firstLeft != HashBuckets.none,
-            unsafe entries.place(firstLeft).pointee.absence.leftMs < timeMs
+        while left > 0, firstLeft != .null,
+            entries[firstLeft].absence.leftMs < timeMs
         {
             forget(firstLeft)
             left -= 1
         }
     }
 
-    private mutating func forget(_ number: UInt32) {
-        takeOutOfLeft(number)
-        buckets.unlink(number, entries)
-        let entry = unsafe entries.place(number).pointee
+    private mutating func forget(_ id: SlotID<Entry>) {
+        takeOutOfLeft(id)
+        buckets.unlink(id, in: &entries)
+        let entry = entries[id]
         if entry.mark != Topic.keyMark { prefixes.remove(entry.table, length: Int(entry.mark)) }
-        entries.give(number)
+        entries.remove(id)
     }
 
-    private mutating func takeOutOfLeft(_ number: UInt32) {
-        let entry = unsafe entries.place(number).pointee.absence
-        if entry.earlier == HashBuckets.none {
+    private mutating func takeOutOfLeft(_ id: SlotID<Entry>) {
+        let entry = entries[id].absence
+        if entry.earlier == .null {
             firstLeft = entry.later
         } else {
-            unsafe entries.place(entry.earlier).pointee.absence.later = entry.later
+            entries[entry.earlier].absence.later = entry.later
         }
-        if entry.later == HashBuckets.none {
+        if entry.later == .null {
             lastLeft = entry.earlier
         } else {
-            unsafe entries.place(entry.later).pointee.absence.earlier = entry.earlier
+            entries[entry.later].absence.earlier = entry.earlier
         }
         leftCount -= 1
     }
@@ -173,11 +165,11 @@ public struct InterestIndex: ~Copyable {
     /// Looks up the shards that subscribe to changes of this key.
     @inline(__always)
     public func interest(
-        in table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
+        in table: TableNumber, _ hash: UInt64, _ key: RawSpan
     ) -> Interest {
         var found = Interest()
-        unsafe visit(table, hash, key) {
-            let entry = unsafe $0.pointee
+        visit(table, hash, key) {
+            let entry = entries[$0]
             found.isWanted = true
             guard entry.count > 0 else { return }
             found.shards.formUnion(entry.shards)
@@ -191,26 +183,28 @@ public struct InterestIndex: ~Copyable {
     public func since(_ topic: Topic) -> UInt64? {
         var since: UInt64? = nil
         let hash = topic.isKey ? topic.hash : nil
-        unsafe visit(topic.table, hash, topic.bytes) {
-            since = unsafe min(since ?? UInt64.max, $0.pointee.since)
+        visit(topic.table, hash, topic.key.bytes) {
+            since = min(since ?? UInt64.max, entries[$0].since)
         }
         return since
     }
 
     /// Notes that a change of this key was not recorded, so it cannot be replayed to a subscriber.
     public mutating func passOver(
-        _ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer, _ seq: UInt64
+        _ table: TableNumber, _ hash: UInt64, _ key: RawSpan, _ seq: UInt64
     ) {
-        unsafe visit(table, hash, key) { unsafe $0.pointee.since = seq }
+        var covering: [SlotID<Entry>] = []
+        visit(table, hash, key) { covering.append($0) }
+        for id in covering { entries[id].since = seq }
     }
 
     /// How many subscriptions receive a change of this key.
     public func listeners(
-        of table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer
+        of table: TableNumber, _ hash: UInt64, _ key: RawSpan
     ) -> Int {
         var count = 0
-        unsafe visit(table, hash, key) {
-            unsafe count += Int($0.pointee.count) - Int($0.pointee.feedCount)
+        visit(table, hash, key) {
+            count += Int(entries[$0].count) - Int(entries[$0].feedCount)
         }
         return count
     }
@@ -218,13 +212,13 @@ public struct InterestIndex: ~Copyable {
     /// Visits the topics that cover a key. If `hash` is nil, `key` is a prefix.
     @inline(__always)
     private func visit(
-        _ table: TableNumber, _ hash: UInt64?, _ key: UnsafeRawBufferPointer,
-        _ body: (UnsafeMutablePointer<Entry>) -> Void
+        _ table: TableNumber, _ hash: UInt64?, _ key: RawSpan,
+        _ body: (SlotID<Entry>) -> Void
     ) {
         if entries.count == 0 { return }
         if let hash {
-            let number = find(hash, table, Topic.keyMark)
-            if number != HashBuckets.none { unsafe body(entries.place(number)) }
+            let id = find(hash, table, Topic.keyMark)
+            if id != .null { body(id) }
         }
         guard prefixes.has(table) else { return }
         var prefix = PrefixHash(hashing, table)
@@ -232,93 +226,26 @@ public struct InterestIndex: ~Copyable {
         var length = 0
         while let next = prefixes.next(table, from: length, to: key.count) {
             while taken < next {
-                unsafe prefix.add(key[taken])
+                prefix.add(key[taken])
                 taken += 1
             }
-            let number = find(prefix.value, table, UInt16(next))
-            if number != HashBuckets.none { unsafe body(entries.place(number)) }
+            let id = find(prefix.value, table, UInt16(next))
+            if id != .null { body(id) }
             length = next + 1
         }
     }
 
     @inline(__always)
-    private func find(_ hash: UInt64, _ table: TableNumber, _ mark: UInt16) -> UInt32 {
-        var number = buckets.first(buckets.bucket(hash))
-        while number != HashBuckets.none {
-            let entry = unsafe entries.place(number)
-            if unsafe entry.pointee.hash == hash && entry.pointee.table == table
-                && entry.pointee.mark == mark
+    private func find(_ hash: UInt64, _ table: TableNumber, _ mark: UInt16) -> SlotID<Entry> {
+        var id = buckets.first(hash)
+        while id != .null {
+            if entries[id].hash == hash && entries[id].table == table
+                && entries[id].mark == mark
             {
-                return number
+                return id
             }
-            number = unsafe entry.pointee.next
+            id = entries[id].next
         }
-        return HashBuckets.none
-    }
-}
-
-protocol ChainLink: BitwiseCopyable {
-    var next: UInt32 { get set }
-    var hash: UInt64 { get }
-}
-
-/// The heads of hash chains whose links lie in a slab.
-@safe
-struct HashBuckets: ~Copyable {
-    static let none = UInt32.max
-
-    private var heads: UnsafeMutableBufferPointer<UInt32>
-
-    init() {
-        unsafe heads = .allocate(capacity: 16)
-        unsafe heads.initialize(repeating: Self.none)
-    }
-
-    deinit { unsafe heads.deallocate() }
-
-    @inline(__always)
-    func bucket(_ hash: UInt64) -> Int {
-        unsafe Int(truncatingIfNeeded: hash ^ hash >> 32) & (heads.count - 1)
-    }
-
-    @inline(__always) func first(_ bucket: Int) -> UInt32 { unsafe heads[bucket] }
-
-    mutating func setFirst(_ bucket: Int, _ number: UInt32) { unsafe heads[bucket] = number }
-
-    func mustGrow(_ count: Int) -> Bool { unsafe count > heads.count }
-
-    mutating func unlink(_ number: UInt32, _ entries: borrowing Slab<some ChainLink>) {
-        let entry = unsafe entries.place(number)
-        let bucket = unsafe self.bucket(entry.pointee.hash)
-        var at = first(bucket)
-        if at == number { return setFirst(bucket, unsafe entry.pointee.next) }
-        while at != Self.none {
-            let before = unsafe entries.place(at)
-            at = unsafe before.pointee.next
-            if at == number {
-                unsafe before.pointee.next = entry.pointee.next
-                return
-            }
-        }
-        invariant(false, "a topic is missing in its bucket")
-    }
-
-    /// Doubles the table, and moves each link to its new chain.
-    mutating func grow(_ entries: borrowing Slab<some ChainLink>) {
-        let old = unsafe heads
-        unsafe heads = .allocate(capacity: old.count * 2)
-        unsafe heads.initialize(repeating: Self.none)
-        for bucket in 0..<old.count {
-            var number = unsafe old[bucket]
-            while number != Self.none {
-                let entry = unsafe entries.place(number)
-                let next = unsafe entry.pointee.next
-                let place = unsafe self.bucket(entry.pointee.hash)
-                unsafe entry.pointee.next = first(place)
-                setFirst(place, number)
-                number = next
-            }
-        }
-        unsafe old.deallocate()
+        return .null
     }
 }

@@ -18,9 +18,9 @@ public struct PrefixHash: Sendable, BitwiseCopyable {
         state = KeyHash.fold(hashing.secret0 ^ UInt64(table), hashing.secret1)
     }
 
-    public init(_ hashing: KeyHash, _ table: TableNumber, _ prefix: UnsafeRawBufferPointer) {
+    public init(_ hashing: KeyHash, _ table: TableNumber, _ prefix: RawSpan) {
         self.init(hashing, table)
-        for place in 0..<prefix.count { unsafe add(prefix[place]) }
+        for place in 0..<prefix.count { add(prefix[place]) }
     }
 
     /// Extends the hashed prefix by one byte.
@@ -35,67 +35,53 @@ public struct PrefixHash: Sendable, BitwiseCopyable {
 /// The prefix lengths that have subscribers in each table, and the number of topics of each length.
 ///
 /// Only tables with such topics take memory. One load shows that a table has none.
-@safe
-struct PrefixLengths: ~Copyable {
+struct PrefixLengths {
     private static let lengths = Key.bytesMax + 1
     private static let words = (lengths + 63) / 64
 
-    @safe private struct Table {
+    private struct Table {
         /// One bit for each length that a topic has.
-        let bits: UnsafeMutablePointer<UInt64>
+        var bits = [UInt64](repeating: 0, count: PrefixLengths.words)
         /// How many topics of each length there are.
         var counts: [Int: Int] = [:]
     }
 
     /// For each table number: its index in `used` plus one, or 0 if it has no prefix subscriptions.
-    private var places: UnsafeMutablePointer<UInt32>
-    private var placesCapacity = 16
+    private var places: [UInt32] = []
     private var used: [Table] = []
     private var free: [Int] = []
 
-    init() {
-        unsafe places = .allocate(capacity: placesCapacity)
-        unsafe places.initialize(repeating: 0, count: placesCapacity)
-    }
-
-    deinit {
-        for table in used { unsafe table.bits.deallocate() }
-        unsafe places.deallocate()
-    }
-
     @inline(__always)
     func has(_ table: TableNumber) -> Bool {
-        unsafe Int(table) < placesCapacity && places[Int(table)] != 0
+        Int(table) < places.count && places[Int(table)] != 0
     }
 
     mutating func add(_ table: TableNumber, length: Int) {
-        if Int(table) >= placesCapacity { grow(for: table) }
-        if unsafe places[Int(table)] == 0 {
+        while places.count <= table { places.append(0) }
+        if places[Int(table)] == 0 {
             let place: Int
             if let last = free.popLast() {
                 place = last
             } else {
                 place = used.count
-                let bits = UnsafeMutablePointer<UInt64>.allocate(capacity: Self.words)
-                unsafe bits.initialize(repeating: 0, count: Self.words)
-                used.append(unsafe Table(bits: bits))
+                used.append(Table())
             }
-            unsafe places[Int(table)] = UInt32(place + 1)
+            places[Int(table)] = UInt32(place + 1)
         }
-        let place = unsafe Int(places[Int(table)]) - 1
+        let place = Int(places[Int(table)]) - 1
         used[place].counts[length, default: 0] += 1
-        unsafe used[place].bits[length >> 6] |= 1 << UInt64(length & 63)
+        used[place].bits[length >> 6] |= 1 << UInt64(length & 63)
     }
 
     mutating func remove(_ table: TableNumber, length: Int) {
         invariant(has(table), "a prefix nobody listens to is given up")
-        let place = unsafe Int(places[Int(table)]) - 1
+        let place = Int(places[Int(table)]) - 1
         let left = used[place].counts[length, default: 0] - 1
         used[place].counts[length] = left > 0 ? left : nil
-        if left == 0 { unsafe used[place].bits[length >> 6] &= ~(1 << UInt64(length & 63)) }
+        if left == 0 { used[place].bits[length >> 6] &= ~(1 << UInt64(length & 63)) }
         if used[place].counts.isEmpty {
             used[place].counts = [:]
-            unsafe places[Int(table)] = 0
+            places[Int(table)] = 0
             free.append(place)
         }
     }
@@ -103,27 +89,17 @@ struct PrefixLengths: ~Copyable {
     /// The shortest subscribed prefix length in `length...most`.
     @inline(__always)
     func next(_ table: TableNumber, from length: Int, to most: Int) -> Int? {
-        let bitmap = unsafe used[Int(places[Int(table)]) - 1].bits
+        let bitmap = used[Int(places[Int(table)]) - 1].bits
         var word = length >> 6
         guard word < Self.words else { return nil }
-        var bits = unsafe bitmap[word] & (UInt64.max << UInt64(length & 63))
+        var bits = bitmap[word] & (UInt64.max << UInt64(length & 63))
         while bits == 0 {
             word += 1
             guard word < Self.words, word << 6 <= most else { return nil }
-            bits = unsafe bitmap[word]
+            bits = bitmap[word]
         }
         let found = word << 6 + bits.trailingZeroBitCount
         return found <= most ? found : nil
     }
 
-    private mutating func grow(for table: TableNumber) {
-        var capacity = placesCapacity
-        while capacity <= Int(table) { capacity *= 2 }
-        let larger = UnsafeMutablePointer<UInt32>.allocate(capacity: capacity)
-        unsafe larger.initialize(repeating: 0, count: capacity)
-        unsafe larger.update(from: places, count: placesCapacity)
-        unsafe places.deallocate()
-        unsafe places = unsafe larger
-        placesCapacity = capacity
-    }
 }

@@ -1,57 +1,41 @@
-import Glibc
+import Safety
 
 /// The target of a subscription: one key, or all keys of a table that begin with a prefix. The
 /// empty prefix is the whole table.
-///
-/// The bytes are the caller's; the hash is `KeyHash` of a key, `PrefixHash` of a prefix.
-@safe
-public struct Topic {
-    public var table: TableNumber
-    public var isKey: Bool
-    public var hash: UInt64
-    public var bytes: UnsafeRawBufferPointer
+public struct Topic: Sendable {
+    public let table: TableNumber
+    public let isKey: Bool
+    /// `KeyHash` of a key, `PrefixHash` of a prefix.
+    public let hash: UInt64
+    /// The key, or the prefix.
+    public let key: [UInt8]
 
-    @inlinable
-    public init(
-        _ table: TableNumber, isKey: Bool, hash: UInt64, _ bytes: UnsafeRawBufferPointer
-    ) {
+    public init(_ table: TableNumber, isKey: Bool, hash: UInt64, _ key: [UInt8]) {
         self.table = table
         self.isKey = isKey
         self.hash = hash
-        unsafe self.bytes = unsafe bytes
+        self.key = key
     }
 
-    public init(
-        _ table: TableNumber, isKey: Bool, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash
-    ) {
+    public init(_ table: TableNumber, isKey: Bool, _ key: [UInt8], _ hashing: KeyHash) {
         let hash =
             unsafe isKey
-            ? hashing.hash(table, bytes.bytes) : PrefixHash(hashing, table, bytes).value
-        unsafe self.init(table, isKey: isKey, hash: hash, bytes)
+            ? hashing.hash(table, key.bytes.unsafeBuffer)
+            : PrefixHash(hashing, table, key.bytes).value
+        self.init(table, isKey: isKey, hash: hash, key)
     }
 
     /// Whether the topic matches this key.
-    public func covers(_ table: TableNumber, _ hash: UInt64, _ key: UnsafeRawBufferPointer) -> Bool
-    {
+    public func covers(_ table: TableNumber, _ hash: UInt64, _ other: RawSpan) -> Bool {
         guard table == self.table else { return false }
-        if isKey {
-            return unsafe hash == self.hash && Topic.equal(key, bytes)
-        }
-        return unsafe key.count >= bytes.count
-            && Topic.equal(UnsafeRawBufferPointer(rebasing: key[..<bytes.count]), bytes)
+        guard isKey else { return other.begins(with: key.bytes) }
+        return hash == self.hash && other.equals(key.bytes)
     }
 
     /// Marks a single-key topic. It is stored in place of the prefix length.
     static let keyMark: UInt16 = 0xFFFF
 
-    var mark: UInt16 { unsafe isKey ? Topic.keyMark : UInt16(bytes.count) }
-
-    @inline(__always)
-    static func equal(_ one: UnsafeRawBufferPointer, _ other: UnsafeRawBufferPointer) -> Bool {
-        guard one.count == other.count else { return false }
-        guard let left = one.baseAddress, let right = other.baseAddress else { return true }
-        return unsafe memcmp(left, right, one.count) == 0
-    }
+    var mark: UInt16 { isKey ? Topic.keyMark : UInt16(key.count) }
 }
 
 /// A set of shards. Its capacity is the number of placement groups.

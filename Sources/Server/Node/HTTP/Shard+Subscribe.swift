@@ -50,10 +50,10 @@ extension Shard {
         }
         if listener.mustAsk {
             if shape.contains(.crossOrigin),
-                case .events(let number) = line.stream
+                case .events(let stream) = line.stream
             {
-                unsafe live.subscribers.slots.place(number).pointee.flags.insert(.crossOrigin)
-                unsafe live.subscribers.slots.place(number).pointee.origin = shape.origin
+                subscribers[stream].flags.insert(.crossOrigin)
+                subscribers[stream].origin = shape.origin
             }
         } else {
             writeStreamHead(line, shape)
@@ -130,7 +130,7 @@ extension Shard {
             }
             wanted.append(
                 Wanted(
-                    table: table, isKey: topic.isKey, bytes: topic.bytes,
+                    table: table, isKey: topic.isKey, key: topic.bytes,
                     from: query.from(of: topic)))
         }
         if let id = query.lastID { resume(&wanted, &listener, from: id) }
@@ -178,7 +178,7 @@ extension Shard {
         HTTPReplyHead.finish(into: &writer)
         if !shape.contains(.headOnly) {
             let milliseconds =
-                Self.retryMs - Self.retrySpreadMs + live.subscribers.roll(2 * Self.retrySpreadMs)
+                Self.retryMs - Self.retrySpreadMs + subscribers.roll(2 * Self.retrySpreadMs)
             writeRetry(milliseconds, isFramed: isFramed, into: &writer)
         }
         commit(line, writer)
@@ -226,10 +226,9 @@ extension Shard {
     }
 
     /// The client may not read a record that it wants to subscribe to, or may not hold one.
-    mutating func refuseStream(_ number: UInt32, _ refusal: RequestRefusal) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        let index = unsafe stream.pointee.connection
-        var shape = unsafe stream.pointee.shape
+    mutating func refuseStream(_ stream: SubscriberID, _ refusal: RequestRefusal) {
+        let index = subscribers[stream].connection
+        var shape = subscribers[stream].shape
         let line = transport.line(index)
         expectRefusal(of: describeStream(line), on: line)
         dropStream(line)
@@ -320,7 +319,7 @@ extension Shard {
             let own = table.map { table in
                 unsafe name.key.withUnsafeBytes { key in
                     let hash = unsafe shard.store.keyspace.hashing.hash(table, key.bytes)
-                    return unsafe shard.store.events.interest.listeners(of: table, hash, key)
+                    return unsafe shard.store.events.interest.listeners(of: table, hash, key.bytes)
                 }
             }
             shard.run(on: first) { shard in

@@ -12,8 +12,8 @@ struct DeliveryPause: ShardJob {
     mutating func step(on shard: inout Shard) -> JobStep<Bool> {
         let endMs = endMs ?? shard.turn.nowMs + Self.waitMsMax
         self.endMs = endMs
-        let sorted = shard.live.subscribers.queues.values.reduce(0) { $0 + $1.count }
-        let isShort = shard.live.subscribers.queue.count + sorted <= Self.queuedMax
+        let sorted = shard.subscribers.queues.values.reduce(0) { $0 + $1.count }
+        let isShort = shard.subscribers.queue.count + sorted <= Self.queuedMax
         return isShort || shard.turn.nowMs >= endMs ? .done(isShort) : .waits
     }
 }

@@ -1,13 +1,14 @@
 import Cluster
 import Keyspace
 import Pools
+import Safety
 
 extension Message {
     /// A topic gets or loses a subscription on the sending shard. The topic's bytes follow.
     struct Listen: MessageHead {
         static var kind: Kind { .listen }
         let kind = Self.kind
-        var subscription: UInt32
+        var subscription: SubscriptionID
         var begins: Bool
         /// The shard has no other subscription of the topic.
         var isLast: Bool
@@ -24,7 +25,7 @@ extension Message {
         let kind = Self.kind
         var connection: UInt32
         var stream: UInt32
-        var subscription: UInt32
+        var subscription: SubscriptionID
         var serial: UInt32
         var missing: SubscriptionState.Missing
         var asker: Asker

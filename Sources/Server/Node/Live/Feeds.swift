@@ -3,7 +3,7 @@ import Keyspace
 
 /// One shard's feeds: those that bring it the changes of groups that other nodes hold, and those
 /// through which it sends its own. A shard has none of this while the cluster has no map.
-@safe final class Feeds {
+final class Feeds {
     /// A subscription's catch-up request, while another node answers it.
     struct Request {
         var ask: Message.Ask
@@ -20,7 +20,7 @@ import Keyspace
         let flow: Flow
         var groups: GroupSet = []
         /// The subscriptions in `topics`, by the other node's id of the topic.
-        var subscriptions: [UInt64: UInt32] = [:]
+        var subscriptions: [UInt64: SubscriptionID] = [:]
         /// The last change that was sent, which several topics may match.
         var seq: UInt64 = 0
         /// The bytes of events that were sent since the flow last had room.
@@ -47,18 +47,16 @@ import Keyspace
 
     var outlets: [Int: Outlet] = [:]
     var nextOutlet = firstOutlet
-    /// The outlets' topics. A subscription's `stream` is its outlet.
+    /// The outlets' topics. A subscription's `streamNumber` is its outlet.
     var topics: TopicIndex
     /// Subscriptions of closed outlets, which are removed a few in each turn.
-    var ended: [UInt32] = []
-    let matched = UnsafeMutablePointer<UInt32>.allocate(capacity: TopicIndex.matchesMax)
+    var ended: [SubscriptionID] = []
 
     init(shard: Int, of shards: Int, hashing: KeyHash) {
         router = FeedRouter(shard: shard, of: shards)
         topics = TopicIndex(hashing: hashing, subscriptionsMax: Self.topicsMax)
     }
 
-    deinit { unsafe matched.deallocate() }
 }
 
 /// Tells a subscriber's shard that some groups have another source from now on.

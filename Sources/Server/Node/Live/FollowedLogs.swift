@@ -1,6 +1,7 @@
 import Buffers
 import HTTPAPI
 import Keyspace
+import Safety
 import Wire
 
 /// How a stream tells its client of a log.
@@ -62,16 +63,16 @@ final class FollowedLogs {
 
     func index(of topic: Topic) -> Int? {
         places.firstIndex {
-            unsafe $0.hash == topic.hash && $0.table == topic.table
-                && $0.key.elementsEqual(topic.bytes)
+            $0.hash == topic.hash && $0.table == topic.table
+                && $0.key == topic.key
         }
     }
 
     /// Forgets the places of a subscription that ends.
     func remove(_ topic: Topic) {
         places.removeAll { place in
-            unsafe place.isNamed == topic.isKey
-                && place.key.withUnsafeBytes { unsafe topic.covers(place.table, place.hash, $0) }
+            place.isNamed == topic.isKey
+                && topic.covers(place.table, place.hash, place.key.bytes)
         }
     }
 
@@ -91,7 +92,6 @@ final class FollowedLogs {
 }
 
 extension Subscriber {
-    var logs: FollowedLogs? { unsafe followed?.takeUnretainedValue() }
 
     /// How many logs the stream's event ids name.
     var logsInID: Int {

@@ -49,13 +49,15 @@ import Wire
     var outside: UnsafeMutableRawPointer? = nil
 }
 
+typealias PieceID = SlotID<Piece>
+
 /// A part of a frame that a stream has to send.
 @safe struct Piece: BitwiseCopyable {
-    var next: UInt32
+    var next: PieceID
     var start: UInt32
     var end: UInt32
     /// In a stream's first piece: its last one.
-    var last: UInt32 = 0
+    var last = PieceID.null
     let frame: UnsafeMutablePointer<Frame>
     /// The next `Piece` belongs to the same message, so nothing may be sent between the two.
     var joinsNext = false

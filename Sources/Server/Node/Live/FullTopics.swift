@@ -14,7 +14,7 @@ final class FullTopics: Sendable {
         init(_ topic: Topic) {
             self =
                 topic.isKey
-                ? .key(hash: topic.hash) : .prefix(topic.table, unsafe Array(topic.bytes))
+                ? .key(hash: topic.hash) : .prefix(topic.table, topic.key)
         }
     }
 

@@ -4,10 +4,10 @@ import Safety
 import Storage
 import Keyspace
 
-/// Live updates: the changes that this shard publishes, and the subscribers on its connections.
+/// Live updates: the changes that this shard publishes, and what only some subscribers need.
 struct Live: ~Copyable {
     var publisher: Publisher
-    var subscribers: Subscribers
+
     /// The keys that each stream holds.
     var presences = SplitMap<[StreamPresence]>()
     /// The client memory of each stream's subscriptions, unless it has only one short topic.
@@ -35,10 +35,8 @@ struct Live: ~Copyable {
         // All users' shares make an eighth of client memory.
         messageShares = MessageShares(shareBytes: max(memoryBytes / 64, 4 * TopicQueue.shareBytes))
         waitingMessages = WaitingMessages(bytesMax: memoryBytes / 4)
-        let hashing = KeyHash(seed: start.keyspace.seed)
+
         publisher = Publisher(events, shards: start.state.value.shardCount)
-        subscribers = Subscribers(
-            hashing: hashing, origin: start.eventOrigin, streamsMax: start.slotCount,
-            seed: start.keyspace.seed &+ UInt64(start.number))
+
     }
 }

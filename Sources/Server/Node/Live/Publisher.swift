@@ -1,3 +1,4 @@
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -78,7 +79,7 @@ import Wire
     @safe struct Head {
         var connection: UInt32
         var stream: UInt32
-        var subscription: UInt32
+        var subscription: SubscriptionID
         var serial: UInt32
         var from: UInt16
         var missing: SubscriptionState.Missing
@@ -183,7 +184,7 @@ import Wire
     /// Begins the page with the bytes of an `EntryRun`.
     mutating func add(run: SharedBytes, from start: Int, of topic: Topic) {
         head.runBytes = UInt16(run.count - start)
-        unsafe add(topic.bytes, text: [], run)
+        unsafe add(topic.key.bytes.unsafeBuffer, text: [], run)
     }
 
     /// Adds an entry of another node's page.

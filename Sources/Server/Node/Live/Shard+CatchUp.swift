@@ -21,123 +21,112 @@ extension Shard {
     // MARK: Requesting
 
     /// Requests a stream's catch-up data, as far as its buffer has room for the answers.
-    mutating func askNext(_ number: UInt32) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe !stream.pointee.flags.contains(.ended),
-            unsafe transport.line(stream.pointee.connection).state == .open
+    mutating func askNext(_ stream: SubscriberID) {
+        guard !subscribers[stream].flags.contains(.ended),
+            transport.line(subscribers[stream].connection).state == .open
         else { return }
-        if unsafe stream.pointee.flags.contains(.lagging) || stream.pointee.skipped > 0 {
+        if subscribers[stream].flags.contains(.lagging) || subscribers[stream].skipped > 0 {
             // Send `lagged` only after the client has read all earlier output.
-            guard unsafe stream.pointee.heldBytes == 0 else { return }
-            reportLag(number)
+            guard subscribers[stream].heldBytes == 0 else { return }
+            reportLag(stream)
         }
-        guard unsafe stream.pointee.pending > 0 else { return }
-        var subscription = unsafe stream.pointee.firstSubscription
-        while subscription != TopicIndex.none {
+        guard subscribers[stream].pending > 0 else { return }
+        for subscription in subscribers.subscriptions(of: stream) {
             // Nothing can be sent before the reply's head, so request only the access checks that
             // the head waits for.
-            if unsafe stream.pointee.flags.contains(.headWaits),
-                !live.subscribers.topics.topic(of: subscription).isKey
+            if subscribers[stream].flags.contains(.headWaits),
+                !subscribers.topics.isOfKey(subscription)
             {
                 return
             }
-            while unsafe mayAsk(stream) {
-                guard askNext(subscription, number) else { break }
+            while !subscribers.topics[subscription].state.isLive, mayAsk(stream) {
+                guard askNext(subscription, stream) else { break }
             }
-            guard unsafe mayAsk(stream) else { return }
-            subscription = unsafe live.subscribers.topics.subscription(subscription).pointee
-                .nextOfStream
+            guard mayAsk(stream) else { return }
         }
     }
 
     /// Answers may fill half of a stream's buffer. The rest is for changes that happen meanwhile:
     /// if one of them finds no room, a list has to begin again.
-    private mutating func mayAsk(_ stream: UnsafeMutablePointer<Subscriber>) -> Bool {
-        let asked = unsafe stream.pointee.asked
-        let held = unsafe Int(stream.pointee.heldBytes)
+    private mutating func mayAsk(_ stream: SubscriberID) -> Bool {
+        let asked = subscribers[stream].asked
+        let held = Int(subscribers[stream].heldBytes)
         if asked == 0, held < 4096 { return true }
         return asked < Self.askedMax
             && held + (Int(asked) + 1) * EventPage.bytesMax <= settings.streamBufferBytes / 2
     }
 
     /// Sends the next request of a subscription. False: it has none.
-    private mutating func askNext(_ listener: UInt32, _ number: UInt32) -> Bool {
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
-        let topic = live.subscribers.topics.topic(of: listener)
-        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard let catchUp = unsafe CatchUp.of(subscription) else {
+    private mutating func askNext(_ subscription: SubscriptionID, _ stream: SubscriberID) -> Bool {
+        let state = subscribers.topics[subscription].state
+        let topic = subscribers.topics.topic(of: subscription)
+        guard let catchUp = subscribers.catchUps[subscription] else {
             guard state.isWaiting else { return false }
-            let serial = live.subscribers.nextAskSerial()
-            unsafe subscription.pointee.state = state.asked(serial).rawValue
+            let serial = subscribers.nextAskSerial()
+            subscribers.topics[subscription].state = state.asked(serial)
             // Before the head is sent, the only question is whether the client may read the record.
-            let isHeld = unsafe live.subscribers.slots.place(number).pointee.flags.contains(
+            let isHeld = subscribers[stream].flags.contains(
                 .headWaits)
             unsafe ask(
-                number, listener, serial, isHeld ? .fromNow : state.missing, topic, after: none,
-                seq: 0, of: store.shard(of: topic.bytes.bytes, in: topic.table))
+                stream, subscription, serial, isHeld ? .fromNow : state.missing, topic, after: [],
+                seq: 0, of: store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table))
             return true
         }
         if catchUp.missing == .stale {
             guard let key = catchUp.stale.first(where: { $0.value == 0 })?.key else { return false }
-            let serial = live.subscribers.nextAskSerial()
+            let serial = subscribers.nextAskSerial()
             catchUp.stale[key] = serial
-            unsafe key.withUnsafeBytes { bytes in
-                let one = unsafe Topic(
-                    topic.table, isKey: true, bytes, store.keyspace.hashing)
-                unsafe ask(
-                    number, listener, serial, .stale, one, after: none, seq: 0,
-                    of: store.shard(of: bytes.bytes, in: topic.table), isOfKey: true)
-            }
+            let staleKey = Topic(topic.table, isKey: true, key, store.keyspace.hashing)
+            let shard = unsafe store.shard(of: key.bytes.unsafeBuffer, in: topic.table)
+            ask(
+                stream, subscription, serial, .stale, staleKey, after: [], seq: 0, of: shard,
+                isOfKey: true)
             return true
         }
         for shard in 0..<catchUp.parts.count where catchUp.parts[shard].state == .waiting {
-            let serial = live.subscribers.nextAskSerial()
+            let serial = subscribers.nextAskSerial()
             catchUp.parts[shard].state = .asked
             catchUp.parts[shard].serial = serial
-            let after = catchUp.parts[shard].after
-            unsafe after.withUnsafeBytes { after in
-                unsafe ask(
-                    number, listener, serial, catchUp.missing, topic, after: after,
-                    seq: catchUp.parts[shard].seq, of: shard, place: catchUp.parts[shard].place)
-            }
+            let part = catchUp.parts[shard]
+            ask(
+                stream, subscription, serial, catchUp.missing, topic, after: part.after,
+                seq: part.seq, of: shard, place: part.place)
             return true
         }
         return false
     }
 
     private mutating func ask(
-        _ number: UInt32, _ listener: UInt32, _ serial: UInt32,
+        _ stream: SubscriberID, _ subscription: SubscriptionID, _ serial: UInt32,
         _ missing: SubscriptionState.Missing,
-        _ topic: Topic, after: UnsafeRawBufferPointer, seq: UInt64, of shard: Int,
+        _ topic: Topic, after: [UInt8], seq: UInt64, of shard: Int,
         isOfKey: Bool = false, place: ListPlace? = nil
     ) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        unsafe stream.pointee.asked += 1
-        let head = unsafe Message.Ask(
-            connection: stream.pointee.connection, stream: stream.pointee.serial,
-            subscription: listener, serial: serial, missing: missing,
-            asker: stream.pointee.credential.asker(atMs: turn.wallMs),
+        subscribers[stream].asked += 1
+        let head = Message.Ask(
+            connection: subscribers[stream].connection, stream: subscribers[stream].serial,
+            subscription: subscription, serial: serial, missing: missing,
+            asker: subscribers[stream].credential.asker(atMs: turn.wallMs),
             isKey: topic.isKey, isOfKey: isOfKey, table: topic.table,
-            byteCount: UInt32(topic.bytes.count),
+            byteCount: UInt32(topic.key.count),
             afterCount: UInt32(after.count), hash: topic.hash, seq: seq,
-            payer: payer(of: transport.line(stream.pointee.connection)),
-            log: wish(topic, missing, isOfKey: isOfKey, number), place: place,
-            endsAtMs: stream.pointee.credential.endsAtMs)
-        guard shard != self.number else {
-            return unsafe answer(head, topic.bytes, after: after, from: shard)
+            payer: payer(of: transport.line(subscribers[stream].connection)),
+            log: wish(topic, missing, isOfKey: isOfKey, stream), place: place,
+            endsAtMs: subscribers[stream].credential.endsAtMs)
+        guard shard != number else {
+            return answer(head, topic.key, after: after, from: shard)
         }
-        unsafe withMessage(head, topic.bytes, after) { $0.postCopy($1, to: shard) }
+        unsafe withMessage(head, topic.key, after) { $0.postCopy($1, to: shard) }
     }
 
     /// A request in the form in which it travels between shards.
     mutating func withMessage(
-        _ ask: Message.Ask, _ bytes: UnsafeRawBufferPointer, _ after: UnsafeRawBufferPointer,
+        _ ask: Message.Ask, _ bytes: [UInt8], _ after: [UInt8],
         _ body: (inout Shard, MessageView) -> Void
     ) {
         ask.withMessage(bodyCount: bytes.count + after.count) {
-            unsafe $0.write(bytes)
-            unsafe $0.write(after)
+            $0.write(bytes.bytes)
+$0.write(after.bytes)
         } use: {
             body(&self, $0)
         }
@@ -149,49 +138,52 @@ extension Shard {
     mutating func applyCatchUpPage(_ memory: UnsafeMutableRawPointer) {
         let head = unsafe memory.load(as: EventPage.Head.self)
         guard Int(head.connection) < transport.slotCount,
-            case .events(let number) = transport.line(head.connection).stream,
+            case .events(let stream) = transport.line(head.connection).stream,
             transport.line(head.connection).state == .open
         else { return }
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe stream.pointee.serial == head.stream,
-            unsafe !stream.pointee.flags.contains(.ended)
+        guard subscribers[stream].serial == head.stream,
+            !subscribers[stream].flags.contains(.ended)
         else { return }
-        let subscription = unsafe live.subscribers.topics.subscription(head.subscription)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+        let subscription = head.subscription
+        // The client may have unsubscribed while the page was on its way.
+        guard subscribers.topics.contains(subscription),
+            subscribers.topics[subscription].stream == stream
+        else { return }
+        let state = subscribers.topics[subscription].state
         var entries = unsafe EventPage.Entries(memory)
         let line = transport.line(head.connection)
         var single = false
 
-        if let catchUp = unsafe CatchUp.of(subscription) {
+        if let catchUp = subscribers.catchUps[subscription] {
             guard isAwaited(catchUp, head, entries) else { return }
-            unsafe stream.pointee.asked -= 1
+            subscribers[stream].asked -= 1
             if head.isUnavailable { return endUnavailableStream(line) }
             if head.isForgotten {
-                restart(number)
-                return askNext(number)
+                restart(stream)
+                return askNext(stream)
             }
             unsafe continueCatchUp(catchUp, head, memory)
             single =
-                unsafe catchUp.missing == .replay && stream.pointee.subscriptionCount == 1
-                && stream.pointee.positions == nil
+                catchUp.missing == .replay && subscribers[stream].subscriptionCount == 1
+                && !subscribers[stream].spansShards
             if isDone(catchUp) {
-                unsafe CatchUp.release(subscription)
-                unsafe subscription.pointee.state = SubscriptionState.live.rawValue
-                unsafe stream.pointee.pending -= 1
+                subscribers.catchUps[subscription] = nil
+                subscribers.topics[subscription].state = .live
+                subscribers[stream].pending -= 1
             }
         } else {
             guard state.isAsked, state.serial == head.serial else { return }
-            unsafe stream.pointee.asked -= 1
+            subscribers[stream].asked -= 1
             if head.isUnavailable { return endUnavailableStream(line) }
-            if unsafe stream.pointee.flags.contains(.headWaits), !head.wantsEntries {
-                if head.isRefused { return refuseStream(number, forOwnerOf: head.subscription) }
-                unsafe subscription.pointee.state = state.checked.rawValue
-                sendHeadIfChecked(number)
-                return askNext(number)
+            if subscribers[stream].flags.contains(.headWaits), !head.wantsEntries {
+                if head.isRefused { return refuseStream(stream, forOwnerOf: head.subscription) }
+                subscribers.topics[subscription].state = state.checked
+                sendHeadIfChecked(stream)
+                return askNext(stream)
             }
             let next = head.isLast ? SubscriptionState.live : SubscriptionState(waitingFor: .stale)
-            unsafe subscription.pointee.state = next.rawValue
-            if head.isLast { unsafe stream.pointee.pending -= 1 }
+            subscribers.topics[subscription].state = next
+            if head.isLast { subscribers[stream].pending -= 1 }
         }
         if head.isRefused, case .webSocket(let session) = line.session,
             http.sockets[session].purpose == .events
@@ -200,55 +192,57 @@ extension Shard {
             recordEnding(line, because: "\(reason)")
             return end(line, session, .policyViolation, reason)
         }
-        sendHeadIfChecked(number)
-        if head.entryCount > 0 { unsafe stream.pointee.lastEventMs = turn.wallMs }
-        let isCurrent = unsafe stream.pointee.pending == 0
-        if !single { unsafe recordPosition(stream, head.from, head.seq) }
-        if let translator = translator(of: number) {
-            return unsafe translatePage(memory, for: translator, number)
+        sendHeadIfChecked(stream)
+        if head.entryCount > 0 { subscribers[stream].lastEventMs = turn.wallMs }
+        let isCurrent = subscribers[stream].pending == 0
+        if !single { subscribers.advance(stream, to: head.seq, on: Int(head.from)) }
+        if let translator = translator(of: stream) {
+            return unsafe translatePage(memory, for: translator, stream)
         }
 
-        let isOfLog = unsafe head.wantsEntries && applyEntries(memory, head, number)
+        let isOfLog = unsafe head.wantsEntries && applyEntries(memory, head, stream)
         if isOfLog, head.endsStream { return }
 
         var left = head.entryCount
         while !isOfLog, let entry = entries.next() {
             left -= 1
             // With one topic on one shard, the client can resume after any of the missed changes.
-            if single { unsafe recordPosition(stream, head.from, entry.seq) }
+            if single { subscribers.advance(stream, to: entry.seq, on: Int(head.from)) }
             let withID = single || isCurrent && left == 0
             if let logHead = unsafe LogEventHead(in: entry.text) {
-                replay(logHead, entry, to: head.subscription, number, withID: withID)
+                replay(logHead, entry, to: head.subscription, stream, withID: withID)
             } else if let long = unsafe entry.long {
-                unsafe sendEvent(number, SharedBytes.at(long), withID: withID)
+                unsafe sendEvent(stream, SharedBytes.at(long), withID: withID)
             } else if left == 0, !withID {
-                unsafe sendEvent(unended: entry.text, number)
+                unsafe sendEvent(unended: entry.text, stream)
             } else {
-                unsafe sendEvent(number, entry.text, withID: withID)
+                unsafe sendEvent(stream, entry.text, withID: withID)
             }
         }
-        if isCurrent, unsafe !stream.pointee.flags.contains(.isCurrent) {
-            unsafe recordPosition(stream, head.from, head.seq)
-            unsafe stream.pointee.flags.insert(.isCurrent)
+        if isCurrent, !subscribers[stream].flags.contains(.isCurrent) {
+            subscribers.advance(stream, to: head.seq, on: Int(head.from))
+            subscribers[stream].flags.insert(.isCurrent)
             // Some clients deliver an id without data as an empty message. So a bare id is sent
             // only if the client needs it to resume, or if it ends the previous message.
-            let isAwaited = unsafe !stream.pointee.flags.isDisjoint(with: [
+            let isAwaited = !subscribers[stream].flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])
             if isAwaited, !isOfLog, head.entryCount == 0 || single {
-                sendID(number)
+                sendID(stream)
             } else if !isOfLog, head.entryCount == 0 {
                 // Until it learns that nothing more comes, a client shows records that are gone.
-                sendHeartbeat(number)
+                sendHeartbeat(stream)
             }
         }
-        askNext(number)
+        askNext(stream)
     }
 
-    private mutating func refuseStream(_ number: UInt32, forOwnerOf subscription: UInt32) {
-        let topic = store.text(of: live.subscribers.topics.topic(of: subscription))
+    private mutating func refuseStream(
+        _ stream: SubscriberID, forOwnerOf subscription: SubscriptionID
+    ) {
+        let topic = store.text(of: subscribers.topics.topic(of: subscription))
         let reason: ErrorText = "Another user owns this record, and only owners may read this table"
-        refuseStream(number, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
+        refuseStream(stream, RequestRefusal(status: .forbidden, sentence: reason.naming(topic)))
     }
 
     private mutating func endUnavailableStream(_ line: Line) {
@@ -292,14 +286,4 @@ extension Shard {
         catchUp.parts[from].seq = head.seq
     }
 
-    /// Records that a stream has received everything up to a change of a shard.
-    private mutating func recordPosition(
-        _ stream: UnsafeMutablePointer<Subscriber>, _ shard: UInt16, _ seq: UInt64
-    ) {
-        if let positions = unsafe stream.pointee.positions {
-            unsafe positions[Int(shard)] = max(positions[Int(shard)], seq)
-        } else {
-            unsafe stream.pointee.seq = max(stream.pointee.seq, seq)
-        }
-    }
 }

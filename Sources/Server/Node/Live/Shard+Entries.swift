@@ -1,5 +1,6 @@
 import HTTPAPI
 import Replication
+import Safety
 import Storage
 import Buffers
 import Keyspace
@@ -17,7 +18,7 @@ extension Shard {
     mutating func addEntries(
         _ topic: Topic, _ ask: Message.Ask, _ wish: Message.Ask.OfLog, _ page: inout EventPage
     ) -> EntriesAdded {
-        let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = store.keyspace.get(key, at: turn.wallMs)
         let access = store.reading(topic.table, ask.asker)
         let isHidden = record.map { !access.covers($0) } ?? false
@@ -106,10 +107,7 @@ extension Shard {
         let again = { (me: inout Shard, hasAll: Bool) in
             var ask = ask
             ask.log?.hasAllWrites = hasAll
-            unsafe key.withUnsafeBytes {
-                unsafe me.answer(
-                    ask, $0, after: UnsafeRawBufferPointer(start: nil, count: 0), from: shard)
-            }
+            me.answer(ask, key, after: [], from: shard)
         }
         afterAllEntries(of: RecordName(table: ask.table, key: key), again)
     }
@@ -118,8 +116,9 @@ extension Shard {
         _ kind: LogEventHead.Kind, at offset: LogOffset, _ topic: Topic, _ page: inout EventPage
     ) {
         let text = unsafe LogEventText(
-            LogEventHead(kind, at: offset), table: store.tableName(topic.table), key: topic.bytes)
-        unsafe page.add(topic.bytes, text, count: text.byteCount)
+            LogEventHead(kind, at: offset), table: store.tableName(topic.table),
+            key: topic.key.bytes.unsafeBuffer)
+        unsafe page.add(topic.key.bytes.unsafeBuffer, text, count: text.byteCount)
     }
 
     /// False: there is no memory for a long entry now.
@@ -128,7 +127,7 @@ extension Shard {
     ) -> Bool {
         var text = unsafe LogEventText(
             LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
-            key: topic.bytes, entry: entry, isJSON: log.holdsJSON)
+            key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: log.holdsJSON)
         let name = SharedTexts.Name(
             form: .entry, table: topic.table, hash: topic.hash &+ UInt64(entry.offset.ordinal),
             stamp: entry.offset.stamp.rawValue)
@@ -142,7 +141,7 @@ extension Shard {
                 count = text.byteCount
             }
             if count <= ReplyMemory.inlineBytesMax {
-                unsafe page.add(topic.bytes, text, count: count)
+                unsafe page.add(topic.key.bytes.unsafeBuffer, text, count: count)
                 return true
             }
             event = replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true) {
@@ -151,7 +150,7 @@ extension Shard {
             }
         }
         guard let event else { return false }
-        unsafe page.add(topic.bytes, text.logHead, event)
+        unsafe page.add(topic.key.bytes.unsafeBuffer, text.logHead, event)
         return true
     }
 }

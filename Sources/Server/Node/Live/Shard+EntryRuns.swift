@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -84,7 +85,7 @@ extension Shard {
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
-                    key: topic.bytes, entry: entry, isJSON: name.isJSON)
+                    key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
                 let count = text.byteCount
                 guard writer.count + count + EntryRun.Framing.bytesMax <= room.count else { break }
                 marks.append(

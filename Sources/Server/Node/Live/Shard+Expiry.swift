@@ -10,23 +10,22 @@ extension Shard {
     /// When the stream's client must be asked for a new token, or when the token expires. nil: the
     /// stream is public and needs no token.
     mutating func tokenIsDueMs(_ line: Line) -> Int64? {
-        guard case .events(let number) = line.stream else { return nil }
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe stream.pointee.flags.contains(.needsToken),
-            unsafe stream.pointee.credential.endsAtMs < Int64.max
+        guard case .events(let stream) = line.stream else { return nil }
+        guard subscribers[stream].flags.contains(.needsToken),
+            subscribers[stream].credential.endsAtMs < Int64.max
         else { return nil }
-        let isAsked = unsafe stream.pointee.flags.contains(.isExpiring)
-        return unsafe stream.pointee.credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
+        let isAsked = subscribers[stream].flags.contains(.isExpiring)
+        return subscribers[stream].credential.endsAtMs - (isAsked ? 0 : Credential.noticeMs)
     }
 
-    mutating func expireStream(_ line: Line, _ number: UInt32) {
+    mutating func expireStream(_ line: Line, _ stream: SubscriberID) {
         recordEnding(line, because: "The token expired, and the client had not renewed it")
-        askForNewToken(line, number)
+        askForNewToken(line, stream)
     }
 
     /// Tells the client that its token or login has ended, so that it reconnects with a new token.
-    private mutating func askForNewToken(_ line: Line, _ number: UInt32) {
-        sendControl(number, "expired")
+    private mutating func askForNewToken(_ line: Line, _ stream: SubscriberID) {
+        sendControl(stream, "expired")
         endStream(line)
     }
 
@@ -43,9 +42,9 @@ extension Shard {
                 close(line)
                 continue
             }
-            if case .events(let number) = line.stream,
-                live.subscribers[number].flags.contains(.needsToken),
-                isEnded(live.subscribers[number].credential, ends)
+            if case .events(let stream) = line.stream,
+                subscribers[stream].flags.contains(.needsToken),
+                isEnded(subscribers[stream].credential, ends)
             {
                 recordEnding(line, because: "The token was revoked, or its login has ended")
             }
@@ -53,12 +52,11 @@ extension Shard {
                 guard isEnded(http.sockets[session].credential, ends) else { continue }
                 http.sockets[session].credential = Credential()
             }
-            if case .events(let number) = line.stream {
-                let stream = unsafe live.subscribers.slots.place(number)
-                guard unsafe isEnded(stream.pointee.credential, ends) else { continue }
-                unsafe stream.pointee.credential = Credential()
-                if unsafe stream.pointee.flags.contains(.needsToken) {
-                    askForNewToken(line, number)
+            if case .events(let stream) = line.stream {
+                guard isEnded(subscribers[stream].credential, ends) else { continue }
+                subscribers[stream].credential = Credential()
+                if subscribers[stream].flags.contains(.needsToken) {
+                    askForNewToken(line, stream)
                 }
             }
             if let session = line.ftp, isEnded(session.credential, ends) {

@@ -43,7 +43,7 @@ extension Shard {
 
     /// Queues a change of this shard for its subscribers.
     mutating func fanOut(_ change: RecentChanges.Look) {
-        let frame = unsafe live.subscribers.frames.make(key: change.key, text: change.text)
+        let frame = unsafe subscribers.frames.make(key: change.key, text: change.text)
         let entry = change.entry
         unsafe frame.pointee.kind = entry.kind
         unsafe frame.pointee.isMessage = entry.isMessage
@@ -68,7 +68,7 @@ extension Shard {
         } else {
             unsafe text = body.take(head.textCount).unsafeBuffer
         }
-        let frame = unsafe live.subscribers.frames.make(key: key, text: text)
+        let frame = unsafe subscribers.frames.make(key: key, text: text)
         if let memory = unsafe head.textMemory {
             unsafe memory.deallocate()
             clientMemory.releaseBuffer(text.count)
@@ -87,18 +87,18 @@ extension Shard {
 
     mutating func receiveCatchUpPage(_ message: MessageView) {
         let head = message.head(as: Message.CatchUpPage.self)
-        unsafe live.subscribers.queue.append(.page(head.memory))
+        unsafe subscribers.queue.append(.page(head.memory))
     }
 
     private mutating func enqueue(_ frame: UnsafeMutablePointer<Frame>) {
-        unsafe live.subscribers.queue.append(.event(frame))
+        unsafe subscribers.queue.append(.event(frame))
     }
 
     // MARK: Sorting by topic
 
     /// Whether there is more to deliver in the next turn.
     mutating func hasToFanOut() -> Bool {
-        live.subscribers.turnCount > 0 || live.subscribers.queue.count > 0
+        subscribers.turnCount > 0 || subscribers.queue.count > 0
     }
 
     /// Delivers waiting events, as many as one turn allows.
@@ -108,8 +108,8 @@ extension Shard {
         var left = sends
         sortArrivals(&left)
         var budget = max(left, sends / 4) * Self.cost(events: 1)
-        while budget > 0, let queue = live.subscribers.takeTurn() {
-            let share = budget / (live.subscribers.turnCount + 1)
+        while budget > 0, let queue = subscribers.takeTurn() {
+            let share = budget / (subscribers.turnCount + 1)
             budget -= transport.isPaced ? pace(queue, share: share) : advance(queue, share: share)
         }
     }
@@ -129,13 +129,13 @@ extension Shard {
     /// Moves events to the queues of their topics, and applies the pages between them.
     private mutating func sortArrivals(_ sends: inout Int) {
         var freePages = Self.freePagesPerTurn
-        while let item = live.subscribers.queue.popFirst() {
+        while let item = subscribers.queue.popFirst() {
             switch item {
             case .event(let frame): unsafe sort(frame)
             case .page(let memory):
                 // Events wait behind pages, but not without a limit.
-                if live.subscribers.queue.count > Self.queuedEventsMax { sends = max(sends, 1) }
-                guard sends > 0 else { return live.subscribers.queue.putBack(item) }
+                if subscribers.queue.count > Self.queuedEventsMax { sends = max(sends, 1) }
+                guard sends > 0 else { return subscribers.queue.putBack(item) }
                 let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
                 let bytes = unsafe head.pointee.heldBytes + Int(head.pointee.runBytes)
                 let isSmall = bytes <= Self.smallPageBytesMax
@@ -144,14 +144,14 @@ extension Shard {
                     if isSmall, freePages > 0, unsafe transport.isStream(head.pointee.connection) {
                         (freePages, cost) = (freePages - 1, 0)
                     }
-                    if case .events(let number) = unsafe transport.line(head.pointee.connection)
+                    if case .events(let stream) = unsafe transport.line(head.pointee.connection)
                         .stream
                     {
-                        cost += deliverAll(to: number, through: live.subscribers.order) / 64
+                        cost += deliverAll(to: stream, through: subscribers.order) / 64
                     }
                     unsafe applyCatchUpPage(memory)
                 } else if unsafe !restartStreams(after: &head.pointee, &sends) {
-                    return live.subscribers.queue.putBack(item)
+                    return subscribers.queue.putBack(item)
                 }
                 unsafe EventPage.release(memory, countedIn: clientMemory)
                 sends -= cost
@@ -161,19 +161,18 @@ extension Shard {
     }
 
     private mutating func sort(_ frame: UnsafeMutablePointer<Frame>) {
-        defer { unsafe live.subscribers.frames.release(frame) }
-        let matched = unsafe live.subscribers.matched
-        let count = unsafe live.subscribers.topics.match(
-            frame.pointee.table, frame.pointee.hash, FramePool.key(frame), into: matched)
-        guard count > 0 else { return }
-        unsafe FramePool.writePrefix(frame, origin: live.subscribers.origin)
-        for place in 0..<count {
-            let queue = unsafe live.subscribers.topicQueue(of: matched[place])
+        defer { unsafe subscribers.frames.release(frame) }
+        let topics = unsafe subscribers.topics.matches(
+            frame.pointee.table, frame.pointee.hash, FramePool.key(frame).bytes)
+        guard !topics.isEmpty else { return }
+        unsafe FramePool.writePrefix(frame, origin: subscribers.origin)
+        for topic in topics {
+            let queue = subscribers.topicQueue(of: topic)
             let isLost = unsafe frame.pointee.isMessage && mustDrop(frame, from: queue)
             unsafe frame.pointee.references += 1
             let event = unsafe TopicQueue.Event(
-                frame: frame, order: EventOrder(number: live.subscribers.order.number &+ 1),
-                queuedMs: turn.nowMs, isShared: count > 1, isLost: isLost)
+                frame: frame, order: EventOrder(number: subscribers.order.number &+ 1),
+                queuedMs: turn.nowMs, isShared: topics.count > 1, isLost: isLost)
             queue.append(event)
             if event.messageBytes > 0 {
                 unsafe countMessages(event.messageBytes, of: publisher(of: frame), in: queue)
@@ -181,18 +180,17 @@ extension Shard {
             // Among thousands of topics, a turn comes too late to bound the memory.
             if queue.isBehind(roundBytes: 0, nowMs: turn.nowMs), isCrowded { shorten(queue) }
         }
-        live.subscribers.order.number &+= 1
-        if live.subscribers.order.number.trailingZeroBitCount >= 30 { renewOrders() }
+        subscribers.order.number &+= 1
+        if subscribers.order.number.trailingZeroBitCount >= 30 { renewOrders() }
     }
 
     /// Keeps the place of an idle stream from wrapping around into the future.
     private mutating func renewOrders() {
-        let oldest = EventOrder(number: live.subscribers.order.number &- 1 << 29)
+        let oldest = EventOrder(number: subscribers.order.number &- 1 << 29)
         for index in transport.lineNumbers {
-            guard case .events(let number) = transport.line(index).stream else { continue }
-            let stream = unsafe live.subscribers.slots.place(number)
-            if unsafe oldest.isAfter(stream.pointee.served) {
-                unsafe stream.pointee.served = oldest
+            guard case .events(let stream) = transport.line(index).stream else { continue }
+            if unsafe oldest.isAfter(subscribers[stream].served) {
+                subscribers[stream].served = oldest
             }
         }
     }
@@ -215,7 +213,7 @@ extension Shard {
     ) {
         let fullTopics = nodeState.fullTopics
         for change in queue.shares.add(bytes, of: publisher) {
-            let name = queue.name ?? FullTopics.Name(live.subscribers.topic(of: queue))
+            let name = queue.name ?? FullTopics.Name(subscribers.topic(of: queue))
             queue.name = name
             fullTopics.apply(change, to: name)
         }
@@ -240,7 +238,7 @@ extension Shard {
         var spent = 1
         if !queue.isAbandoned {
             if queue.visitedCount == 0 {
-                queue.nextListener = live.subscribers.topics.firstSubscription(ofTopic: queue.topic)
+                queue.nextSubscription = subscribers.topics.firstSubscription(ofTopic: queue.topic)
             }
             queue.fillRound(bytesMax: roundBytes, nowMs: turn.nowMs)
             spent = 0
@@ -248,14 +246,14 @@ extension Shard {
         if transport.isPaced {
             spent += visitPaced(queue, share: share)
         } else {
-            while queue.nextListener != TopicIndex.none, spent < max(1, share) {
+            while queue.nextSubscription != .null, spent < max(1, share) {
                 spent += visitNext(of: queue)
             }
         }
-        if queue.nextListener == TopicIndex.none, !transport.isPaced || queue.pacing.unpaid == nil {
+        if queue.nextSubscription == .null, !transport.isPaced || queue.pacing.unpaid == nil {
             endRound(of: queue)
         } else {
-            live.subscribers.giveTurn(to: queue)
+            subscribers.giveTurn(to: queue)
         }
         return max(1, spent)
     }
@@ -269,7 +267,7 @@ extension Shard {
         let nowNs = Clock.monotonicNs()
         let shown = metrics.shown
         var totalNs: UInt64 = 0
-        queue.endRound(&live.subscribers.frames) { event in
+        queue.endRound(&subscribers.frames) { event in
             let ns = unsafe nowNs &- event.frame.pointee.atNs
             shown.countPush(ns: ns)
             totalNs &+= ns
@@ -279,99 +277,96 @@ extension Shard {
         if transport.isPaced { queue.pacing.endRound(isIdle: queue.count == 0) }
         if queue.messageBytes > 0 {
             // A stream may get only one send in a turn. More rounds would make the fastest reader lag.
-            runLater(on: number) { $0.live.subscribers.giveTurn(to: queue) }
+            runLater(on: number) { $0.subscribers.giveTurn(to: queue) }
         } else if queue.count > 0 {
-            live.subscribers.giveTurn(to: queue)
+            subscribers.giveTurn(to: queue)
         } else {
-            live.subscribers.queues[queue.topic] = nil
-            if live.subscribers.spareQueues.count < Self.spareQueuesMax, queue.events.capacity < 256
-            {
-                live.subscribers.spareQueues.append(queue)
+            subscribers.queues[queue.topic] = nil
+            if subscribers.spareQueues.count < Self.spareQueuesMax, queue.events.capacity < 256 {
+                subscribers.spareQueues.append(queue)
             }
         }
     }
 
     /// Call before removing a subscription: a round moves on to the next one.
-    mutating func forgetListener(_ subscription: UInt32) {
-        let topic = live.subscribers.topics.topicNumber(of: subscription)
-        guard let queue = live.subscribers.queues[topic] else { return }
-        if queue.nextListener == subscription {
-            queue.nextListener = live.subscribers.topics.subscription(after: subscription)
+    mutating func skipInRound(_ subscription: SubscriptionID) {
+        let topic = subscribers.topics[subscription].topic
+        guard let queue = subscribers.queues[topic] else { return }
+        if queue.nextSubscription == subscription {
+            queue.nextSubscription = subscribers.topics[subscription].next
         }
-        if live.subscribers.topics.isLast(subscription) { live.subscribers.abandon(queue) }
+        if subscribers.topics.isLast(subscription) { subscribers.abandon(queue) }
     }
 
     // MARK: Visits
 
     /// Gives the next subscriber the round's events that it lacks. Returns the cost.
     mutating func visitNext(of queue: TopicQueue) -> Int {
-        let listener = queue.nextListener
-        queue.nextListener = live.subscribers.topics.subscription(after: listener)
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let number = unsafe subscription.pointee.stream
-        let stream = unsafe live.subscribers.slots.place(number)
-        let heldBytes = unsafe stream.pointee.heldBytes
+        let subscription = queue.nextSubscription
+        queue.nextSubscription = subscribers.topics[subscription].next
+        let stream = subscribers.topics[subscription].stream
+        let heldBytes = subscribers[stream].heldBytes
         queue.visitedCount += 1
-        let start = unsafe queue.index(after: stream.pointee.served)
+        let start = queue.index(after: subscribers[stream].served)
         guard start < queue.taken else { return Self.cost(events: 0) }
         let (events, last) = (start..<queue.taken, queue.events[queue.taken - 1].order)
         var count = events.count
-        if unsafe stream.pointee.subscriptionCount > 1, live.subscribers.queues.count > 1 {
-            count = deliverAll(to: number, through: last)
+        if subscribers[stream].subscriptionCount > 1, subscribers.queues.count > 1 {
+            count = deliverAll(to: stream, through: last)
         } else {
-            unsafe stream.pointee.served = last
+            subscribers[stream].served = last
             // A lone event is shared in its own frame, but that lacks the id of a log's reader.
-            let followsLogs = unsafe stream.pointee.flags.contains(.followsLogs)
+            let followsLogs = subscribers[stream].flags.contains(.followsLogs)
             if count > 1 || followsLogs && queue.visitedCount > 1,
-                unsafe stream.pointee.skipped == 0,
-                unsafe SubscriptionState(rawValue: subscription.pointee.state).isLive,
-                unsafe !stream.pointee.flags.contains(.isUnended),
-                let reader = unsafe BatchReader(
-                    stream.pointee, of: live.subscribers.topics.topic(of: listener))
+                subscribers[stream].skipped == 0,
+                subscribers.topics[subscription].state.isLive,
+                !subscribers[stream].flags.contains(.isUnended),
+                let reader = BatchReader(
+                    subscribers[stream], of: subscribers.topics.topic(of: subscription))
             {
-                deliverBatch(events, of: queue, to: listener, number, reader)
+                deliverBatch(events, of: queue, to: subscription, stream, reader)
             } else {
-                for place in events { deliver(queue.events[place], to: listener) }
+                for place in events { deliver(queue.events[place], to: subscription) }
             }
         }
-        return unsafe Self.cost(events: count, bytes: Int(stream.pointee.heldBytes &- heldBytes))
+        return Self.cost(events: count, bytes: Int(subscribers[stream].heldBytes &- heldBytes))
     }
 
     /// Delivers events to a stream whose bytes are those of other streams. The first stream at a
     /// place gets the events one by one, and the next ones share the result.
     private mutating func deliverBatch(
-        _ events: Range<Int>, of queue: TopicQueue, to listener: UInt32, _ number: UInt32,
+        _ events: Range<Int>, of queue: TopicQueue, to subscription: SubscriptionID,
+        _ stream: SubscriberID,
         _ reader: BatchReader
     ) {
-        let stream = unsafe live.subscribers.slots.place(number)
         let known = queue.batches.firstIndex { $0.layout == reader.layout }
         if let known, case let batch = queue.batches[known], batch.events == events,
             batch.logBefore == reader.log?.offset,
-            unsafe stream.pointee.seq < queue.events[events.lowerBound].frame.pointee.seq,
-            unsafe canHold(stream, batch.bytes.count)
+            unsafe subscribers[stream].seq < queue.events[events.lowerBound].frame.pointee.seq,
+            canHold(stream, batch.bytes.count)
                 || batch.hasOnlyMessages && canHoldMessages(stream, batch.bytes.count),
-            unsafe mayReceive(stream, events, of: queue)
+            mayReceive(stream, events, of: queue)
         {
             metrics.counters.eventsPushed &+= UInt64(events.count)
-            unsafe stream.pointee.lastEventMs = turn.wallMs
-            unsafe stream.pointee.seq = queue.events[events.upperBound - 1].frame.pointee.seq
+            subscribers[stream].lastEventMs = turn.wallMs
+            unsafe subscribers[stream].seq = queue.events[events.upperBound - 1].frame.pointee.seq
             if let log = reader.log, let offset = batch.logAfter {
-                unsafe stream.pointee.logs?.places[log.index].from = .after(offset)
+                subscribers[stream].logs?.places[log.index].from = .after(offset)
             }
             return unsafe add(
-                batch.frame, batch.bytes.lowerBound, batch.bytes.upperBound, to: number)
+                batch.frame, batch.bytes.lowerBound, batch.bytes.upperBound, to: stream)
         }
-        let (before, pushed) = unsafe (lastPiece(of: stream), metrics.counters.eventsPushed)
-        for place in events { deliver(queue.events[place], to: listener) }
+        let (before, pushed) = (lastPiece(of: stream), metrics.counters.eventsPushed)
+        for place in events { deliver(queue.events[place], to: subscription) }
         guard metrics.counters.eventsPushed &- pushed == events.count,
-            unsafe transport.line(stream.pointee.connection).state == .open,
+            transport.line(subscribers[stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
-            let after = unsafe BatchReader(
-                stream.pointee, of: live.subscribers.topics.topic(of: listener)),
-            after.layout == reader.layout, let piece = onePiece(of: number, after: before)
+            let after = BatchReader(
+                subscribers[stream], of: subscribers.topics.topic(of: subscription)),
+            after.layout == reader.layout, let piece = onePiece(of: stream, after: before)
         else { return }
         if let known {
-            unsafe live.subscribers.frames.release(queue.batches.remove(at: known).frame)
+            unsafe subscribers.frames.release(queue.batches.remove(at: known).frame)
         }
         unsafe piece.frame.pointee.references += 1
         queue.batches.append(
@@ -382,100 +377,93 @@ extension Shard {
     }
 
     /// All of a stream's output that follows `before`; nil if it can't be combined.
-    private mutating func onePiece(of number: UInt32, after before: UInt32?) -> Piece? {
-        let stream = unsafe live.subscribers.slots.place(number)
-        _ = unsafe gatherPieces(stream, after: before)
-        var first = unsafe stream.pointee.firstPiece
-        if let before { first = unsafe live.subscribers.pieces.place(before).pointee.next }
-        guard unsafe first == lastPiece(of: stream) else { return nil }
-        return unsafe live.subscribers.pieces.place(first).pointee
+    private mutating func onePiece(of stream: SubscriberID, after before: PieceID?) -> Piece? {
+        _ = gatherPieces(stream, after: before)
+        var first = subscribers[stream].firstPiece
+        if let before { first = subscribers.pieces[before].next }
+        guard first == lastPiece(of: stream) else { return nil }
+        return subscribers.pieces[first]
     }
 
     /// Before a drain ends a stream: its messages were accepted, and no node replays them.
     mutating func deliverWaiting(to line: Line) {
-        guard !live.subscribers.queues.isEmpty, case .events(let number) = line.stream else {
+        guard !subscribers.queues.isEmpty, case .events(let stream) = line.stream else {
             return
         }
-        guard !transport.isPaced || reserveLinkForWaiting(of: number) else { return }
-        _ = deliverAll(to: number, through: live.subscribers.order)
+        guard !transport.isPaced || reserveLinkForWaiting(of: stream) else { return }
+        _ = deliverAll(to: stream, through: subscribers.order)
     }
 
     /// Gives a stream the waiting events of all its topics, up to `last`. Returns their number.
-    private mutating func deliverAll(to number: UInt32, through last: EventOrder) -> Int {
-        guard !live.subscribers.queues.isEmpty else { return 0 }
-        let stream = unsafe live.subscribers.slots.place(number)
-        var due: [(event: TopicQueue.Event, listener: UInt32, rank: Int)] = []
-        var listener = unsafe stream.pointee.firstSubscription
-        while listener != TopicIndex.none {
-            defer {
-                listener = unsafe live.subscribers.topics.subscription(listener).pointee
-                    .nextOfStream
-            }
-            let topic = live.subscribers.topics.topicNumber(of: listener)
-            guard let queue = live.subscribers.queues[topic] else { continue }
+    private mutating func deliverAll(to stream: SubscriberID, through last: EventOrder) -> Int {
+        guard !subscribers.queues.isEmpty else { return 0 }
+        var due: [(event: TopicQueue.Event, subscription: SubscriptionID, rank: Int)] = []
+        for subscription in subscribers.subscriptions(of: stream) {
+            let topic = subscribers.topics[subscription].topic
+            guard let queue = subscribers.queues[topic] else { continue }
             if transport.isPaced { live.advancedBytes += queue.messageBytes }
             // A busy topic must not fill the stream's buffer before the other topics' events.
-            queue.conflate(beyond: settings.streamBufferBytes / 2, &live.subscribers.frames)
+            queue.conflate(beyond: settings.streamBufferBytes / 2, &subscribers.frames)
             if last.isAfter(queue.seen) { queue.seen = last }
-            var place = unsafe queue.index(after: stream.pointee.served)
+            var place = queue.index(after: subscribers[stream].served)
             while place < queue.events.count, case let event = queue.events[place],
                 !event.order.isAfter(last)
             {
                 // Of one event in several topics, the first counts: one that has left out less, or
                 // else the key's own, which follows a log.
-                due.append((event, listener, 2 * Int(event.skipped) + (queue.isOfKey ? 0 : 1)))
+                due.append((event, subscription, 2 * Int(event.skipped) + (queue.isOfKey ? 0 : 1)))
                 place += 1
             }
         }
-        unsafe stream.pointee.served = last
+        unsafe subscribers[stream].served = last
         due.sort {
             $0.event.order.number == $1.event.order.number
                 ? $0.rank < $1.rank : $1.event.order.isAfter($0.event.order)
         }
-        for one in due { deliver(one.event, to: one.listener) }
+        for one in due { deliver(one.event, to: one.subscription) }
         live.advancedBytes = 0
         return due.count
     }
 
-    private mutating func deliver(_ event: TopicQueue.Event, to listener: UInt32) {
+    private mutating func deliver(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
         let frame = unsafe event.frame
         if unsafe LogEventHead(in: FramePool.text(frame)) != nil {
-            return deliverEntry(event, to: listener)
+            return deliverEntry(event, to: subscription)
         }
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let number = unsafe subscription.pointee.stream
-        let stream = unsafe live.subscribers.slots.place(number)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
-        guard unsafe mayReceive(stream, frame), state.isLive || wants(listener, state, event),
-            unsafe isNew(stream, frame)
+        let stream = subscribers.topics[subscription].stream
+        let state = subscribers.topics[subscription].state
+        guard unsafe mayReceive(stream, frame), state.isLive || wants(subscription, state, event),
+            unsafe markReceived(frame, by: stream)
         else { return }
         let count = unsafe Int(frame.pointee.dataEnd &- frame.pointee.chunkStart) + 2
         // An event without text says that the key's record has to be asked for.
         if !event.isLost, unsafe !FramePool.text(frame).isEmpty,
             unsafe canHold(stream, count)
-                || (frame.pointee.isMessage || stream.pointee.isTranslated)
+                || (frame.pointee.isMessage || subscribers[stream].isTranslated)
                     && canHoldMessages(stream, count)
         {
             // A gap between messages is reported where it is.
-            if unsafe frame.pointee.isMessage && stream.pointee.skipped > 0 { reportLag(number) }
-            if unsafe stream.pointee.flags.contains(.followsLogs) {
-                guard unsafe leaveLog(frame, to: listener, number) else { return }
+            if unsafe frame.pointee.isMessage && subscribers[stream].skipped > 0 {
+                reportLag(stream)
+            }
+            if subscribers[stream].flags.contains(.followsLogs) {
+                guard unsafe leaveLog(frame, to: subscription, stream) else { return }
             }
             // Of the records under a prefix, a translator needs only the newest state.
             if event.skipped > 0,
-                unsafe !stream.pointee.isTranslated
-                    || live.subscribers.topics.topic(of: listener).isKey
+                !subscribers[stream].isTranslated
+                    || subscribers.topics.isOfKey(subscription)
             {
-                sendLagged(number, UInt64(event.skipped))
+                sendLagged(stream, UInt64(event.skipped))
             }
-            unsafe push(frame, to: number)
+            unsafe push(frame, to: stream)
         } else {
-            markStale(event, to: listener, number)
+            markStale(event, to: subscription, stream)
         }
     }
 
     private mutating func mayReceive(
-        _ stream: UnsafeMutablePointer<Subscriber>, _ events: Range<Int>, of queue: TopicQueue
+        _ stream: SubscriberID, _ events: Range<Int>, of queue: TopicQueue
     ) -> Bool {
         var checked: RecordOwner? = nil
         for place in events {
@@ -490,71 +478,61 @@ extension Shard {
     /// Whether the stream is open, and its client may see the event.
     @inline(__always)
     mutating func mayReceive(
-        _ stream: UnsafeMutablePointer<Subscriber>, _ frame: UnsafeMutablePointer<Frame>
+        _ stream: SubscriberID, _ frame: UnsafeMutablePointer<Frame>
     ) -> Bool {
-        guard unsafe !stream.pointee.flags.contains(.ended),
-            unsafe transport.line(stream.pointee.connection).state == .open
+        guard !subscribers[stream].flags.contains(.ended),
+            transport.line(subscribers[stream].connection).state == .open
         else { return false }
         let everybody = unsafe store.reading(frame.pointee.table, .nobody)
         if unsafe everybody.covers(FramePool.key(frame).bytes, of: frame.pointee.owner) {
             return true
         }
-        if unsafe stream.pointee.isTranslated { return true }
+        if subscribers[stream].isTranslated { return true }
         let access = unsafe store.reading(
-            frame.pointee.table, stream.pointee.credential.asker(atMs: turn.wallMs))
+            frame.pointee.table, subscribers[stream].credential.asker(atMs: turn.wallMs))
         return unsafe access.covers(FramePool.key(frame).bytes, of: frame.pointee.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
     @inline(__always)
-    mutating func isNew(
-        _ stream: UnsafeMutablePointer<Subscriber>, _ frame: UnsafeMutablePointer<Frame>
-    ) -> Bool {
-        let seq = unsafe frame.pointee.seq
-        if let positions = unsafe stream.pointee.positions {
-            let from = unsafe Int(frame.pointee.from)
-            if unsafe seq <= positions[from] { return false }
-            unsafe positions[from] = seq
-        } else {
-            if unsafe seq <= stream.pointee.seq { return false }
-            unsafe stream.pointee.seq = seq
-        }
-        return true
+    mutating func markReceived(_ frame: UnsafeMutablePointer<Frame>, by stream: SubscriberID)
+        -> Bool
+    {
+        unsafe subscribers.advance(stream, to: frame.pointee.seq, on: Int(frame.pointee.from))
     }
 
     /// Leaves out an event for a stream that will get the key's newest state later.
     private mutating func skip(
-        _ event: TopicQueue.Event, _ stream: UnsafeMutablePointer<Subscriber>
+        _ event: TopicQueue.Event, _ stream: SubscriberID
     ) {
-        unsafe stream.pointee.skipped &+= event.changeCount
+        subscribers[stream].skipped &+= event.changeCount
         metrics.counters.eventsConflated &+= 1
     }
 
     /// Whether a subscription that is not live yet gets an event.
     mutating func wants(
-        _ listener: UInt32, _ state: SubscriptionState, _ event: TopicQueue.Event
+        _ subscription: SubscriptionID, _ state: SubscriptionState, _ event: TopicQueue.Event
     ) -> Bool {
         let frame = unsafe event.frame
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let stream = unsafe live.subscribers.slots.place(subscription.pointee.stream)
+        let stream = subscribers.topics[subscription].stream
         // The client takes "now" to be the reply's head, and another node's answer comes much later.
         if state.missing == .fromNow,
-            unsafe store.isSpread(frame.pointee.table) || stream.pointee.isTranslated
+            unsafe store.isSpread(frame.pointee.table) || subscribers[stream].isTranslated
         {
-            return unsafe !stream.pointee.flags.contains(.headWaits)
+            return !subscribers[stream].flags.contains(.headWaits)
         }
-        guard let catchUp = unsafe CatchUp.of(subscription) else {
+        guard let catchUp = subscribers.catchUps[subscription] else {
             // The pending catch-up answer will include this change or a newer one.
             if state.missing == .stale, unsafe state.isWaiting || frame.pointee.isMessage {
-                unsafe skip(event, stream)
+                skip(event, stream)
             }
             return false
         }
         let key = unsafe FramePool.key(frame)
         if catchUp.missing == .stale {
             guard let serial = unsafe catchUp.stale[Array(key)] else { return true }
-            if unsafe serial == 0 || frame.pointee.isMessage { unsafe skip(event, stream) }
+            if unsafe serial == 0 || frame.pointee.isMessage { skip(event, stream) }
             return false
         }
         let from = unsafe Int(frame.pointee.from)
@@ -575,7 +553,7 @@ extension Shard {
 
     private var isCrowded: Bool {
         mutating get {
-            live.subscribers.frames.bytesInUse
+            subscribers.frames.bytesInUse
                 > min(Self.crowdedBytes, clientMemory.backlogBytesMax / store.shardCount)
         }
     }
@@ -583,11 +561,11 @@ extension Shard {
     /// Conflates a queue that is behind, and gives it up if that is not enough.
     @inline(never)
     private mutating func shorten(_ queue: TopicQueue) {
-        queue.conflate(&live.subscribers.frames)
+        queue.conflate(&subscribers.frames)
         let hasMemory = clientMemory.hasRoom(0)
         var most = hasMemory ? Self.queuedEventsMax : Self.queuedWhenShortMax
         if !hasMemory || queue.messageBytes == 0, isCrowded {
-            let share = Self.queuedEventsMax / live.subscribers.queues.count
+            let share = Self.queuedEventsMax / subscribers.queues.count
             most = min(most, max(share, Self.queuedWhenCrowdedMin))
         }
         if queue.events.count - queue.taken > most { restartStreams(of: queue) }
@@ -595,34 +573,33 @@ extension Shard {
 
     /// A topic has more events than conflation can bound, so its streams restart.
     private mutating func restartStreams(of queue: TopicQueue) {
-        live.subscribers.abandon(queue)
+        subscribers.abandon(queue)
         // Its frames must not wait for its turn.
         endRound(of: queue)
-        var listener = live.subscribers.topics.firstSubscription(ofTopic: queue.topic)
-        while listener != TopicIndex.none {
-            let number = unsafe live.subscribers.topics.subscription(listener).pointee.stream
-            listener = live.subscribers.topics.subscription(after: listener)
-            recordLag(of: number, because: Self.nodeFellBehind)
-            restart(number)
-            askNext(number)
+        var subscription = subscribers.topics.firstSubscription(ofTopic: queue.topic)
+        while subscription != .null {
+            let stream = subscribers.topics[subscription].stream
+            subscription = subscribers.topics[subscription].next
+            recordLag(of: stream, because: Self.nodeFellBehind)
+            restart(stream)
+            askNext(stream)
         }
     }
 
     /// Events from `shard` were lost, so the affected streams restart from the current state.
     private mutating func restartStreams(of shard: Int) {
         for index in transport.lineNumbers {
-            guard case .events(let number) = transport.line(index).stream else {
+            guard case .events(let stream) = transport.line(index).stream else {
                 continue
             }
-            let stream = unsafe live.subscribers.slots.place(number)
             guard transport.line(index).state == .open,
-                unsafe !stream.pointee.flags.contains(.ended),
-                unsafe stream.pointee.shard == Subscriber.spansShards
-                    || Int(stream.pointee.shard) == shard
+                !subscribers[stream].flags.contains(.ended),
+                subscribers[stream].spansShards
+                    || Int(subscribers[stream].shard) == shard
             else { continue }
-            recordLag(of: number, because: Self.nodeFellBehind)
-            restart(number)
-            askNext(number)
+            recordLag(of: stream, because: Self.nodeFellBehind)
+            restart(stream)
+            askNext(stream)
         }
     }
 }

@@ -2,6 +2,7 @@ import Buffers
 import Cluster
 import Keyspace
 import Pools
+import Safety
 import Storage
 
 /// The replica's side of feeds: sends this shard's changes, and pages of its records, to other
@@ -80,19 +81,17 @@ extension Shard {
         let (isKey, bytes) = (from.takeFlag(), from.takeBytes())
         if let old = outlet.subscriptions.removeValue(forKey: id) { removeTopic(old, feeds) }
         guard let table, from.isWhole, bytes.count <= Key.bytesMax else { return }
-        unsafe bytes.withUnsafeBytes { bytes in
-            let topic = unsafe Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
-            guard let subscription = feeds.topics.subscribe(topic, UInt32(target)) else { return }
-            outlet.subscriptions[id] = subscription
-            if store.tables[table].isAwaited { store.registry.listen(to: table, begins: true) }
-            store.events.hasSubscribers = true
-            store.events.interest.add(
-                topic, of: Feeds.interestBit, after: store.events.recent.lastSeq)
-            store.events.interest.countFeed(of: topic, begins: true)
-        }
+        let topic = Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
+        guard let subscription = feeds.topics.subscribe(topic, UInt32(target)) else { return }
+        outlet.subscriptions[id] = subscription
+        if store.tables[table].isAwaited { store.registry.listen(to: table, begins: true) }
+        store.events.hasSubscribers = true
+        store.events.interest.add(
+            topic, of: Feeds.interestBit, after: store.events.recent.lastSeq)
+        store.events.interest.countFeed(of: topic, begins: true)
     }
 
-    private mutating func removeTopic(_ subscription: UInt32, _ feeds: Feeds) {
+    private mutating func removeTopic(_ subscription: SubscriptionID, _ feeds: Feeds) {
         let topic = feeds.topics.topic(of: subscription)
         if store.tables[topic.table].isAwaited {
             store.registry.listen(to: topic.table, begins: false)
@@ -116,14 +115,12 @@ extension Shard {
         guard let feeds = live.feeds, !change.entry.isMessage else { return }
         let entry = change.entry
         let group = unsafe store.group(of: change.key.bytes, in: entry.table)
-        let count = unsafe feeds.topics.match(
-            entry.table, entry.hash, change.key, into: feeds.matched)
         var whole: Packer?
-        for place in 0..<count {
-            var next = unsafe feeds.topics.firstSubscription(ofTopic: feeds.matched[place])
-            while next != TopicIndex.none {
-                let target = unsafe Int(feeds.topics.subscription(next).pointee.stream)
-                next = feeds.topics.subscription(after: next)
+        for topic in unsafe feeds.topics.matches(entry.table, entry.hash, change.key.bytes) {
+            var next = feeds.topics.firstSubscription(ofTopic: topic)
+            while next != .null {
+                let target = Int(feeds.topics[next].streamNumber)
+                next = feeds.topics[next].next
                 guard let outlet = feeds.outlets[target], outlet.groups.has(group),
                     outlet.seq != entry.seq
                 else { continue }
@@ -169,16 +166,14 @@ extension Shard {
             isOfKey || outlet.subscriptions[id] != nil
         else { return postpone(ticket, of: outlet) }
         releaseGrants(of: outlet.flow)
-        unsafe bytes.withUnsafeBytes { bytes in
-            let topic = unsafe Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
-            let ask = Message.Ask(
-                connection: 0, stream: 0, subscription: 0, serial: ticket, missing: missing,
-                asker: asker, isKey: isKey, isOfKey: isOfKey, table: table,
-                byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
-                seq: 0, payer: Payer(asker), log: wish, place: place, reach: reach,
-                routedMs: turn.nowMs)
-            unsafe after.withUnsafeBytes { unsafe answer(ask, bytes, after: $0, from: target) }
-        }
+        let topic = Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
+        let ask = Message.Ask(
+            connection: 0, stream: 0, subscription: .null, serial: ticket, missing: missing,
+            asker: asker, isKey: isKey, isOfKey: isOfKey, table: table,
+            byteCount: UInt32(bytes.count), afterCount: UInt32(after.count), hash: topic.hash,
+            seq: 0, payer: Payer(asker), log: wish, place: place, reach: reach,
+            routedMs: turn.nowMs)
+        answer(ask, bytes, after: after, from: target)
     }
 
     /// A new rule reaches the nodes one after another. A page is made only under rules that both

@@ -49,10 +49,8 @@ extension Shard {
         guard let feeds = live.feeds else { return }
         removeEndedTopics(feeds)
         feeds.router.tick(at: turn.nowMs) { topic in
-            unsafe topic.bytes.withUnsafeBytes {
-                unsafe store.events.interest.knows(
-                    Topic(topic.table, isKey: topic.isKey, hash: topic.id, $0))
-            }
+            store.events.interest.knows(
+                Topic(topic.table, isKey: topic.isKey, hash: topic.id, topic.bytes))
         }
         carryOut(feeds)
     }
@@ -84,11 +82,7 @@ extension Shard {
                 if let flow = feeds.flows.removeValue(forKey: source) { close(flow) }
             case .reset(let groups): announce(SourceChange(groups, map: map ?? store.mapView?.map))
             case .again(let request):
-                unsafe request.bytes.withUnsafeBytes { bytes in
-                    unsafe request.after.withUnsafeBytes {
-                        unsafe answer(request.ask, bytes, after: $0, from: request.shard)
-                    }
-                }
+                answer(request.ask, request.bytes, after: request.after, from: request.shard)
             }
         }
         store.events.feedsDueMs = feeds.ended.isEmpty ? feeds.router.dueMs : turn.nowMs
@@ -121,16 +115,17 @@ extension Shard {
 
     /// The groups that can have keys of a topic. A prefix with a whole hash tag has only one.
     mutating func groups(of topic: Topic) -> GroupSet {
-        let tail = unsafe topic.bytes.drop { $0 != UInt8(ascii: "{") }
-        let end = unsafe tail.firstIndex(of: UInt8(ascii: "}"))
-        guard unsafe topic.isKey || end ?? 0 > tail.startIndex + 1 else { return .all }
-        return unsafe GroupSet(group: store.group(of: topic.bytes.bytes, in: topic.table))
+        let tail = topic.key.drop { $0 != UInt8(ascii: "{") }
+        let end = tail.firstIndex(of: UInt8(ascii: "}"))
+        guard topic.isKey || end ?? 0 > tail.startIndex + 1 else { return .all }
+        return unsafe GroupSet(
+            group: store.group(of: topic.key.bytes.unsafeBuffer, in: topic.table))
     }
 
     /// True: this shard answers the request from what it has, for the groups that `ask.place` names.
     @inline(never)
     mutating func route(
-        _ ask: inout Message.Ask, _ topic: Topic, after: UnsafeRawBufferPointer, from shard: Int,
+        _ ask: inout Message.Ask, _ topic: Topic, after: [UInt8], from shard: Int,
         _ feeds: Feeds
     ) -> Bool {
         guard shard < Feeds.firstOutlet else { return mayAnswer(ask, ofOutlet: shard, feeds) }
@@ -153,11 +148,11 @@ extension Shard {
         guard turn.nowMs < ask.routedMs + Self.sourceWaitMs, !feeds.router.isFull else {
             var page = EventPage(head(answering: ask))
             page.head.isUnavailable = true
-            unsafe queue(&page, after: ask.isOfKey ? Array(topic.bytes) : [], for: shard)
+            queue(&page, after: ask.isOfKey ? topic.key : [], for: shard)
             return false
         }
-        let request = unsafe Feeds.Request(
-            ask: ask, bytes: Array(topic.bytes), after: Array(after), shard: shard,
+        let request = Feeds.Request(
+            ask: ask, bytes: topic.key, after: after, shard: shard,
             reach: store.reading(ask.table, ask.asker).reach)
         let wanted = unsafe FeedTopic(
             id: ask.hash, table: ask.table, space: store.space(of: ask.table),
@@ -289,7 +284,7 @@ extension Shard {
         for shard in 0..<store.shardCount {
             var page = unsafe EventPage(
                 EventPage.Head(
-                    connection: 0, stream: 0, subscription: 0, serial: 0, from: UInt16(number),
+                    connection: 0, stream: 0, subscription: .null, serial: 0, from: UInt16(number),
                     missing: .records))
             unsafe page.head.sourceChange = .passRetained(change)
             queue(&page, after: [], for: shard)
@@ -305,36 +300,33 @@ extension Shard {
         for index in transport.lineNumbers.dropFirst(Int(first)) {
             page.connection = index
             guard budget > 0, index - first < Self.linesPerTurn else { return false }
-            guard case .events(let number) = transport.line(index).stream,
+            guard case .events(let stream) = transport.line(index).stream,
                 transport.line(index).state == .open
             else { continue }
-            var listener = unsafe live.subscribers.slots.place(number).pointee.firstSubscription
-            while listener != TopicIndex.none, !concerns(change, of: shard, listener) {
-                listener = unsafe live.subscribers.topics.subscription(listener).pointee
-                    .nextOfStream
+            let isConcerned = subscribers.subscriptions(of: stream).contains {
+                concerns(change, of: shard, $0)
             }
-            guard listener != TopicIndex.none else { continue }
-            restart(number, keepsMessages: true)
-            askNext(number)
+            guard isConcerned else { continue }
+            restart(stream, keepsMessages: true)
+            askNext(stream)
             budget -= 1
         }
         return true
     }
 
     private mutating func concerns(
-        _ change: SourceChange, of shard: Int, _ listener: UInt32
+        _ change: SourceChange, of shard: Int, _ subscription: SubscriptionID
     ) -> Bool {
-        let topic = live.subscribers.topics.topic(of: listener)
+        let topic = subscribers.topics.topic(of: subscription)
         let groups = groups(of: topic).intersection(change.groups)
         guard !groups.isEmpty else { return false }
         guard let map = change.map else { return topic.table == change.table }
         let space = store.space(of: topic.table)
         guard unsafe map.isSpread(space, table: store.tableName(topic.table)) else { return false }
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+        let state = subscribers.topics[subscription].state
         guard !state.isLive, state.missing == .records else { return true }
         // A request that is under way goes to the new source.
-        guard let part = unsafe CatchUp.of(subscription)?.parts[shard] else { return false }
+        guard let part = subscribers.catchUps[subscription]?.parts[shard] else { return false }
         return part.place?.hasBegun(groups) ?? (part.state == .live || !part.after.isEmpty)
     }
 }

@@ -22,8 +22,7 @@ extension Shard {
         var hasKeys = false
         var hasUnknownLog = false
         for place in wanted.indices {
-            let table = wanted[place].table
-            let name = unsafe wanted[place].bytes.withUnsafeBytes { unsafe logName(table, $0) }
+            let name = logName(wanted[place].table, wanted[place].key)
             if wanted[place].isKey, places.contains(name) {
                 wanted[place].from =
                     places.offset(of: name).map { .after($0) } ?? wanted[place].from ?? .end
@@ -43,29 +42,29 @@ extension Shard {
     /// the search for it.
     @discardableResult
     mutating func follow(
-        _ topic: Topic, from: LogFrom, _ number: UInt32, at known: Int? = nil
+        _ topic: Topic, from: LogFrom, _ stream: SubscriberID, at known: Int? = nil
     ) -> Int {
-        let logs = self.logs(of: number)
-        let index = known ?? place(in: topic, from: from, number)
+        let logs = self.logs(of: stream)
+        let index = known ?? place(in: topic, from: from, stream)
         logs.places[index].from = from
         if !logs.places[index].isNamed {
-            unsafe logs.setName(logName(topic.table, topic.bytes), at: index)
+            logs.setName(logName(topic.table, topic.key), at: index)
         }
         return index
     }
 
     @discardableResult
-    private mutating func place(in topic: Topic, from: LogFrom, _ number: UInt32) -> Int {
-        let logs = self.logs(of: number)
+    private mutating func place(in topic: Topic, from: LogFrom, _ stream: SubscriberID) -> Int {
+        let logs = self.logs(of: stream)
         if let index = logs.index(of: topic) { return index }
-        unsafe logs.places.append(
+        logs.places.append(
             FollowedLogs.Place(
-                table: topic.table, hash: topic.hash, key: Array(topic.bytes), from: from))
+                table: topic.table, hash: topic.hash, key: topic.key, from: from))
         return logs.places.count - 1
     }
 
-    private mutating func logName(_ table: TableNumber, _ key: UnsafeRawBufferPointer) -> UInt32 {
-        unsafe LogPlaces.name(table: store.tableName(table), key: key)
+    private mutating func logName(_ table: TableNumber, _ key: [UInt8]) -> UInt32 {
+        unsafe LogPlaces.name(table: store.tableName(table), key: key.bytes.unsafeBuffer)
     }
 
     /// Takes over the connection until the log has entries after `offset`, is closed or is gone,
@@ -81,19 +80,18 @@ extension Shard {
         // A stream whose head waits sends nothing.
         listener.mustAsk = true
         guard openStream(line, format: .bare, [log], listener),
-            case .events(let number) = line.stream
+            case .events(let stream) = line.stream
         else { return false }
-        let stream = unsafe live.subscribers.slots.place(number)
-        unsafe stream.pointee.logs?.then = then
-        unsafe stream.pointee.flags.insert(.isExpiring)
-        unsafe stream.pointee.scheduleBeat(atMs: turn.nowMs + timeoutMs)
+        subscribers[stream].logs?.then = then
+        subscribers[stream].flags.insert(.isExpiring)
+        subscribers[stream].scheduleBeat(atMs: turn.nowMs + timeoutMs)
         startStream(line, listener)
         return true
     }
 
     /// False: the stream is no poll.
-    mutating func endPoll(_ line: Line, _ number: UInt32) -> Bool {
-        guard let then = unsafe live.subscribers.slots.place(number).pointee.logs?.then else {
+    mutating func endPoll(_ line: Line, _ stream: SubscriberID) -> Bool {
+        guard let then = subscribers[stream].logs?.then else {
             return false
         }
         dropStream(line)
@@ -110,62 +108,61 @@ extension Shard {
     // MARK: Events of the feed
 
     @inline(never)
-    mutating func deliverEntry(_ event: TopicQueue.Event, to listener: UInt32) {
+    mutating func deliverEntry(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
         let frame = unsafe event.frame
         let text = unsafe FramePool.text(frame)
         guard let logHead = unsafe LogEventHead(in: text) else { return }
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let number = unsafe subscription.pointee.stream
-        let stream = unsafe live.subscribers.slots.place(number)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
-        let isNamed = live.subscribers.topics.topic(of: listener).isKey
+        let stream = subscribers.topics[subscription].stream
+        let state = subscribers.topics[subscription].state
+        let isNamed = subscribers.topics.isOfKey(subscription)
         // A translator takes no entries, so it would ask for the same page for ever.
-        if unsafe stream.pointee.isTranslated { return }
+        if subscribers[stream].isTranslated { return }
         // The answer that the subscription waits for will have the entry.
         if isNamed, !state.isLive { return }
         guard unsafe mayReceive(stream, frame) else { return }
         let topic = unsafe Topic(
-            frame.pointee.table, isKey: true, hash: frame.pointee.hash, FramePool.key(frame))
-        let logs = unsafe stream.pointee.logs
+            frame.pointee.table, isKey: true, hash: frame.pointee.hash, Array(FramePool.key(frame)))
+        let logs = subscribers[stream].logs
         let index = logs?.index(of: topic)
         let known = index.flatMap { logs?.places[$0].from }
         if !isNamed {
-            guard known == nil, state.isLive || wants(listener, state, event) else { return }
+            guard known == nil, state.isLive || wants(subscription, state, event) else { return }
         }
-        guard unsafe isNew(stream, frame) else { return }
+        guard unsafe markReceived(frame, by: stream) else { return }
         let from = known ?? .after(event.logFrom ?? logHead.before)
         if logHead.kind != .wake, from == .after(logHead.before),
             logs?.dialect ?? .events == .events,
-            unsafe canHold(stream, text.count + idRoom(number))
+            canHold(stream, text.count + idRoom(stream))
         {
             metrics.counters.eventsPushed &+= 1
-            unsafe stream.pointee.lastEventMs = turn.wallMs
-            if isNamed { follow(topic, from: .after(logHead.after), number, at: index) }
-            let withID = unsafe stream.pointee.flags.contains(.isCurrent)
-            return unsafe send(logHead, text, nil, to: number, withID: withID, isNamed: isNamed)
+            subscribers[stream].lastEventMs = turn.wallMs
+            if isNamed { follow(topic, from: .after(logHead.after), stream, at: index) }
+            let withID = subscribers[stream].flags.contains(.isCurrent)
+            return unsafe send(logHead, text, nil, to: stream, withID: withID, isNamed: isNamed)
         }
         if isNamed {
-            follow(topic, from: from, number)
+            follow(topic, from: from, stream)
         } else {
-            place(in: topic, from: from, number)
+            place(in: topic, from: from, stream)
         }
-        unsafe requestLater(frame, to: listener, number)
+        unsafe requestLater(frame, to: subscription, stream)
     }
 
     /// Called before an ordinary event is sent to a stream with logs: if the key had a log, that is
     /// gone. False: the stream sends no such events.
     @inline(never)
     mutating func leaveLog(
-        _ frame: UnsafeMutablePointer<Frame>, to listener: UInt32, _ number: UInt32
+        _ frame: UnsafeMutablePointer<Frame>, to subscription: SubscriptionID,
+        _ stream: SubscriberID
     ) -> Bool {
         let topic = unsafe Topic(
-            frame.pointee.table, isKey: true, hash: frame.pointee.hash, FramePool.key(frame))
-        guard let logs = unsafe live.subscribers.slots.place(number).pointee.logs,
+            frame.pointee.table, isKey: true, hash: frame.pointee.hash, Array(FramePool.key(frame)))
+        guard let logs = subscribers[stream].logs,
             let index = logs.index(of: topic)
         else { return true }
         if unsafe frame.pointee.isMessage { return logs.dialect == .events }
         guard logs.dialect == .events else {
-            unsafe requestLater(frame, to: listener, number)
+            unsafe requestLater(frame, to: subscription, stream)
             return false
         }
         if unsafe frame.pointee.kind == .updated {
@@ -180,13 +177,13 @@ extension Shard {
 
     /// What a request for one key says about a log. nil: it wants no entries.
     mutating func wish(
-        _ topic: Topic, _ missing: SubscriptionState.Missing, isOfKey: Bool, _ number: UInt32
+        _ topic: Topic, _ missing: SubscriptionState.Missing, isOfKey: Bool, _ stream: SubscriberID
     ) -> Message.Ask.OfLog? {
-        let stream = unsafe live.subscribers.slots.place(number).pointee
-        let logs = stream.logs
+        let subscriber = subscribers[stream]
+        let logs = subscriber.logs
         let dialect = logs?.dialect ?? .events
         guard topic.isKey, missing != .replay,
-            !stream.flags.contains(.headWaits) || dialect == .poll
+            !subscriber.flags.contains(.headWaits) || dialect == .poll
         else { return nil }
         let place = logs.flatMap { logs in logs.index(of: topic).map { logs.places[$0] } }
         if isOfKey, place?.isNamed == true { return nil }
@@ -195,8 +192,8 @@ extension Shard {
             from: place?.from ?? (missing == .stale ? .after(.zero) : .end), dialect: dialect,
             isExpected: place != nil, announces: !isOfKey && place?.isAnnounced != true,
             isAfterReset: place?.resetAt != nil && place?.resetAt == place?.from.offset,
-            idBytes: idRoom(number), cursor: logs?.cursor ?? 0,
-            framing: framing(of: topic, isNamed: !isOfKey, for: stream))
+            idBytes: idRoom(stream), cursor: logs?.cursor ?? 0,
+            framing: framing(of: topic, isNamed: !isOfKey, for: subscriber))
     }
 
     /// nil: the stream has a form, or its ids tell of other topics too.
@@ -207,31 +204,31 @@ extension Shard {
         guard !stream.flags.contains(.hasForm), !hasIDs || stream.subscriptionCount == 1 else {
             return nil
         }
-        return unsafe EntryRun.Framing(
-            format: stream.format, logName: hasIDs ? logName(topic.table, topic.bytes) : nil)
+        return EntryRun.Framing(
+            format: stream.format, logName: hasIDs ? logName(topic.table, topic.key) : nil)
     }
 
     /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
     /// is an ordinary one.
     mutating func applyEntries(
-        _ memory: UnsafeMutableRawPointer, _ head: EventPage.Head, _ number: UInt32
+        _ memory: UnsafeMutableRawPointer, _ head: EventPage.Head, _ stream: SubscriberID
     ) -> Bool {
-        var topic = live.subscribers.topics.topic(of: head.subscription)
+        var topic = subscribers.topics.topic(of: head.subscription)
         if head.isOfKey {
             var entries = unsafe EventPage.Entries(memory)
             while entries.next() != nil {}
             topic = unsafe Topic(
-                topic.table, isKey: true, entries.lastKey(head.lastKeyCount), store.keyspace.hashing
+                topic.table, isKey: true, Array(entries.lastKey(head.lastKeyCount)),
+                store.keyspace.hashing
             )
         }
-        let stream = unsafe live.subscribers.slots.place(number)
-        let line = unsafe transport.line(stream.pointee.connection)
+        let line = transport.line(subscribers[stream].connection)
         var entries = unsafe EventPage.Entries(memory)
-        if let logs = unsafe stream.pointee.logs, logs.dialect != .events {
+        if let logs = subscribers[stream].logs, logs.dialect != .events {
             while let entry = entries.next() {
-                unsafe sendEvent(number, capacity: entry.text.count) { unsafe $1.write(entry.text) }
+                unsafe sendEvent(stream, capacity: entry.text.count) { unsafe $1.write(entry.text) }
             }
-            if let end = head.logEnd { follow(topic, from: .after(end), number) }
+            if let end = head.logEnd { follow(topic, from: .after(end), stream) }
             if head.endsStream { endStream(line) }
             return true
         }
@@ -240,7 +237,7 @@ extension Shard {
             return true
         }
         // The client has named the log meanwhile, and that subscription reads it now.
-        if let logs = unsafe stream.pointee.logs, let index = logs.index(of: topic) {
+        if let logs = subscribers[stream].logs, let index = logs.index(of: topic) {
             if head.isOfKey, logs.places[index].isNamed { return head.logEnd != nil }
             if head.logEnd == nil || head.isOfKey { logs.places.remove(at: index) }
         }
@@ -250,52 +247,53 @@ extension Shard {
         if head.runBytes > 0, let long = unsafe entries.next()?.long {
             left -= 1
             let run = unsafe SharedBytes.at(long)
-            let frame = unsafe live.subscribers.frames.make(of: run)
-            unsafe add(frame, UInt32(run.count - Int(head.runBytes)), UInt32(run.count), to: number)
-            unsafe live.subscribers.frames.release(frame)
+            let frame = unsafe subscribers.frames.make(of: run)
+            unsafe add(frame, UInt32(run.count - Int(head.runBytes)), UInt32(run.count), to: stream)
+            unsafe subscribers.frames.release(frame)
         }
         while let entry = entries.next() {
             left -= 1
-            let withID = unsafe stream.pointee.pending == 0 && left == 0
+            let withID = subscribers[stream].pending == 0 && left == 0
             let logHead = unsafe LogEventHead(in: entry.text)
             if isNamed {
-                let index = follow(topic, from: .after(logHead?.after ?? .zero), number)
+                let index = follow(topic, from: .after(logHead?.after ?? .zero), stream)
                 if logHead?.kind == .following {
-                    unsafe stream.pointee.logs?.places[index].isAnnounced = true
+                    subscribers[stream].logs?.places[index].isAnnounced = true
                 } else if logHead?.kind == .reset {
-                    unsafe stream.pointee.logs?.places[index].resetAt = logHead?.after
+                    subscribers[stream].logs?.places[index].resetAt = logHead?.after
                 }
             }
             guard let logHead else {
-                unsafe sendEvent(number, entry.text, withID: withID)
+                unsafe sendEvent(stream, entry.text, withID: withID)
                 continue
             }
             unsafe send(
-                logHead, entry.text, entry.long, to: number, withID: withID, isNamed: isNamed)
+                logHead, entry.text, entry.long, to: stream, withID: withID, isNamed: isNamed)
         }
         if isNamed {
-            follow(topic, from: .after(end), number)
+            follow(topic, from: .after(end), stream)
         } else if !head.isLast {
-            place(in: topic, from: .after(end), number)
+            place(in: topic, from: .after(end), stream)
         }
         return true
     }
 
     /// Sends an entry that a client has missed, from the replay of a shard's recent changes.
     mutating func replay(
-        _ logHead: LogEventHead, _ entry: EventPage.Entries.Entry, to listener: UInt32,
-        _ number: UInt32,
+        _ logHead: LogEventHead, _ entry: EventPage.Entries.Entry, to subscription: SubscriptionID,
+        _ stream: SubscriberID,
         withID: Bool
     ) {
-        let topic = live.subscribers.topics.topic(of: listener)
+        let topic = subscribers.topics.topic(of: subscription)
         if topic.isKey {
-            follow(topic, from: .after(logHead.after), number)
+            follow(topic, from: .after(logHead.after), stream)
         } else {
-            let log = unsafe Topic(topic.table, isKey: true, entry.key, store.keyspace.hashing)
-            guard unsafe live.subscribers.slots.place(number).pointee.logs?.index(of: log) == nil
+            let log = unsafe Topic(
+                topic.table, isKey: true, Array(entry.key), store.keyspace.hashing)
+            guard subscribers[stream].logs?.index(of: log) == nil
             else { return }
         }
-        unsafe send(logHead, entry.text, nil, to: number, withID: withID, isNamed: false)
+        unsafe send(logHead, entry.text, nil, to: stream, withID: withID, isNamed: false)
     }
 
     // MARK: Sending
@@ -304,23 +302,22 @@ extension Shard {
     /// event of a named log has an id anyway.
     private mutating func send(
         _ logHead: LogEventHead, _ text: UnsafeRawBufferPointer, _ long: UnsafeMutableRawPointer?,
-        to number: UInt32, withID: Bool, isNamed: Bool
+        to stream: SubscriberID, withID: Bool, isNamed: Bool
     ) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        let withID = unsafe withID || (isNamed && stream.pointee.logsInID > 0)
+        let withID = withID || (isNamed && subscribers[stream].logsInID > 0)
         if let long = unsafe long {
-            return unsafe sendEvent(number, SharedBytes.at(long), withID: withID)
+            return unsafe sendEvent(stream, SharedBytes.at(long), withID: withID)
         }
         let json = unsafe UnsafeRawBufferPointer(rebasing: text[LogEventHead.byteCount...])
         let isControl = logHead.kind == .following || logHead.kind == .reset
-        guard isControl, unsafe stream.pointee.format != .webSocket else {
-            return unsafe sendEvent(number, json, withID: withID)
+        guard isControl, subscribers[stream].format != .webSocket else {
+            return unsafe sendEvent(stream, json, withID: withID)
         }
-        sendEvent(number, capacity: json.count + idRoom(number) + 32) { shard, writer in
+        sendEvent(stream, capacity: json.count + idRoom(stream) + 32) { shard, writer in
             writer.write("event: ")
             writer.write(LogEventText.word(logHead.kind))
             writer.write(byte: 0x0A)
-            if withID { shard.writeIDLine(number, into: &writer) }
+            if withID { shard.writeIDLine(stream, into: &writer) }
             unsafe EventStream.data(json, into: &writer)
         }
     }

@@ -46,8 +46,8 @@ extension Shard {
         }
         live.laterMissed = .zero
         visit(transport.lineNumbers) { shard, line in
-            if case .events(let number) = line.stream, counts.topics > 0 {
-                shard.reportMissed(UInt32(clamping: counts.topics), to: number)
+            if case .events(let stream) = line.stream, counts.topics > 0 {
+                shard.reportMissed(UInt32(clamping: counts.topics), to: stream)
             }
             shard.closeIfSubscribed(line, because: Self.messagesWereLost)
         } then: { shard in
@@ -57,17 +57,17 @@ extension Shard {
         }
     }
 
-    private mutating func reportMissed(_ count: UInt32, to number: UInt32) {
-        let stream = live.subscribers[number]
+    private mutating func reportMissed(_ count: UInt32, to stream: SubscriberID) {
+        let subscriber = subscribers[stream]
         // The entries of a log are stored, so its reader has missed none.
-        guard Int(stream.subscriptionCount) > stream.logs?.namedCount ?? 0,
-            stream.logs?.dialect ?? .events == .events,
-            stream.flags.isDisjoint(with: [.ended, .headWaits])
+        guard Int(subscriber.subscriptionCount) > subscriber.logs?.namedCount ?? 0,
+            subscriber.logs?.dialect ?? .events == .events,
+            subscriber.flags.isDisjoint(with: [.ended, .headWaits])
         else { return }
-        recordLag(of: number, because: Self.messagesWereLost)
-        live.subscribers[number].skipped += min(count, .max - stream.skipped)
-        live.subscribers[number].flags.insert(.lagging)
-        askNext(number)
+        recordLag(of: stream, because: Self.messagesWereLost)
+        subscribers[stream].skipped += min(count, .max - subscriber.skipped)
+        subscribers[stream].flags.insert(.lagging)
+        askNext(stream)
     }
 
     // MARK: All connections

@@ -65,19 +65,18 @@ extension Shard {
     mutating func visitPaced(_ queue: TopicQueue, share: Int) -> Int {
         var spent = 0
         payLastVisit(of: queue)
-        while queue.nextListener != TopicIndex.none, spent < max(1, share),
+        while queue.nextSubscription != .null, spent < max(1, share),
             queue.turnBytes > 0
         {
-            let number = unsafe live.subscribers.topics.subscription(queue.nextListener).pointee
-                .stream
+            let stream = subscribers.topics[queue.nextSubscription].stream
             // A stream may hold these events already, from the visit of another topic. Paying for
             // twice as much keeps a backlog from staying.
-            queue.pacing.unpaid = (live.subscribers[number].connection, 2 * queue.roundBytes)
-            let pending = live.subscribers[number].pending
+            queue.pacing.unpaid = (subscribers[stream].connection, 2 * queue.roundBytes)
+            let pending = subscribers[stream].pending
             spent += visitNext(of: queue)
             payLastVisit(of: queue)
             // This stream will ask for a page. Thousands of those at once would hold up all events.
-            if live.subscribers[number].pending > pending {
+            if subscribers[stream].pending > pending {
                 queue.spend(Bandwidth.shortBytesMax)
             }
         }
@@ -88,24 +87,22 @@ extension Shard {
     /// Before a drain ends a stream. False: the link can't send its waiting events in time, and it
     /// has got `lagged` for the messages. Records and entries follow when it resumes.
     @inline(never)
-    mutating func reserveLinkForWaiting(of number: UInt32) -> Bool {
-        let stream = live.subscribers[number]
-        var (bytes, messages) = (Int(stream.heldBytes), Set<UInt32>())
-        var listener = stream.firstSubscription
-        while listener != TopicIndex.none {
-            let topic = live.subscribers.topics.topicNumber(of: listener)
-            listener = unsafe live.subscribers.topics.subscription(listener).pointee.nextOfStream
-            guard let queue = live.subscribers.queues[topic] else { continue }
-            for event in queue.events[queue.index(after: stream.served)...]
-            where unsafe mayReceive(live.subscribers.slots.place(number), event.frame) {
+    mutating func reserveLinkForWaiting(of stream: SubscriberID) -> Bool {
+        let subscriber = subscribers[stream]
+        var (bytes, messages) = (Int(subscriber.heldBytes), Set<UInt32>())
+        for subscription in subscribers.subscriptions(of: stream) {
+            let topic = subscribers.topics[subscription].topic
+            guard let queue = subscribers.queues[topic] else { continue }
+            for event in queue.events[queue.index(after: subscriber.served)...]
+            where unsafe mayReceive(stream, event.frame) {
                 bytes += event.bytes
                 if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
             }
         }
         if transport.pacer.bandwidth.reserveInDrain(bytes, atNs: turn.startNs) { return true }
         guard !messages.isEmpty else { return false }
-        live.subscribers[number].skipped &+= UInt32(messages.count)
-        reportLag(number)
+        subscribers[stream].skipped &+= UInt32(messages.count)
+        reportLag(stream)
         return false
     }
 
@@ -115,11 +112,11 @@ extension Shard {
         guard let unpaid = queue.pacing.unpaid.take(), !queue.isAbandoned else { return }
         let line = transport.line(unpaid.line)
         guard line.state == .open, line.flags.contains(.paced),
-            case .events(let number) = line.stream
+            case .events(let stream) = line.stream
         else { return }
-        let stream = live.subscribers[number]
-        var unsent = Int(stream.heldBytes) - transport.pacer.credit(of: line.number)
-        if stream.flags.contains(.sendingPiece) { unsent -= Int(line.sendCount) }
+        let subscriber = subscribers[stream]
+        var unsent = Int(subscriber.heldBytes) - transport.pacer.credit(of: line.number)
+        if subscriber.flags.contains(.sendingPiece) { unsent -= Int(line.sendCount) }
         let owed = min(unpaid.bytes, unsent)
         let left = max(queue.turnBytes, Bandwidth.shortBytesMax)
         let paid = transport.pacer.grant(min(owed, left), to: line.number)

@@ -41,7 +41,7 @@ extension Shard {
     }
 
     /// Begins the presences of a subscribe URL. The reply's head waits for them.
-    mutating func beginPresences(_ stream: UInt32, _ presences: [StreamPresence]) {
+    mutating func beginPresences(_ stream: SubscriberID, _ presences: [StreamPresence]) {
         for presence in presences {
             beginPresence(stream, presence) { shard, refusal, isWanted in
                 guard isWanted else { return }
@@ -52,8 +52,8 @@ extension Shard {
         }
     }
 
-    private mutating func refusePresence(_ stream: UInt32, _ refusal: RequestRefusal) {
-        let line = unsafe transport.line(live.subscribers.slots.place(stream).pointee.connection)
+    private mutating func refusePresence(_ stream: SubscriberID, _ refusal: RequestRefusal) {
+        let line = transport.line(subscribers[stream].connection)
         guard case .webSocket(let session) = line.session else {
             return refuseStream(stream, refusal)
         }
@@ -65,30 +65,29 @@ extension Shard {
 
     /// `then` gets the refusal, if any, and whether the stream still wants the presence.
     mutating func beginPresence(
-        _ number: UInt32, _ wanted: StreamPresence,
+        _ stream: SubscriberID, _ wanted: StreamPresence,
         then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
     ) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        unsafe stream.pointee.flags.formUnion([.hasPresence, .needsToken])
-        let (request, home) = (live.subscribers.nextStreamSerial(), self.number)
-        let (name, terms, asker) = unsafe (
-            wanted.name, wanted.terms, stream.pointee.credential.asker(atMs: turn.wallMs)
+        subscribers[stream].flags.formUnion([.hasPresence, .needsToken])
+        let (request, home) = (subscribers.nextStreamSerial(), number)
+        let (name, terms, asker) = (
+            wanted.name, wanted.terms, subscribers[stream].credential.asker(atMs: turn.wallMs)
         )
-        let line = unsafe transport.line(stream.pointee.connection)
+        let line = transport.line(subscribers[stream].connection)
         noticeSilence(of: line)
-        let held = memory(for: number)
+        let held = memory(for: stream)
         let bytes = StreamPresence.ownBytes + name.key.count + terms.value.count
         replyMemory.dropUnusedTexts(for: bytes)
         let hasMemory = held.grow(by: bytes)
-        live.presences[UInt64(number)] =
-            presences(of: number) + [
+        live.presences[stream] =
+            presences(of: stream) + [
                 StreamPresence(name: name, terms: terms, request: request, held: held)
             ]
         runLater(on: shard(of: name)) { shard in
             let answer: (inout Shard, Outcome?) -> Void = { shard, refusal in
                 shard.run(on: home) { shard in
                     let isWanted = shard.confirmPresence(
-                        number, name, request, isPresent: refusal == nil)
+                        stream, name, request, isPresent: refusal == nil)
                     then(&shard, refusal, isWanted && line.state == .open)
                 }
             }
@@ -105,7 +104,7 @@ extension Shard {
 
     /// False: the stream has ended meanwhile, or has released the key.
     private mutating func confirmPresence(
-        _ stream: UInt32, _ name: RecordName, _ request: UInt32, isPresent: Bool
+        _ stream: SubscriberID, _ name: RecordName, _ request: UInt32, isPresent: Bool
     ) -> Bool {
         guard var presence = presences(of: stream).first(where: { $0.request == request }) else {
             if isPresent { run(on: shard(of: name)) { $0.removePresentClient(of: name) } }
@@ -116,17 +115,18 @@ extension Shard {
             $0.request == request || (isPresent && $0.request == nil && $0.name == name)
         }
         presence.request = nil
-        if isPresent { live.presences[UInt64(stream)] = presences(of: stream) + [presence] }
+        if isPresent { live.presences[stream] = presences(of: stream) + [presence] }
         return true
     }
 
     /// Returns whether there was such a presence.
     @inline(never) @discardableResult
-    mutating func releasePresences(of stream: UInt32, where ends: (StreamPresence) -> Bool) -> Bool
+    mutating func releasePresences(of stream: SubscriberID, where ends: (StreamPresence) -> Bool)
+        -> Bool
     {
         let all = presences(of: stream)
         let kept = all.filter { !ends($0) }
-        live.presences[UInt64(stream)] = kept.isEmpty ? nil : kept
+        live.presences[stream] = kept.isEmpty ? nil : kept
         for presence in all where ends(presence) && presence.request == nil {
             // A captured presence would count in the client's share until the other shard has run.
             let name = presence.name
@@ -135,14 +135,14 @@ extension Shard {
         return kept.count < all.count
     }
 
-    mutating func presences(of stream: UInt32) -> [StreamPresence] {
-        live.presences[UInt64(stream)] ?? []
+    mutating func presences(of stream: SubscriberID) -> [StreamPresence] {
+        live.presences[stream] ?? []
     }
 
     /// Ends a stream whose presences its new token, or a table's new rule, does not allow. True: it
     /// has ended.
-    mutating func endIfPresenceIsLost(_ line: Line, _ stream: UInt32) -> Bool {
-        let asker = unsafe live.subscribers.slots.place(stream).pointee.credential.asker(
+    mutating func endIfPresenceIsLost(_ line: Line, _ stream: SubscriberID) -> Bool {
+        let asker = subscribers[stream].credential.asker(
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)

@@ -88,7 +88,7 @@ extension Shard {
 
     private mutating func deliver(_ answer: Publisher.Answer) {
         if answer.target == number {
-            unsafe live.subscribers.queue.append(.page(answer.memory))
+            unsafe subscribers.queue.append(.page(answer.memory))
         } else if answer.target >= Feeds.firstOutlet {
             sendToOutlet(answer)
         } else if live.publisher.outlets[answer.target].isBehind {
@@ -183,12 +183,12 @@ extension Shard {
         var body = message.body(after: head)
         let topic = unsafe Topic(
             head.table, isKey: head.isKey, hash: head.hash,
-            body.take(head.byteCount).unsafeBuffer)
+            Array(body.take(head.byteCount)))
         listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
     }
 
     mutating func listen(
-        _ topic: Topic, _ subscription: UInt32, from shard: Int, begins: Bool, isLast: Bool
+        _ topic: Topic, _ subscription: SubscriptionID, from shard: Int, begins: Bool, isLast: Bool
     ) {
         let bit = shard % ShardSet.shardsMax
         if begins {
@@ -207,33 +207,33 @@ extension Shard {
         var body = message.body(after: head)
         let topic = body.take(head.byteCount)
         let after = body.take(head.afterCount)
-        unsafe answer(head, topic.unsafeBuffer, after: after.unsafeBuffer, from: shard)
+        unsafe answer(head, Array(topic), after: Array(after), from: shard)
     }
 
     /// Answers a subscription's catch-up request. The answer is delivered in order with the
     /// changes.
     mutating func answer(
-        _ ask: Message.Ask, _ bytes: UnsafeRawBufferPointer, after: UnsafeRawBufferPointer,
+        _ ask: Message.Ask, _ bytes: [UInt8], after: [UInt8],
         from shard: Int
     ) {
-        let topic = unsafe Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
+        let topic = Topic(ask.table, isKey: ask.isKey, hash: ask.hash, bytes)
         store.learn(ask.table)
         let earlierPayer = Swift.exchange(&replyMemory.payer, with: ask.payer)
         defer { replyMemory.payer = earlierPayer }
         var ask = ask
         ask.checkExpiry(atMs: turn.wallMs)
-        if let feeds = live.feeds, unsafe !route(&ask, topic, after: after, from: shard, feeds) {
+        if let feeds = live.feeds, !route(&ask, topic, after: after, from: shard, feeds) {
             return
         }
         store.writeLateEvents(of: topic)
         var page = EventPage(head(answering: ask))
-        var last = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        var last: [UInt8] = []
         let hasRoom: Bool
         page.head.wantsEntries = ask.log != nil
         let entries = ask.log.map { addEntries(topic, ask, $0, &page) } ?? .noLog
         if page.head.awaitsWrites {
             page.drop()
-            return unsafe answerAfterWrites(ask, Array(bytes), from: shard)
+            return answerAfterWrites(ask, bytes, from: shard)
         }
         switch ask.missing {
         case _ where entries != .noLog: hasRoom = entries == .done
@@ -244,8 +244,8 @@ extension Shard {
         case .records, .stale:
             if ask.isKey {
                 hasRoom = addRecord(topic, ask, &page)
-            } else if let end = unsafe addRecords(topic, ask, after: after, &page) {
-                unsafe last = unsafe end
+            } else if let end = addRecords(topic, ask, after: after, &page) {
+                last = end
                 hasRoom = true
             } else {
                 hasRoom = false
@@ -262,8 +262,8 @@ extension Shard {
             page.head.isLast = page.head.isLast && place.left == place.current
         }
         // The answer about a stale key names the key, even if the page has no entry for it.
-        if ask.isOfKey { unsafe last = unsafe bytes }
-        let memory = unsafe page.finish(after: last, countedIn: clientMemory)
+        if ask.isOfKey { last = bytes }
+        let memory = unsafe page.finish(after: last.bytes.unsafeBuffer, countedIn: clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
         store.events.hasSubscribers = true
         live.publisher.answers.append(
@@ -290,7 +290,7 @@ extension Shard {
     private mutating func addRecord(
         _ topic: Topic, _ ask: Message.Ask, _ page: inout EventPage
     ) -> Bool {
-        let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         guard let record = store.keyspace.get(key, at: turn.wallMs) else {
             if ask.missing == .stale { addAbsence(of: topic, &page) }
             return true
@@ -307,11 +307,13 @@ extension Shard {
     }
 
     mutating func addAbsence(of topic: Topic, _ page: inout EventPage) {
-        let key = unsafe Key(topic.table, topic.bytes, hash: topic.hash)
+        let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         let name = unsafe store.tableName(topic.table)
         let version = store.keyspace.tombstoneVersion(of: key) ?? 0
-        let text = unsafe EventText(gone: topic.bytes, table: name, version: version)
-        unsafe page.add(topic.bytes, seq: page.head.seq, textCount: text.byteCount) {
+        let text = unsafe EventText(
+            gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
+        unsafe page.add(topic.key.bytes.unsafeBuffer, seq: page.head.seq, textCount: text.byteCount)
+        {
             text.write(into: &$0)
         }
     }
@@ -342,12 +344,13 @@ extension Shard {
     /// Adds a page of the records with a prefix. Returns the key at which the page ends; nil if
     /// there is no memory now.
     private mutating func addRecords(
-        _ topic: Topic, _ ask: Message.Ask, after: UnsafeRawBufferPointer, _ page: inout EventPage
-    ) -> UnsafeRawBufferPointer? {
+        _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage
+    ) -> [UInt8]? {
         let access = store.reading(topic.table, ask.asker)
         var scan = unsafe store.keyspace.list(
-            topic.table, prefix: topic.bytes.bytes, after: after.bytes, steps: ListingPage.stepsMax)
-        var last = unsafe after
+            topic.table, prefix: topic.key.bytes.unsafeBuffer, after: after.bytes.unsafeBuffer,
+            steps: ListingPage.stepsMax)
+        var last = after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if access.covers(record),
                 unsafe ask.place?.current.has(store.group(of: record.key.bytes, in: topic.table))
@@ -357,12 +360,13 @@ extension Shard {
                 // These records are sent now. The next page brings the rest.
                 guard page.head.entryCount > 0 else { return nil }
                 page.head.isLast = false
-                return unsafe last
+                return last
             }
-            unsafe last = record.key
+            last.removeAll(keepingCapacity: true)
+            unsafe last += record.key
         }
         page.head.isLast = scan.isAtEnd
-        return unsafe scan.last?.key ?? after
+        return scan.last.map { unsafe Array($0.key) } ?? after
     }
 
     /// Adds the changes of a topic that a client has missed. False: there is no memory for them
@@ -382,7 +386,7 @@ extension Shard {
                 page.head.isLast = false
                 return true
             }
-            if unsafe topic.covers(change.entry.table, change.entry.hash, change.key),
+            if unsafe topic.covers(change.entry.table, change.entry.hash, change.key.bytes),
                 unsafe access.covers(change.key.bytes, of: change.entry.owner),
                 !change.entry.isMessage, !add(change, &page)
             {

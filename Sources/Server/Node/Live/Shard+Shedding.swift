@@ -35,7 +35,7 @@ extension Shard {
             turn.nowMs, nodeState.shedUntilMs.load(ordering: .sequentiallyConsistent))
         let part = Double(turn.nowMs - shedding.lastMs) / Double(untilMs - shedding.lastMs)
         shedding.lastMs = turn.nowMs
-        shedding.due += part * Double(live.subscribers.slots.count)
+        shedding.due += part * Double(subscribers.count)
         while let number = shedding.lines.first {
             if isListening(transport.line(number)) {
                 guard shedding.due >= 1 else { return }

@@ -17,11 +17,11 @@ struct StreamForms {
 }
 
 extension Shard {
-    mutating func setForm(_ form: StreamForm?, of number: UInt32) {
-        live.forms.forms[UInt64(number)] = form
+    mutating func setForm(_ form: StreamForm?, of stream: SubscriberID) {
+        live.forms.forms[stream] = form
         live.forms.last = [nil, nil]
         if form != nil {
-            unsafe live.subscribers.slots.place(number).pointee.flags.insert(.hasForm)
+            subscribers[stream].flags.insert(.hasForm)
         }
     }
 
@@ -29,10 +29,10 @@ extension Shard {
     /// `frame` or in `long`.
     @inline(never)
     mutating func sendInForm(
-        _ number: UInt32, _ event: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0,
+        _ stream: SubscriberID, _ event: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0,
         of frame: UnsafeMutablePointer<Frame>? = nil, long: SharedBytes? = nil
     ) {
-        guard let form = live.forms.forms[UInt64(number)] else { return }
+        guard let form = live.forms.forms[stream] else { return }
         let name = unsafe form.nameLine(of: event)
         let data: SharedBytes
         if let long {
@@ -41,11 +41,11 @@ extension Shard {
             data = unsafe self.data(of: event, isRaw: form.isRaw, frame)
         }
         // The name must stay with its data, so it follows `lagged` and the end of the last message.
-        sendEvent(number, capacity: name.count + EventStream.laggedBytesMax) { _, writer in
+        sendEvent(stream, capacity: name.count + EventStream.laggedBytesMax) { _, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             unsafe name.withUnsafeBytes { unsafe writer.write($0) }
         }
-        sendData(number, data, withID: withID)
+        sendData(stream, data, withID: withID)
     }
 
     /// One copy serves all streams of this shard that read the same long event.

@@ -24,47 +24,47 @@ extension Shard {
     }
 
     /// An empty reservation in the share of a stream's client.
-    mutating func memory(for number: UInt32) -> HeldBytes {
-        let stream = unsafe live.subscribers.slots.place(number).pointee
+    mutating func memory(for stream: SubscriberID) -> HeldBytes {
+        let subscriber = subscribers[stream]
         return HeldBytes(
-            countedIn: clientMemory, keptBy: payer(of: transport.line(stream.connection)))
+            countedIn: clientMemory, keptBy: payer(of: transport.line(subscriber.connection)))
     }
 
     /// Whether a payer pays for the topics of a stream.
-    mutating func isStreamCharged(_ number: UInt32, to payer: Payer) -> Bool {
-        unsafe live.subscribers.slots.place(number).pointee.payer == payer
-            || live.topicMemory[UInt64(number)]?.payer == payer
+    mutating func isStreamCharged(_ stream: SubscriberID, to payer: Payer) -> Bool {
+        subscribers[stream].payer == payer
+            || live.topicMemory[stream]?.payer == payer
     }
 
     /// Call before a topic is added. False: client memory, or the client's share, is used up.
-    mutating func reserve(_ topic: Topic, for number: UInt32, isFirst: Bool) -> Bool {
+    mutating func reserve(_ topic: Topic, for stream: SubscriberID, isFirst: Bool) -> Bool {
         let count = bytes(of: topic, isOnly: isFirst)
         guard count > 0 else { return true }
-        let held = live.topicMemory[UInt64(number)] ?? memory(for: number)
+        let held = live.topicMemory[stream] ?? memory(for: stream)
         replyMemory.dropUnusedTexts(for: count)
         guard held.grow(by: count) else {
             if !held.isOverShare { replyMemory.callForRoom() }
             return false
         }
-        live.topicMemory[UInt64(number)] = held
+        live.topicMemory[stream] = held
         return true
     }
 
     /// Charges a stream's topics to its new payer, if that one has room for them.
-    mutating func moveTopicMemory(of number: UInt32) {
-        guard let old = live.topicMemory[UInt64(number)] else { return }
-        let held = memory(for: number)
-        if held.grow(by: old.count) { live.topicMemory[UInt64(number)] = held }
+    mutating func moveTopicMemory(of stream: SubscriberID) {
+        guard let old = live.topicMemory[stream] else { return }
+        let held = memory(for: stream)
+        if held.grow(by: old.count) { live.topicMemory[stream] = held }
     }
 
-    mutating func release(_ topic: Topic, of number: UInt32, isLast: Bool) {
-        guard let held = live.topicMemory[UInt64(number)] else { return }
+    mutating func release(_ topic: Topic, of stream: SubscriberID, isLast: Bool) {
+        guard let held = live.topicMemory[stream] else { return }
         held.shrink(by: bytes(of: topic, isOnly: isLast))
-        if isLast { live.topicMemory[UInt64(number)] = nil }
+        if isLast { live.topicMemory[stream] = nil }
     }
 
     private mutating func bytes(of topic: Topic, isOnly: Bool) -> Int {
-        let length = unsafe topic.bytes.count
+        let length = topic.key.count
         let text = length > Self.shortTopicBytesMax ? length : 0
         if isOnly { return text }
         return text + Self.subscriptionBytes
@@ -72,13 +72,12 @@ extension Shard {
     }
 
     /// The logs that a stream follows. The first call makes them.
-    mutating func logs(of number: UInt32) -> FollowedLogs {
-        let stream = unsafe live.subscribers.slots.place(number)
-        if let logs = unsafe stream.pointee.logs { return logs }
+    mutating func logs(of stream: SubscriberID) -> FollowedLogs {
+        if let logs = subscribers[stream].logs { return logs }
         let logs = FollowedLogs(
-            heldBy: HeldBytes(countedIn: clientMemory, for: unsafe stream.pointee.payer))
-        unsafe stream.pointee.followed = unsafe .passRetained(logs)
-        unsafe stream.pointee.flags.insert(.followsLogs)
+            heldBy: HeldBytes(countedIn: clientMemory, for: subscribers[stream].payer))
+        subscribers[stream].logs = logs
+        subscribers[stream].flags.insert(.followsLogs)
         return logs
     }
 }

@@ -23,7 +23,8 @@ extension Shard {
     struct Wanted {
         let table: TableNumber
         let isKey: Bool
-        let bytes: [UInt8]
+        /// The key, or the prefix.
+        let key: [UInt8]
         /// Where to begin if the key holds a log; nil if the client does not say.
         var from: LogFrom? = nil
     }
@@ -55,11 +56,8 @@ extension Shard {
         _ line: Line, format: Subscriber.Format, _ wanted: [Wanted], _ listener: Listener,
         mayGrow: Bool = false
     ) -> Bool {
-        guard
-            mayListen(
-                line,
-                as: Payer(listener.credential.asker(atMs: turn.wallMs), network: listener.network))
-        else { return false }
+        let asker = listener.credential.asker(atMs: turn.wallMs)
+        guard mayListen(line, as: Payer(asker, network: listener.network)) else { return false }
         var flags: Subscriber.Flags = []
         if listener.needsToken { flags.insert(.needsToken) }
         if listener.mustAsk { flags.insert(.headWaits) }
@@ -67,68 +65,58 @@ extension Shard {
         if mayGrow { flags.insert(.mayGrow) }
         let isOne = !mayGrow || nodeState.shardCount == 1
         let shard = isOne ? shardOfAll(wanted) : Subscriber.spansShards
-        guard
-            let number = live.subscribers.slots.take(
-                Subscriber(
-                    connection: line.number, serial: live.subscribers.nextStreamSerial(),
-                    format: format, flags: flags, shard: shard, credential: listener.credential,
-                    payer: payer(of: line)))
-        else { return false }
-        let stream = unsafe live.subscribers.slots.place(number)
-        unsafe stream.pointee.served = live.subscribers.order
-        unsafe stream.pointee.network = listener.network
-        unsafe stream.pointee.openedS = UInt32(truncatingIfNeeded: turn.nowMs / 1000)
-        if shard == Subscriber.spansShards {
-            let shards = nodeState.shardCount
-            let positions = UnsafeMutablePointer<UInt64>.allocate(capacity: shards)
-            unsafe positions.initialize(repeating: 0, count: shards)
-            unsafe stream.pointee.positions = unsafe positions
-        }
+        var subscriber = Subscriber(
+            connection: line.number, serial: subscribers.nextStreamSerial(), format: format,
+            flags: flags, shard: shard, credential: listener.credential, payer: payer(of: line))
+        subscriber.served = subscribers.order
+        subscriber.network = listener.network
+        subscriber.openedS = UInt32(truncatingIfNeeded: turn.nowMs / 1000)
+        guard let stream = subscribers.insert(subscriber) else { return false }
         if format != .webSocket { line.phase = .streaming }
-        line.stream = .events(number)
+        line.stream = .events(stream)
         metrics.counters.streamsOpened &+= 1
         metrics.counters.streamsOpen &+= 1
         if listener.dialect != .poll { limitSendBuffer(line) }
         if listener.dialect != .events {
-            logs(of: number).dialect = listener.dialect
-            unsafe stream.pointee.logs?.cursor = listener.cursor
+            logs(of: stream).dialect = listener.dialect
+            subscribers[stream].logs?.cursor = listener.cursor
         }
-        if !listener.form.isUsual { setForm(listener.form, of: number) }
+        if !listener.form.isUsual { setForm(listener.form, of: stream) }
 
-        let resume = resumption(number, listener)
+        let resume = resumption(stream, listener)
         // If missed changes can't be replayed, the client gets the present state, even if it asked
         // for no initial records.
         let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
         for topic in wanted {
-            guard listen(number, topic, resume, skipsInitial: skipsInitial) else {
+            guard listen(stream, topic, resume, skipsInitial: skipsInitial) else {
                 dropStream(line)
                 return false
             }
         }
-        let beatMs = turn.nowMs + live.subscribers.roll(settings.heartbeatMs) + 1
+        let beatMs = turn.nowMs + subscribers.roll(settings.heartbeatMs) + 1
         if format != .webSocket, listener.dialect != .poll,
             let carrier = transport.carrier(of: line), case .http2(let session) = carrier.session
         {
             if unsafe session.heartbeatDueMs == .max { unsafe session.heartbeatDueMs = beatMs }
-            unsafe stream.pointee.flags.insert(.sharesBeat)
+            subscribers[stream].flags.insert(.sharesBeat)
         }
-        unsafe stream.pointee.scheduleBeat(atMs: beatMs)
+        subscribers[stream].scheduleBeat(atMs: beatMs)
         return true
     }
 
     /// Starts a stream once its head is written, or while the head waits for the keys' shards.
     mutating func startStream(_ line: Line, _ listener: Listener) {
-        guard case .events(let number) = line.stream else {
+        guard case .events(let stream) = line.stream else {
             return
         }
-        let isResumed = resumption(number, listener) != nil
+        let isResumed = resumption(stream, listener) != nil
         if !isResumed, listener.lastID != nil || listener.hasForeignID {
-            sendControl(number, "reset")
+            sendControl(stream, "reset")
             metrics.counters.streamsReset &+= 1
         }
-        beginPresences(number, listener.presences)
-        setStreamDeadline(line, number)
-        askNext(number)
+        beginPresences(stream, listener.presences)
+        setStreamDeadline(line, stream)
+        askNext(stream)
     }
 
     /// The one shard that all topics are on, or `spansShards`.
@@ -137,9 +125,7 @@ extension Shard {
         var found: Int? = nil
         for topic in wanted {
             guard topic.isKey else { return Subscriber.spansShards }
-            let shard: Int = unsafe topic.bytes.withUnsafeBytes { bytes in
-                unsafe self.store.shard(of: bytes.bytes, in: topic.table)
-            }
+            let shard = unsafe store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table)
             if let found, found != shard { return Subscriber.spansShards }
             found = shard
         }
@@ -148,18 +134,17 @@ extension Shard {
 
     /// Where the replay of each shard's changes begins; nil if not all of them can be replayed.
     mutating func resumption(
-        _ number: UInt32, _ listener: Listener
+        _ stream: SubscriberID, _ listener: Listener
     ) -> [EventID.Position]? {
-        guard let id = listener.lastID, id.origin == live.subscribers.origin else { return nil }
+        guard let id = listener.lastID, id.origin == subscribers.origin else { return nil }
         let shards = nodeState.shardCount
         for position in id.positions where position.shard >= shards { return nil }
-        let stream = unsafe live.subscribers.slots.place(number)
-        if unsafe stream.pointee.shard == Subscriber.spansShards {
+        if subscribers[stream].spansShards {
             for shard in 0..<shards where !id.positions.contains(where: { $0.shard == shard }) {
                 return nil
             }
         } else {
-            let shard = unsafe Int(stream.pointee.shard)
+            let shard = Int(subscribers[stream].shard)
             guard id.positions.contains(where: { $0.shard == shard }) else { return nil }
         }
         return id.positions
@@ -167,91 +152,81 @@ extension Shard {
 
     /// Adds a topic to a stream. No event of the topic is sent before its shards have answered.
     mutating func listen(
-        _ number: UInt32, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool
+        _ stream: SubscriberID, _ wanted: Wanted, _ resume: [EventID.Position]?, skipsInitial: Bool
     ) -> Bool {
         let resume = wanted.from == nil ? resume : nil
-        return unsafe wanted.bytes.withUnsafeBytes { bytes in
-            let topic = unsafe Topic(
-                wanted.table, isKey: wanted.isKey, bytes, store.keyspace.hashing)
-            let stream = unsafe live.subscribers.slots.place(number)
-            let payer = unsafe stream.pointee.payer
-            // Behind a proxy, all clients have one address. So a short first topic needs no share.
-            let isFirst = unsafe stream.pointee.subscriptionCount == 0
-            guard isFirst || live.subscribers.furtherTopics.take(1, for: payer) else {
-                return false
-            }
-            let hasMemory = reserve(topic, for: number, isFirst: isFirst)
-            guard hasMemory, let listener = live.subscribers.topics.subscribe(topic, number) else {
-                if hasMemory { release(topic, of: number, isLast: isFirst) }
-                if !isFirst { live.subscribers.furtherTopics.give(1, from: payer) }
-                return false
-            }
-            if store.tables[wanted.table].isAwaited {
-                store.registry.listen(to: wanted.table, begins: true)
-            }
-            let subscription = unsafe live.subscribers.topics.subscription(listener)
-            if isFirst {
-                unsafe stream.pointee.firstSubscription = listener
-            } else {
-                var last = unsafe live.subscribers.topics.subscription(
-                    stream.pointee.firstSubscription)
-                while unsafe last.pointee.nextOfStream != TopicIndex.none {
-                    unsafe last = unsafe live.subscribers.topics.subscription(
-                        last.pointee.nextOfStream)
-                }
-                unsafe last.pointee.nextOfStream = listener
-            }
-            unsafe stream.pointee.subscriptionCount += 1
-            unsafe stream.pointee.pending += 1
-            unsafe stream.pointee.flags.remove(.isCurrent)
-            let missing: SubscriptionState.Missing =
-                resume != nil ? .replay : skipsInitial ? .fromNow : .records
-            unsafe subscription.pointee.state = SubscriptionState(waitingFor: missing).rawValue
-            let shards = nodeState.shardCount
-            if !wanted.isKey || resume != nil {
-                let catchUp = CatchUp(missing, shards: shards)
-                if wanted.isKey {
-                    let own = unsafe store.shard(of: bytes.bytes, in: wanted.table)
-                    for other in 0..<shards where other != own {
-                        catchUp.parts[other].state = .live
-                    }
-                }
-                for position in resume ?? [] where position.shard < shards {
-                    catchUp.parts[position.shard].seq = position.seq
-                }
-                unsafe catchUp.attach(to: subscription)
-            }
-            if let from = wanted.from { follow(topic, from: from, number) }
-            informOwners(of: listener, topic, begins: true, isLast: false)
-            return true
+        let topic = Topic(wanted.table, isKey: wanted.isKey, wanted.key, store.keyspace.hashing)
+        let payer = subscribers[stream].payer
+        // Behind a proxy, all clients have one address. So a short first topic needs no share.
+        let isFirst = subscribers[stream].subscriptionCount == 0
+        guard isFirst || subscribers.furtherTopics.take(1, for: payer) else {
+            return false
         }
+        let hasMemory = reserve(topic, for: stream, isFirst: isFirst)
+        guard hasMemory, let subscription = subscribers.topics.subscribe(topic, stream.rawValue)
+        else {
+            if hasMemory { release(topic, of: stream, isLast: isFirst) }
+            if !isFirst { subscribers.furtherTopics.give(1, from: payer) }
+            return false
+        }
+        if store.tables[wanted.table].isAwaited {
+            store.registry.listen(to: wanted.table, begins: true)
+        }
+        if let last = subscribers.subscriptions(of: stream).last {
+            subscribers.topics[last].nextOfStream = subscription
+        } else {
+            subscribers[stream].firstSubscription = subscription
+        }
+        subscribers[stream].subscriptionCount += 1
+        subscribers[stream].pending += 1
+        subscribers[stream].flags.remove(.isCurrent)
+        var missing: SubscriptionState.Missing = skipsInitial ? .fromNow : .records
+        if resume != nil { missing = .replay }
+        subscribers.topics[subscription].state = SubscriptionState(waitingFor: missing)
+        let shards = nodeState.shardCount
+        if !wanted.isKey || resume != nil {
+            let catchUp = CatchUp(missing, shards: shards)
+            if wanted.isKey {
+                let own = unsafe store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table)
+                for other in 0..<shards where other != own {
+                    catchUp.parts[other].state = .live
+                }
+            }
+            for position in resume ?? [] where position.shard < shards {
+                catchUp.parts[position.shard].seq = position.seq
+            }
+            subscribers.catchUps[subscription] = catchUp
+        }
+        if let from = wanted.from { follow(topic, from: from, stream) }
+        informOwners(of: subscription, topic, begins: true, isLast: false)
+        return true
     }
 
     /// Notifies a topic's shards that this shard has gained or lost a subscription.
     private mutating func informOwners(
-        of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+        of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool
     ) {
         if topic.isKey {
-            let owner = unsafe store.shard(of: topic.bytes.bytes, in: topic.table)
-            return informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
+            let owner = unsafe store.shard(of: topic.bytes.key.bytes.unsafeBuffer, in: topic.table)
+            return informOwner(owner, of: subscription, topic, begins: begins, isLast: isLast)
         }
         for owner in 0..<nodeState.shardCount {
-            informOwner(owner, of: listener, topic, begins: begins, isLast: isLast)
+            informOwner(owner, of: subscription, topic, begins: begins, isLast: isLast)
         }
     }
 
     private mutating func informOwner(
-        _ owner: Int, of listener: UInt32, _ topic: Topic, begins: Bool, isLast: Bool
+        _ owner: Int, of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool
     ) {
         guard owner != number else {
-            return listen(topic, listener, from: number, begins: begins, isLast: isLast)
+            return listen(topic, subscription, from: number, begins: begins, isLast: isLast)
         }
-        let count = unsafe topic.bytes.count
+        let count = topic.key.count
         let head = Message.Listen(
-            subscription: listener, begins: begins, isLast: isLast, isKey: topic.isKey,
+            subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
             table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
-        postMessage(head, to: owner, bodyCount: count) { unsafe $0.write(topic.bytes) }
+        postMessage(head, to: owner, bodyCount: count) { unsafe $0.write(topic.key.bytes) }
     }
 
     /// A client that does not read must not make the kernel keep megabytes for it.
@@ -300,57 +275,51 @@ extension Shard {
 
     /// Whether events are waiting to be sent to the client.
     mutating func holdsEvents(_ line: Line) -> Bool {
-        guard case .events(let number) = line.stream else {
+        guard case .events(let stream) = line.stream else {
             return false
         }
-        return unsafe live.subscribers.slots.place(number).pointee.firstPiece != Slab<Piece>.none
+        return subscribers[stream].firstPiece != .null
     }
 
     // MARK: Heads
 
     mutating func retryOfAll() -> UInt64 {
         takesNoStreams
-            ? Self.retryByeMs + live.subscribers.roll(Self.retryByeSpreadMs)
-            : Self.retryFullMs + live.subscribers.roll(Self.retryFullSpreadMs)
+            ? Self.retryByeMs + subscribers.roll(Self.retryByeSpreadMs)
+            : Self.retryFullMs + subscribers.roll(Self.retryFullSpreadMs)
     }
 
     /// Sends the reply's head once the read access to all keys is confirmed.
-    mutating func sendHeadIfChecked(_ number: UInt32) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe stream.pointee.flags.contains(.headWaits),
-            unsafe stream.pointee.logs?.dialect != .poll
+    mutating func sendHeadIfChecked(_ stream: SubscriberID) {
+        guard subscribers[stream].flags.contains(.headWaits),
+            subscribers[stream].logs?.dialect != .poll
         else { return }
-        guard presences(of: number).allSatisfy({ $0.request == nil }) else { return }
-        var listener = unsafe stream.pointee.firstSubscription
-        while listener != TopicIndex.none, live.subscribers.topics.topic(of: listener).isKey {
-            let subscription = unsafe live.subscribers.topics.subscription(listener)
-            let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+        guard presences(of: stream).allSatisfy({ $0.request == nil }) else { return }
+        let subscriptions = subscribers.subscriptions(of: stream)
+        for subscription in subscriptions {
+            guard subscribers.topics.isOfKey(subscription) else { break }
+            let state = subscribers.topics[subscription].state
             guard state.isChecked || state.isLive else { return }
-            listener = unsafe subscription.pointee.nextOfStream
         }
-        listener = unsafe stream.pointee.firstSubscription
-        while listener != TopicIndex.none {
-            let subscription = unsafe live.subscribers.topics.subscription(listener)
-            let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
-            if state.isChecked { unsafe subscription.pointee.state = state.waiting.rawValue }
-            listener = unsafe subscription.pointee.nextOfStream
+        for subscription in subscriptions {
+            let state = subscribers.topics[subscription].state
+            if state.isChecked { subscribers.topics[subscription].state = state.waiting }
         }
-        unsafe sendWaitingHead(stream)
+        sendWaitingHead(stream)
     }
 
-    private mutating func sendWaitingHead(_ stream: UnsafeMutablePointer<Subscriber>) {
-        unsafe stream.pointee.flags.remove(.headWaits)
-        let line = unsafe transport.line(stream.pointee.connection)
+    private mutating func sendWaitingHead(_ stream: SubscriberID) {
+        subscribers[stream].flags.remove(.headWaits)
+        let line = transport.line(subscribers[stream].connection)
         guard hasReplyRoom(line) else { return close(line) }
-        unsafe writeStreamHead(line, stream.pointee.shape)
+        writeStreamHead(line, subscribers[stream].shape)
     }
 
     // MARK: Time
 
-    mutating func setStreamDeadline(_ line: Line, _ number: UInt32) {
+    mutating func setStreamDeadline(_ line: Line, _ stream: SubscriberID) {
         guard case .http = line.session else { return settle(line) }
-        let stream = unsafe live.subscribers.slots.place(number)
-        var dueMs = unsafe stream.pointee.beatDueMs(nowMs: turn.nowMs)
+        var dueMs = subscribers[stream].beatDueMs(nowMs: turn.nowMs)
         if let tokenDueMs = tokenIsDueMs(line) {
             dueMs = min(dueMs, turn.nowMs &+ UInt64(max(0, tokenDueMs - turn.wallMs)))
         }
@@ -361,32 +330,31 @@ extension Shard {
     /// Handles the stream's deadline: sends a heartbeat, or ends the stream if its token has
     /// expired.
     mutating func beat(_ line: Line) {
-        guard case .events(let number) = line.stream else {
+        guard case .events(let stream) = line.stream else {
             return close(line)
         }
-        let stream = unsafe live.subscribers.slots.place(number)
-        if unsafe stream.pointee.flags.contains(.ended) { return close(line) }
-        let isDue = unsafe stream.pointee.beatDueMs(nowMs: turn.nowMs) == turn.nowMs
-        if isDue, endPoll(line, number) { return }
-        if unsafe stream.pointee.flags.contains(.needsToken) {
-            let endsAtMs = unsafe stream.pointee.credential.endsAtMs
-            if endsAtMs <= turn.wallMs { return expireStream(line, number) }
+        if subscribers[stream].flags.contains(.ended) { return close(line) }
+        let isDue = subscribers[stream].beatDueMs(nowMs: turn.nowMs) == turn.nowMs
+        if isDue, endPoll(line, stream) { return }
+        if subscribers[stream].flags.contains(.needsToken) {
+            let endsAtMs = subscribers[stream].credential.endsAtMs
+            if endsAtMs <= turn.wallMs { return expireStream(line, stream) }
             if endsAtMs - Credential.noticeMs <= turn.wallMs,
-                unsafe !stream.pointee.flags.contains(.isExpiring)
+                !subscribers[stream].flags.contains(.isExpiring)
             {
-                unsafe stream.pointee.flags.insert(.isExpiring)
-                sendControl(number, "expiring")
+                subscribers[stream].flags.insert(.isExpiring)
+                sendControl(stream, "expiring")
             }
         }
         if isDue {
-            unsafe stream.pointee.scheduleBeat(atMs: turn.nowMs + settings.heartbeatMs)
+            subscribers[stream].scheduleBeat(atMs: turn.nowMs + settings.heartbeatMs)
             // A heartbeat tells the client that the present state is complete. The client then
             // deletes every record that it has not received.
-            if unsafe stream.pointee.heldBytes == 0, unsafe stream.pointee.pending == 0 {
-                sendHeartbeat(number)
+            if subscribers[stream].heldBytes == 0, subscribers[stream].pending == 0 {
+                sendHeartbeat(stream)
             }
         }
-        setStreamDeadline(line, number)
+        setStreamDeadline(line, stream)
     }
 
     /// The streams of an HTTP/2 connection get their heartbeats together. So they need no timers,
@@ -396,15 +364,15 @@ extension Shard {
         var hasListeners = false
         unsafe session.forEachStream { carried, index in
             let line = transport.line(index)
-            guard line.state == .open, case .events(let number) = line.stream else { return }
-            let stream = unsafe live.subscribers.slots.place(number).pointee
-            guard stream.flags.contains(.sharesBeat) else { return }
+            guard line.state == .open, case .events(let stream) = line.stream else { return }
+            let subscriber = subscribers[stream]
+            guard subscriber.flags.contains(.sharesBeat) else { return }
             hasListeners = true
-            guard stream.heldBytes == 0, stream.pending == 0,
+            guard subscriber.heldBytes == 0, subscriber.pending == 0,
                 line.firstBlock == Connection.noBlock,
-                stream.flags.isDisjoint(with: [.ended, .headWaits])
+                subscriber.flags.isDisjoint(with: [.ended, .headWaits])
             else { return }
-            if stream.flags.contains(.isUnended) { return sendHeartbeat(number) }
+            if subscriber.flags.contains(.isUnended) { return sendHeartbeat(stream) }
             unsafe carried.sendHeartbeat()
         }
         unsafe session.heartbeatDueMs = hasListeners ? turn.nowMs + settings.heartbeatMs : .max
@@ -415,31 +383,30 @@ extension Shard {
     /// Ends a stream with a message. `goesAway`: the node shuts down, so its clients should try
     /// another one.
     mutating func endStream(_ line: Line, goesAway: Bool = false) {
-        guard case .events(let number) = line.stream else {
+        guard case .events(let stream) = line.stream else {
             return
         }
-        if endPoll(line, number) { return }
+        if endPoll(line, stream) { return }
         if case .webSocket(let session) = line.session {
             return goesAway
                 ? sendGoodbye(to: line, session)
                 : end(
                     line, session, .policyViolation, "A valid token is needed to continue reading")
         }
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe !stream.pointee.flags.contains(.ended) else { return }
-        if unsafe stream.pointee.flags.contains(.headWaits) { unsafe sendWaitingHead(stream) }
+        guard !subscribers[stream].flags.contains(.ended) else { return }
+        if subscribers[stream].flags.contains(.headWaits) { sendWaitingHead(stream) }
         guard line.state == .open else { return }
         if goesAway {
             let milliseconds = retryOfAll()
-            sendEvent(number, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
-            sendControl(number, "bye")
+            sendEvent(stream, capacity: 32) { EventStream.retry(milliseconds, into: &$1) }
+            sendControl(stream, "bye")
         }
-        if unsafe stream.pointee.format == .chunked {
-            unsafe stream.pointee.format = .bare
-            sendEvent(number, capacity: 8) { HTTPChunkWriter.last(into: &$1) }
+        if subscribers[stream].format == .chunked {
+            subscribers[stream].format = .bare
+            sendEvent(stream, capacity: 8) { HTTPChunkWriter.last(into: &$1) }
         }
-        unsafe stream.pointee.flags.insert(.ended)
-        stopListening(number)
+        subscribers[stream].flags.insert(.ended)
+        stopListening(stream)
         makeDirty(line)
         // A client that does not even read the goodbye must not hold up a drain.
         setDeadline(line, .send, after: ShardSettings.lingerMs)
@@ -457,54 +424,43 @@ extension Shard {
 
     /// Releases what a stream holds. The driver must be done with the stream's bytes.
     mutating func dropStream(_ line: Line) {
-        guard case .events(let number) = line.stream else { return }
-        let stream = unsafe live.subscribers.slots.place(number)
-        stopListening(number)
-        releasePieces(number)
-        if unsafe stream.pointee.flags.contains(.hasForm) { setForm(nil, of: number) }
-        unsafe stream.pointee.positions?.deallocate()
-        unsafe stream.pointee.followed.take()?.release()
-        live.subscribers.slots.give(number)
+        guard case .events(let stream) = line.stream else { return }
+        stopListening(stream)
+        releasePieces(stream)
+        if subscribers[stream].flags.contains(.hasForm) { setForm(nil, of: stream) }
+        subscribers.remove(stream)
         line.stream = .none
         if line.phase == .streaming { line.phase = .head }
         metrics.counters.streamsOpen &-= 1
         metrics.counters.streamsClosed &+= 1
     }
 
-    mutating func stopListening(_ number: UInt32) {
-        let stream = unsafe live.subscribers.slots.place(number)
-        if unsafe stream.pointee.flags.contains(.hasPresence) {
-            releasePresences(of: number) { _ in true }
+    mutating func stopListening(_ stream: SubscriberID) {
+        if subscribers[stream].flags.contains(.hasPresence) {
+            releasePresences(of: stream) { _ in true }
         }
-        unsafe stream.pointee.logs?.places = []
-        var listener = unsafe stream.pointee.firstSubscription
-        while listener != TopicIndex.none {
-            let subscription = unsafe live.subscribers.topics.subscription(listener)
-            let next = unsafe subscription.pointee.nextOfStream
-            endListening(listener)
-            listener = next
-        }
-        unsafe stream.pointee.firstSubscription = TopicIndex.none
-        unsafe stream.pointee.pending = 0
+        subscribers[stream].logs?.places = []
+        for subscription in subscribers.subscriptions(of: stream) { endListening(subscription) }
+        subscribers[stream].firstSubscription = .null
+        subscribers[stream].pending = 0
     }
 
     /// Ends a subscription that its stream does not refer to any more.
-    mutating func endListening(_ listener: UInt32) {
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        unsafe CatchUp.release(subscription)
-        let number = unsafe subscription.pointee.stream
-        let stream = unsafe live.subscribers.slots.place(number)
-        unsafe stream.pointee.subscriptionCount -= 1
-        let isLast = unsafe stream.pointee.subscriptionCount == 0
-        if !isLast { unsafe live.subscribers.furtherTopics.give(1, from: stream.pointee.payer) }
-        release(live.subscribers.topics.topic(of: listener), of: number, isLast: isLast)
-        let table = live.subscribers.topics.topic(of: listener).table
-        if store.tables[table].isAwaited { store.registry.listen(to: table, begins: false) }
+    mutating func endListening(_ subscription: SubscriptionID) {
+        subscribers.catchUps[subscription] = nil
+        let stream = subscribers.topics[subscription].stream
+        subscribers[stream].subscriptionCount -= 1
+        let isLast = subscribers[stream].subscriptionCount == 0
+        if !isLast { subscribers.furtherTopics.give(1, from: subscribers[stream].payer) }
+        let topic = subscribers.topics.topic(of: subscription)
+        release(topic, of: stream, isLast: isLast)
+        if store.tables[topic.table].isAwaited {
+            store.registry.listen(to: topic.table, begins: false)
+        }
         informOwners(
-            of: listener, live.subscribers.topics.topic(of: listener), begins: false,
-            isLast: live.subscribers.topics.isLast(listener))
-        forgetListener(listener)
-        live.subscribers.topics.unsubscribe(listener)
+            of: subscription, topic, begins: false, isLast: subscribers.topics.isLast(subscription))
+        skipInRound(subscription)
+        subscribers.topics.unsubscribe(subscription)
     }
 
     /// Called when something has happened to a stream's connection.
@@ -514,30 +470,26 @@ extension Shard {
 
     /// A table is no longer public: ends the streams without a token that have subscribed to it.
     mutating func recheckStreams() {
-        guard live.subscribers.slots.count > 0 else { return }
+        guard subscribers.count > 0 else { return }
         for index in transport.lineNumbers {
-            guard case .events(let number) = transport.line(index).stream,
+            guard case .events(let stream) = transport.line(index).stream,
                 transport.line(index).state == .open
             else { continue }
-            let stream = unsafe live.subscribers.slots.place(number)
-            if endIfPresenceIsLost(transport.line(index), number) { continue }
+            if endIfPresenceIsLost(transport.line(index), stream) { continue }
             var isClosed = false
-            var listener = unsafe stream.pointee.firstSubscription
-            while listener != TopicIndex.none {
-                let table = live.subscribers.topics.topic(of: listener).table
+            for subscription in subscribers.subscriptions(of: stream) {
+                let table = subscribers.topics.table(of: subscription)
                 if store.reading(table, .nobody).reach == .nothing { isClosed = true }
-                listener = unsafe live.subscribers.topics.subscription(listener).pointee
-                    .nextOfStream
             }
             guard isClosed else { continue }
-            if unsafe !stream.pointee.credential.hasSignedIn {
+            if !subscribers[stream].credential.hasSignedIn {
                 recordEnding(
                     transport.line(index),
                     because: "The table is no longer public, and the stream has no token")
                 endStream(transport.line(index))
             } else {
-                unsafe stream.pointee.flags.insert(.needsToken)
-                setStreamDeadline(transport.line(index), number)
+                subscribers[stream].flags.insert(.needsToken)
+                setStreamDeadline(transport.line(index), stream)
             }
         }
     }

@@ -32,35 +32,33 @@ extension Shard {
     /// Opens a stream without topics for a WebSocket that has a translator.
     mutating func openTranslatedStream(_ line: Line, _ listener: Listener) -> Bool {
         guard openStream(line, format: .webSocket, [], listener, mayGrow: true),
-            case .events(let number) = line.stream
+            case .events(let stream) = line.stream
         else { return false }
-        unsafe live.subscribers.slots.place(number).pointee.flags.insert(.hasForm)
+        subscribers[stream].flags.insert(.hasForm)
         return true
     }
 
-    mutating func translator(of number: UInt32) -> (any StreamTranslator)? {
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe stream.pointee.isTranslated else { return nil }
-        guard let socket = unsafe transport.line(stream.pointee.connection).webSocket else { return nil }
+    mutating func translator(of stream: SubscriberID) -> (any StreamTranslator)? {
+        guard subscribers[stream].isTranslated else { return nil }
+        guard let socket = unsafe transport.line(subscribers[stream].connection).webSocket else { return nil }
         return http.sockets[socket].translator
     }
 
     /// Sends a translator's own message, and returns the memory of its frame. nil: the client has
     /// not read the earlier ones.
-    mutating func sendTranslated(_ text: [UInt8], to number: UInt32) -> Int? {
-        let stream = unsafe live.subscribers.slots.place(number)
-        guard unsafe canHold(stream, 0) || canHoldMessages(stream, text.count) else { return nil }
-        let before = live.subscribers.frames.bytesInUse
-        sendMessage(number, capacity: text.count) { writer in
+    mutating func sendTranslated(_ text: [UInt8], to stream: SubscriberID) -> Int? {
+        guard canHold(stream, 0) || canHoldMessages(stream, text.count) else { return nil }
+        let before = subscribers.frames.bytesInUse
+        sendMessage(stream, capacity: text.count) { writer in
             unsafe text.withUnsafeBytes { unsafe writer.write($0) }
         }
-        return live.subscribers.frames.bytesInUse - before
+        return subscribers.frames.bytesInUse - before
     }
 
     /// A message is translated once for all clients of the shard.
     @inline(never)
-    mutating func pushTranslated(_ frame: UnsafeMutablePointer<Frame>, to number: UInt32) {
-        guard let translator = translator(of: number) else { return }
+    mutating func pushTranslated(_ frame: UnsafeMutablePointer<Frame>, to stream: SubscriberID) {
+        guard let translator = translator(of: stream) else { return }
         let (key, text) = unsafe (FramePool.key(frame), FramePool.text(frame))
         if unsafe frame.pointee.isMessage {
             guard unsafe frame.pointee.skipped == 0 else { return translator.miss(in: &self) }
@@ -77,7 +75,7 @@ extension Shard {
                 if let message = unsafe frame.pointee.translation {
                     guard unsafe message.pointee.seq != id else { return }
                     return unsafe add(
-                        message, message.pointee.textStart, message.pointee.dataEnd, to: number)
+                        message, message.pointee.textStart, message.pointee.dataEnd, to: stream)
                 }
             }
         }
@@ -87,19 +85,20 @@ extension Shard {
     /// Hands a catch-up page to a translator.
     @inline(never)
     mutating func translatePage(
-        _ memory: UnsafeMutableRawPointer, for translator: any StreamTranslator, _ number: UInt32
+        _ memory: UnsafeMutableRawPointer, for translator: any StreamTranslator,
+        _ stream: SubscriberID
     ) {
-        let listener = unsafe memory.load(as: EventPage.Head.self).subscription
-        let topic = live.subscribers.topics.topic(of: listener)
-        let bytes = unsafe Array(topic.bytes)
-        let state = unsafe live.subscribers.topics.subscription(listener).pointee.state
+        let subscription = unsafe memory.load(as: EventPage.Head.self).subscription
+        let topic = subscribers.topics.topic(of: subscription)
+        let bytes = topic.key
+        let state = subscribers.topics[subscription].state
         var entries = unsafe EventPage.Entries(memory)
         while let entry = entries.next() {
             unsafe translator.hear(Array(entry.text), of: Array(entry.key), in: &self)
         }
-        if SubscriptionState(rawValue: state).isLive {
+        if state.isLive {
             translator.isListening(to: bytes, isKey: topic.isKey, in: &self)
         }
-        askNext(number)
+        askNext(stream)
     }
 }

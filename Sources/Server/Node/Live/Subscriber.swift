@@ -6,9 +6,11 @@ import Keyspace
 import Pools
 import Safety
 
+typealias SubscriberID = SlotID<Subscriber>
+
 /// A connection that subscribes: its topics, the last change it has received, and what is still to
-/// be sent to it. It is plain data, and an idle stream holds nothing else.
-@safe struct Subscriber: BitwiseCopyable {
+/// be sent to it. An idle stream holds nothing else.
+struct Subscriber {
     enum Format: UInt8 {
         /// Server-Sent Events in the chunks of an HTTP/1.1 answer.
         case chunked
@@ -71,8 +73,8 @@ import Safety
     var pending: UInt16 = 0
     /// Catch-up requests in flight.
     var asked: UInt16 = 0
-    var firstSubscription = Slab<Subscriber>.none
-    var firstPiece = Slab<Subscriber>.none
+    var firstSubscription = SubscriptionID.null
+    var firstPiece = PieceID.null
     /// Of the events that wait for its topics, the stream has had those up to this one.
     var served = EventOrder()
     /// Bytes that are queued for sending.
@@ -87,9 +89,9 @@ import Safety
     /// Whose share of the subscriptions is charged.
     let payer: Payer
     /// The last change that the stream has received, if all its topics are on one shard. Otherwise
-    /// this holds `positions`.
+    /// where its numbers begin in `Subscribers.positions`.
     var seq: UInt64 = 0
-    var followed: Unmanaged<FollowedLogs>? = nil
+    var logs: FollowedLogs? = nil
 
     // What an operator sees of the stream.
 
@@ -129,21 +131,17 @@ import Safety
     var credential: Credential {
         get { Credential(asker: asker, endsAtMs: endsAtMs, login: login) }
         set {
-            (asker, endsAtMs, login) = (
-                newValue.asker(atMs: .min), newValue.endsAtMs, newValue.login
-            )
+            asker = newValue.asker(atMs: .min)
+            endsAtMs = newValue.endsAtMs
+            login = newValue.login
         }
     }
 
-    /// The last change received from each shard, if the topics are on several.
-    var positions: UnsafeMutablePointer<UInt64>? {
-        get { unsafe shard == Self.spansShards ? .init(bitPattern: UInt(seq)) : nil }
-        set { seq = UInt64(UInt(bitPattern: newValue)) }
-    }
+    var spansShards: Bool { shard == Self.spansShards }
 
     /// Whether the stream is up to date, has no form, and has all its topics on one shard.
     var isPlain: Bool {
-        flags.intersection([.isCurrent, .hasForm]) == .isCurrent && shard != Self.spansShards
+        flags.intersection([.isCurrent, .hasForm]) == .isCurrent && !spansShards
     }
 
     /// Whether the stream sends an event with the id that the event's frame has.
@@ -159,7 +157,16 @@ extension Subscriber {
     }
 }
 
-/// The meaning of a subscription's `state`: whether it is live, and what it requests.
+extension TopicIndex.Subscription {
+    var stream: SubscriberID { SubscriberID(rawValue: streamNumber) }
+
+    var state: SubscriptionState {
+        get { SubscriptionState(rawValue: stateBits) }
+        set { stateBits = newValue.rawValue }
+    }
+}
+
+/// Whether a subscription is live, and what it requests.
 struct SubscriptionState {
     /// The data that the subscription requests from the topic's shards.
     enum Missing: UInt8 {
@@ -239,25 +246,5 @@ final class CatchUp {
     var askedCount: UInt16 {
         if missing == .stale { return UInt16(stale.values.count { $0 != 0 }) }
         return UInt16(parts.count { $0.state == .asked })
-    }
-
-    // MARK: As a subscription's note
-
-    static func of(
-        _ subscription: UnsafeMutablePointer<TopicIndex.Subscription>
-    ) -> CatchUp? {
-        guard let note = unsafe subscription.pointee.note else { return nil }
-        return unsafe Unmanaged<CatchUp>.fromOpaque(note).takeUnretainedValue()
-    }
-
-    func attach(to subscription: UnsafeMutablePointer<TopicIndex.Subscription>) {
-        unsafe Self.release(subscription)
-        unsafe subscription.pointee.note = unsafe Unmanaged.passRetained(self).toOpaque()
-    }
-
-    static func release(_ subscription: UnsafeMutablePointer<TopicIndex.Subscription>) {
-        guard let note = unsafe subscription.pointee.note else { return }
-        unsafe subscription.pointee.note = nil
-        unsafe Unmanaged<CatchUp>.fromOpaque(note).release()
     }
 }

@@ -2,6 +2,7 @@ import Keyspace
 import Machine
 import Pools
 import Safety
+import Storage
 import Wire
 
 /// This shard's subscribers, and the events on their way to them.
@@ -19,7 +20,13 @@ import Wire
     static let unsentBytesMax: Int32 = 16 * 1024
 
     var topics: TopicIndex
-    var slots: Slab<Subscriber>
+    private var slots: Slab<Subscriber>
+    /// The progress of the subscriptions that become live in several steps.
+    var catchUps = SplitMap<CatchUp>()
+    /// For each stream that spans shards, a row with the last change received from each shard.
+    private var positions: [UInt64] = []
+    private var freeRows: [Int] = []
+    private let shardCount: Int
     var furtherTopics = Pool(.subscriptions, capacity: subscriptionsMax)
     var pieces = Slab<Piece>(countMax: piecesMax)
     var frames = FramePool()
@@ -28,8 +35,7 @@ import Wire
     var queue = FanOutQueue()
     /// The last event that has left `queue` for the queues of its topics.
     var order = EventOrder()
-    /// By the number of the topic.
-    var queues: [UInt32: TopicQueue] = [:]
+    var queues: [TopicID: TopicQueue] = [:]
     var spareQueues: [TopicQueue] = []
     /// The queues that wait for their turn.
     private var firstInTurn: TopicQueue?
@@ -41,38 +47,93 @@ import Wire
     private var askSerial: UInt32 = 0
     private var random: UInt64
 
-    /// Room for the topics that match an event.
-    let matched: UnsafeMutablePointer<UInt32>
     /// The SSE comment that serves as a heartbeat. All streams share it.
     let heartbeat: UnsafeMutablePointer<Frame>
     /// The empty line that ends a message if no id followed it.
     let messageEnd: UnsafeMutablePointer<Frame>
 
-    init(hashing: KeyHash, origin: UInt64, streamsMax: Int, seed: UInt64) {
-        topics = TopicIndex(hashing: hashing, subscriptionsMax: streamsMax + Self.subscriptionsMax)
-        slots = Slab(countMax: streamsMax)
-        self.origin = origin
-        random = seed | 1
-        unsafe matched = .allocate(capacity: TopicIndex.matchesMax)
+    init(_ start: ShardStart) {
+        let hashing = KeyHash(seed: start.keyspace.seed)
+        topics = TopicIndex(
+            hashing: hashing, subscriptionsMax: start.slotCount + Self.subscriptionsMax)
+        slots = Slab(countMax: start.slotCount)
+        shardCount = start.state.value.shardCount
+        origin = start.eventOrigin
+        random = (start.keyspace.seed &+ UInt64(start.number)) | 1
         unsafe heartbeat = frames.make(EventStream.heartbeat)
         unsafe messageEnd = frames.make("\n")
         // These two belong to no client.
         countedFrameBytes = frames.bytesInUse
     }
 
-    deinit { unsafe matched.deallocate() }
+    // MARK: Streams
 
-    subscript(number: UInt32) -> Subscriber {
-        get { unsafe slots.place(number).pointee }
-        set { unsafe slots.place(number).pointee = newValue }
+    var count: Int { slots.count }
+
+    subscript(stream: SubscriberID) -> Subscriber {
+        @inline(always) _read { yield slots[stream] }
+        @inline(always) _modify { yield &slots[stream] }
     }
 
+    /// nil: there are too many.
+    mutating func insert(_ subscriber: Subscriber) -> SubscriberID? {
+        guard let stream = slots.insert(subscriber) else { return nil }
+        guard subscriber.spansShards else { return stream }
+        let row = freeRows.popLast() ?? positions.count
+        if row == positions.count { positions += repeatElement(0, count: shardCount) }
+        slots[stream].seq = UInt64(row)
+        return stream
+    }
+
+    mutating func remove(_ stream: SubscriberID) {
+        let removed = slots.remove(stream)
+        invariant(removed.subscriptionCount == 0, "a stream ends before its subscriptions")
+        invariant(removed.firstPiece == .null, "a stream ends with output in its queue")
+        guard removed.spansShards else { return }
+        let row = Int(removed.seq)
+        for shard in 0..<shardCount { positions[row + shard] = 0 }
+        freeRows.append(row)
+    }
+
+    /// The last change of a shard that a stream has received.
+    func position(of stream: SubscriberID, on shard: Int) -> UInt64 {
+        let seq = slots[stream].seq
+        return slots[stream].spansShards ? positions[Int(seq) + shard] : seq
+    }
+
+    /// Records that a stream has received a shard's changes up to `seq`. False: it had them already.
+    @discardableResult
+    mutating func advance(_ stream: SubscriberID, to seq: UInt64, on shard: Int) -> Bool {
+        guard seq > position(of: stream, on: shard) else { return false }
+        if slots[stream].spansShards {
+            positions[Int(slots[stream].seq) + shard] = seq
+        } else {
+            slots[stream].seq = seq
+        }
+        return true
+    }
+
+    /// A stream's subscriptions, in the order in which they were made.
+    func subscriptions(of stream: SubscriberID) -> [SubscriptionID] {
+        var all: [SubscriptionID] = []
+        all.reserveCapacity(Int(slots[stream].subscriptionCount))
+        var next = slots[stream].firstSubscription
+        while next != .null {
+            invariant(topics[next].stream == stream, "a stream lists another's subscription")
+            all.append(next)
+            next = topics[next].nextOfStream
+        }
+        return all
+    }
+
+    // MARK: Queues of topics
+
     /// A topic's queue. A new one waits for its turn.
-    mutating func topicQueue(of topic: UInt32) -> TopicQueue {
+    mutating func topicQueue(of topic: TopicID) -> TopicQueue {
         if let queue = queues[topic] { return queue }
         let queue = spareQueues.popLast() ?? TopicQueue()
         (queue.topic, queue.seen) = (topic, order)
-        queue.isOfKey = self.topic(of: queue).isKey
+        queue.isOfKey = topics.isOfKey(topics.firstSubscription(ofTopic: topic))
         queues[topic] = queue
         giveTurn(to: queue)
         return queue
@@ -84,7 +145,7 @@ import Wire
 
     /// The queue's events are dropped in its next turn.
     mutating func abandon(_ queue: TopicQueue) {
-        (queue.isAbandoned, queue.nextListener) = (true, TopicIndex.none)
+        (queue.isAbandoned, queue.nextSubscription) = (true, .null)
         queues[queue.topic] = nil
     }
 
@@ -114,11 +175,9 @@ import Wire
     }
 
     /// Visits the first `most` topics of a stream.
-    func forEachTopic(of stream: UInt32, most: Int = .max, _ visit: (Topic) -> Void) {
-        var (next, left) = unsafe (slots.place(stream).pointee.firstSubscription, most)
-        while next != TopicIndex.none, left > 0 {
-            visit(topics.topic(of: next))
-            (next, left) = unsafe (topics.subscription(next).pointee.nextOfStream, left - 1)
+    func forEachTopic(of stream: SubscriberID, most: Int = .max, _ visit: (Topic) -> Void) {
+        for subscription in subscriptions(of: stream).prefix(most) {
+            visit(topics.topic(of: subscription))
         }
     }
 
@@ -128,6 +187,13 @@ import Wire
         random ^= random >> 7
         random ^= random << 17
         return bound == 0 ? 0 : random % bound
+    }
+}
+
+extension SplitMap {
+    subscript<Element>(id: SlotID<Element>) -> Value? {
+        get { self[UInt64(id.rawValue)] }
+        set { self[UInt64(id.rawValue)] = newValue }
     }
 }
 

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Storage
 
 /// The events that wait for the subscribers of one topic on this shard. An idle topic has no queue.
@@ -65,7 +66,7 @@ import Storage
     /// A publisher's share of waiting messages: one round under way, and one to follow.
     static let shareBytes = 64 * 1024
 
-    var topic = TopicIndex.none
+    var topic = TopicID.null
     var isOfKey = false
     /// The topic has no subscribers left, or they have all restarted.
     var isAbandoned = false
@@ -89,7 +90,7 @@ import Storage
     var seen = EventOrder()
 
     /// The subscription that the round visits next; none between two rounds.
-    var nextListener = TopicIndex.none
+    var nextSubscription = SubscriptionID.null
     var visitedCount = 0
     var batches: [Batch] = []
 

@@ -351,7 +351,7 @@ extension Shard {
         case .ask: receiveAsk(message, from: shard)
         case .catchUpPage: receiveCatchUpPage(message)
         case .event: receiveEvent(message, from: shard)
-        case .lost: live.subscribers.queue.append(.lost(from: shard))
+        case .lost: subscribers.queue.append(.lost(from: shard))
         case .command: receiveCommand(message, from: shard)
         case .order: receiveOrder(message, from: shard)
         case .task: receiveTask(message)

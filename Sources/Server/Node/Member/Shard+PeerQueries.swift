@@ -75,7 +75,7 @@ extension Shard {
             guard let table else { return number == 0 ? 0 : nil }
             guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }
             let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
-            return unsafe store.events.interest.listeners(of: table, hash, key)
+            return unsafe store.events.interest.listeners(of: table, hash, key.bytes)
         }
         guard let count else { return }
         peers.exchange.send(

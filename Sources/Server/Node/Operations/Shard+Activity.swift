@@ -118,8 +118,8 @@ extension Shard {
         }
         if let socket = line.webSocket {
             guard http.sockets[socket].ending.stage == .open else { return }
-        } else if case .events(let number) = line.stream {
-            guard !live.subscribers[number].flags.contains(.ended) else { return }
+        } else if case .events(let stream) = line.stream {
+            guard !subscribers[stream].flags.contains(.ended) else { return }
         } else {
             guard let session = line.resp, sessions[session].isSubscribed else { return }
         }
@@ -128,14 +128,14 @@ extension Shard {
 
     /// `subscription` names the topic, if only one is concerned.
     mutating func recordLag(
-        of number: UInt32, subscription: UInt32? = nil, because reason: StaticString
+        of stream: SubscriberID, subscription: SubscriptionID? = nil, because reason: StaticString
     ) {
         let nowS = UInt32(truncatingIfNeeded: turn.wallMs / 1000)
-        guard nowS &- live.subscribers[number].laggedS >= Self.lagPeriodS else { return }
-        live.subscribers[number].laggedS = nowS
-        var event = describeStream(transport.line(live.subscribers[number].connection))
+        guard nowS &- subscribers[stream].laggedS >= Self.lagPeriodS else { return }
+        subscribers[stream].laggedS = nowS
+        var event = describeStream(transport.line(subscribers[stream].connection))
         if let subscription {
-            event.topics = [store.text(of: live.subscribers.topics.topic(of: subscription))]
+            event.topics = [store.text(of: subscribers.topics.topic(of: subscription))]
         }
         record(.lagged, event, because: "\(reason)")
     }
@@ -157,8 +157,8 @@ extension Shard {
         var event: ActivityEvent
         if let socket = line.webSocket {
             event = ActivityEvent(from: http.sockets[socket].address)
-        } else if case .events(let number) = line.stream {
-            event = ActivityEvent(network: live.subscribers[number].network)
+        } else if case .events(let stream) = line.stream {
+            event = ActivityEvent(network: subscribers[stream].network)
         } else {
             event = ActivityEvent(from: PeerAddress.of(transport.fd(of: line)))
         }
@@ -191,7 +191,7 @@ extension Shard {
     /// nil: each request on the line brings its own.
     mutating func credential(of line: Line) -> Credential? {
         if let socket = line.webSocket { return http.sockets[socket].credential }
-        if case .events(let number) = line.stream { return live.subscribers[number].credential }
+        if case .events(let stream) = line.stream { return subscribers[stream].credential }
         if let session = line.resp {
             return Credential(asker: sessions[session].context.asker)
         }
@@ -223,7 +223,7 @@ extension Shard {
     mutating func topics(of line: Line, most: Int) -> [Topic] {
         guard case .events(let number) = line.stream else { return [] }
         var topics: [Topic] = []
-        live.subscribers.forEachTopic(of: number, most: most) { topics.append($0) }
+        subscribers.forEachTopic(of: number, most: most) { topics.append($0) }
         return topics
     }
 }
@@ -244,7 +244,7 @@ extension Store {
     }
 
     mutating func text(of topic: Topic) -> String {
-        unsafe text(in: topic.table, key: Array(topic.bytes), isKey: topic.isKey)
+        text(in: topic.table, key: topic.key, isKey: topic.isKey)
     }
 
     mutating func text(in table: TableNumber, key: [UInt8], isKey: Bool) -> String {

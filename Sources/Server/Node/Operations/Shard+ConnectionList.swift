@@ -96,15 +96,16 @@ extension Shard {
         text += ",\"user\":\(userName(of: line).map(Logger.quoted) ?? "null")"
         text += ",\"node\":\(Logger.quoted(node))"
         var topicCount: UInt16 = 0
-        if case .events(let number) = line.stream {
-            let stream = live.subscribers[number]
-            let expiresMs = stream.credential.endsAtMs
-            topicCount = stream.subscriptionCount
-            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - UInt64(stream.openedS)))"
-            text += ",\"last_event\":\(stream.lastEventMs == 0 ? "null" : "\(stream.lastEventMs)")"
+        if case .events(let stream) = line.stream {
+            let subscriber = subscribers[stream]
+            let expiresMs = subscriber.credential.endsAtMs
+            topicCount = subscriber.subscriptionCount
+            text += ",\"age_ms\":\(1000 * (turn.nowMs / 1000 - UInt64(subscriber.openedS)))"
+            text +=
+                ",\"last_event\":\(subscriber.lastEventMs == 0 ? "null" : "\(subscriber.lastEventMs)")"
             text += ",\"token_expires\":\(expiresMs == .max ? "null" : "\(expiresMs)")"
             if !search.isEmpty {
-                text += lists(of: stream.credential.asker(atMs: turn.wallMs))?.jsonFields ?? ""
+                text += lists(of: subscriber.credential.asker(atMs: turn.wallMs))?.jsonFields ?? ""
             }
         }
         var row = Array("\(text),\"topic_count\":\(topicCount),\"topics\":[".utf8)
@@ -149,7 +150,7 @@ extension Store {
     /// `table/key` or `table/prefix*`, at full length.
     fileprivate mutating func name(of topic: Topic) -> [UInt8] {
         var name = shownName(of: topic.table) + "/".utf8
-        unsafe name += topic.bytes
+        name += topic.key
         return topic.isKey ? name : name + "*".utf8
     }
 }

@@ -100,13 +100,13 @@ extension Shard {
     }
 
     /// The client has shown a signature.
-    private mutating func changePayer(of connection: PusherConnection, _ stream: UInt32) {
+    private mutating func changePayer(of connection: PusherConnection, _ stream: SubscriberID) {
         setPayer(connection.client.payer, of: connection.line)
         connection.releaseMemory()
         moveTopicMemory(of: stream)
     }
 
-    private func stream(of connection: PusherConnection) -> UInt32? {
+    private func stream(of connection: PusherConnection) -> SubscriberID? {
         let line = connection.line
         guard !connection.isClosing, line.state == .open, let session = line.webSocket,
             http.sockets[session].translator === connection,
@@ -117,7 +117,7 @@ extension Shard {
     }
 
     private mutating func carryOut(
-        _ action: PusherClient.Action, _ connection: PusherConnection, _ stream: UInt32
+        _ action: PusherClient.Action, _ connection: PusherConnection, _ stream: SubscriberID
     ) {
         guard let table = pusherTable() else { return close(connection, .overCapacity, stream) }
         switch action {
@@ -177,7 +177,7 @@ extension Shard {
     }
 
     private mutating func close(
-        _ connection: PusherConnection, _ why: PusherClose, _ stream: UInt32
+        _ connection: PusherConnection, _ why: PusherClose, _ stream: SubscriberID
     ) {
         recordEnding(connection.line, because: "\(why.reason)")
         connection.isClosing = true
@@ -195,9 +195,9 @@ extension Shard {
 extension Shard.Wanted {
     fileprivate init(_ topic: PusherClient.Topic, in table: TableNumber) {
         switch topic {
-        case .messages(let key): self.init(table: table, isKey: true, bytes: key.bytes)
+        case .messages(let key): self.init(table: table, isKey: true, key: key.bytes)
         case .members(let channel):
-            self.init(table: table, isKey: false, bytes: ChannelKey.members(of: channel))
+            self.init(table: table, isKey: false, key: ChannelKey.members(of: channel))
         }
     }
 }

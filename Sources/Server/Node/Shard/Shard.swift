@@ -38,7 +38,9 @@ import Wire
     var snapshots = Snapshots()
     /// Messages between this shard and the others, and the replies that are pending.
     var mail: Mail
-    /// The subscribers, and the changes that are still to be sent to them.
+    /// The streams on this shard's connections, and the events on their way to them.
+    var subscribers: Subscribers
+    /// The changes that are still to be published, and what only some subscribers need.
     var live: Live
     /// Identifies who sends a request, and limits how many requests they may send.
     var accounts: ShardAccounts
@@ -126,6 +128,7 @@ import Wire
         unsafe storePlace = store
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
         live = unsafe Live(start, store.pointee.events)
+        subscribers = Subscribers(start)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
         respState = Immortal(
@@ -332,10 +335,10 @@ import Wire
     /// Releases memory to the kernel that was not used for a second, as after a burst of
     /// connections.
     private mutating func giveMemoryBack() {
-        let frameBytes = live.subscribers.frames.bytesInUse
-        if frameBytes != live.subscribers.countedFrameBytes {
-            clientMemory.holdBuffer(frameBytes - live.subscribers.countedFrameBytes)
-            live.subscribers.countedFrameBytes = frameBytes
+        let frameBytes = subscribers.frames.bytesInUse
+        if frameBytes != subscribers.countedFrameBytes {
+            clientMemory.holdBuffer(frameBytes - subscribers.countedFrameBytes)
+            subscribers.countedFrameBytes = frameBytes
         }
         let storeBytes = store.events.interest.lingeringBytes &+ store.hooked.bytes
         if storeBytes != live.countedStoreBytes {
@@ -352,7 +355,7 @@ import Wire
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
-        let framesLeft = live.subscribers.frames.giveBack(
+        let framesLeft = subscribers.frames.giveBack(
             most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
@@ -367,7 +370,7 @@ import Wire
 
     private var mayGiveBack: Bool {
         transport.driver.mayGiveBack || transport.pool.mayGiveBack
-            || live.subscribers.frames.mayGiveBack
+            || subscribers.frames.mayGiveBack
     }
 
     // MARK: Ending

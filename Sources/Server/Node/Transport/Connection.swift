@@ -177,7 +177,7 @@ internal import Wire
     /// Another node makes the reply: see `PassedLogRequest`.
     case passed
     /// Live updates: the number of the stream.
-    case events(UInt32)
+    case events(SubscriberID)
 }
 
 /// The unread bytes of a connection: none, one block of the pool, or memory of its own if the peer

@@ -1,8 +1,9 @@
+import Keyspace
 /// Requests that wait until there is memory for their replies.
 struct RoomWaiters {
     struct Subscription: Hashable {
         let shard: Int
-        let number: UInt32
+        let number: SubscriptionID
     }
 
     var waiters: [Shard.RoomWaiter] = []

@@ -78,7 +78,7 @@ extension Shard {
                 return shard.sessions[session].arriving?.capacity ?? 0
             }
         case .subscriptions:
-            disconnect(live.subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
+            disconnect(subscribers.furtherTopics.excess, in: name) { $0.topicCount($1) - 1 }
         case .awaitedTables:
             disconnect(store.registry.excessOfAwaited, in: name) { $0.topicCount($1) }
         case .patterns:
@@ -111,8 +111,8 @@ extension Shard {
     }
 
     private mutating func topicCount(_ line: Line) -> Int {
-        guard case .events(let number) = line.stream else { return 0 }
-        return unsafe Int(live.subscribers.slots.place(number).pointee.subscriptionCount)
+        guard case .events(let stream) = line.stream else { return 0 }
+        return Int(subscribers[stream].subscriptionCount)
     }
 
     /// What a client took before its last login is still charged to the payer of that time.
@@ -229,7 +229,7 @@ extension Shard {
             let line = transport.line(number)
             if line.state != .free { addBuffers(of: line, to: &count) }
         }
-        let ofLines = count.bytes(frameBytes: live.subscribers.frames.bytesInUse)
+        let ofLines = count.bytes(frameBytes: subscribers.frames.bytesInUse)
         var ofPayers: [Payer: Int] = [:]
         for (number, bytes) in ofLines {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
@@ -280,12 +280,12 @@ extension Shard {
             place = mail.pending[place].next
         }
         count.add(ownBytes: own, to: line.number)
-        if case .events(let number) = line.stream {
-            let stream = unsafe live.subscribers.slots.place(number).pointee
-            var (unsent, next) = (Int(stream.heldBytes), stream.firstPiece)
+        if case .events(let stream) = line.stream {
+            let subscriber = subscribers[stream]
+            var (unsent, next) = (Int(subscriber.heldBytes), subscriber.firstPiece)
             // Only a stream with little to send takes a long event, so that is among the first.
-            for _ in 0..<Self.countedPiecesMax where next != Slab<Piece>.none {
-                let piece = unsafe live.subscribers.pieces.place(next).pointee
+            for _ in 0..<Self.countedPiecesMax where next != .null {
+                let piece = subscribers.pieces[next]
                 if let long = unsafe piece.frame.pointee.outside {
                     count.add(unsafe SharedBytes.at(long), to: line.number)
                     unsent -= Int(piece.end - piece.start)

@@ -71,7 +71,7 @@ extension Shard {
     }
 
     /// Drops the waiting requests of a subscription that has ended, before they are tried again.
-    mutating func endWaiting(of subscription: UInt32, from shard: Int) {
+    mutating func endWaiting(of subscription: SubscriptionID, from shard: Int) {
         guard !transport.room.waiters.isEmpty else { return }
         transport.room.ended[.init(shard: shard, number: subscription)] =
             transport.room.waiters.count
@@ -226,8 +226,8 @@ extension Shard {
 
     /// Whether a connection buffers more output than the small amount that is always allowed.
     private mutating func hasLongOutput(_ line: Line) -> Bool {
-        if case .events(let number) = line.stream {
-            let held = unsafe live.subscribers.slots.place(number).pointee.heldBytes
+        if case .events(let stream) = line.stream {
+            let held = subscribers[stream].heldBytes
             if held > ReplyMemory.copiedBytesMax { return true }
         }
         return line.blockCount >= ShardSettings.streamBlocksMax

@@ -51,7 +51,7 @@ extension Shard {
         let wanted = topics(of: request, in: table)
         let access = store.reading(table, asker)
         let refused = wanted.first { topic in
-            unsafe !topic.bytes.withUnsafeBytes {
+            unsafe !topic.key.withUnsafeBytes {
                 unsafe topic.isKey ? access.admits($0.bytes) : access.admits(prefix: $0.bytes)
             }
         }
@@ -63,22 +63,22 @@ extension Shard {
             listener.lastID = unsafe EventID.parse(text.bytes)
             listener.hasForeignID = listener.lastID == nil
         }
-        var number: UInt32? = nil
+        var stream: SubscriberID? = nil
         if case .events(let known) = line.stream {
-            number = known
+            stream = known
         }
-        if let number {
-            for topic in wanted { _ = removeTopic(number, topic) }
+        if let stream {
+            for topic in wanted { _ = removeTopic(stream, topic) }
         }
-        let before = number.map {
-            unsafe Int(live.subscribers.slots.place($0).pointee.subscriptionCount)
+        let before = stream.map {
+            Int(subscribers[$0].subscriptionCount)
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return unsafe sendError(
                 line, id: request.id, .contentTooLarge, "A connection may have at most 256 topics")
         }
         let isOpen =
-            number.map { listen($0, wanted, listener) }
+            stream.map { listen($0, wanted, listener) }
             ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
             return unsafe sendError(
@@ -89,16 +89,15 @@ extension Shard {
     }
 
     private mutating func listen(
-        _ number: UInt32, _ wanted: [Wanted], _ listener: Listener
+        _ stream: SubscriberID, _ wanted: [Wanted], _ listener: Listener
     ) -> Bool {
-        let stream = unsafe live.subscribers.slots.place(number)
-        if listener.needsToken { unsafe stream.pointee.flags.insert(.needsToken) }
-        let resume = resumption(number, listener)
+        if listener.needsToken { subscribers[stream].flags.insert(.needsToken) }
+        let resume = resumption(stream, listener)
         let skipsInitial = listener.skipsInitial && listener.lastID == nil && !listener.hasForeignID
         var made = 0
         for topic in wanted {
-            guard listen(number, topic, resume, skipsInitial: skipsInitial) else {
-                for topic in wanted[..<made] { _ = removeTopic(number, topic) }
+            guard listen(stream, topic, resume, skipsInitial: skipsInitial) else {
+                for topic in wanted[..<made] { _ = removeTopic(stream, topic) }
                 return false
             }
             made += 1
@@ -126,9 +125,9 @@ extension Shard {
     mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
         switch request.topics {
         case .key(let key):
-            return unsafe [Wanted(table: table, isKey: true, bytes: Array(key), from: request.from)]
+            return unsafe [Wanted(table: table, isKey: true, key: Array(key), from: request.from)]
         case .prefix(let prefix):
-            return unsafe [Wanted(table: table, isKey: false, bytes: Array(prefix))]
+            return unsafe [Wanted(table: table, isKey: false, key: Array(prefix))]
         case .keys(let raw):
             var topics: [Wanted] = []
             var seen = Set<[UInt8]>()
@@ -141,7 +140,7 @@ extension Shard {
                     let bytes = unsafe Array(key)
                     guard seen.insert(bytes).inserted else { continue }
                     topics.append(
-                        Wanted(table: table, isKey: true, bytes: bytes, from: request.from))
+                        Wanted(table: table, isKey: true, key: bytes, from: request.from))
                 }
             }
             return topics
@@ -149,49 +148,47 @@ extension Shard {
     }
 
     /// Ends a stream's subscription to a topic. False: it has none.
-    mutating func removeTopic(_ number: UInt32, _ topic: Wanted) -> Bool {
-        let stream = unsafe live.subscribers.slots.place(number)
-        var previous = TopicIndex.none
-        var listener = unsafe stream.pointee.firstSubscription
-        while listener != TopicIndex.none {
-            let next = unsafe live.subscribers.topics.subscription(listener).pointee.nextOfStream
-            guard isAbout(listener, topic) else {
-                previous = listener
-                listener = next
+    mutating func removeTopic(_ stream: SubscriberID, _ topic: Wanted) -> Bool {
+        var previous = SubscriptionID.null
+        var subscription = subscribers[stream].firstSubscription
+        while subscription != .null {
+            let next = subscribers.topics[subscription].nextOfStream
+            guard isAbout(subscription, topic) else {
+                previous = subscription
+                subscription = next
                 continue
             }
-            if previous == TopicIndex.none {
-                unsafe stream.pointee.firstSubscription = next
+            if previous == .null {
+                subscribers[stream].firstSubscription = next
             } else {
-                unsafe live.subscribers.topics.subscription(previous).pointee.nextOfStream = next
+                subscribers.topics[previous].nextOfStream = next
             }
-            unsafe forget(listener, stream)
+            forget(subscription, stream)
             return true
         }
         return false
     }
 
-    private mutating func isAbout(_ listener: UInt32, _ topic: Wanted) -> Bool {
-        let known = live.subscribers.topics.topic(of: listener)
-        return unsafe known.table == topic.table && known.isKey == topic.isKey
-            && known.bytes.elementsEqual(topic.bytes)
+    private mutating func isAbout(_ subscription: SubscriptionID, _ topic: Wanted) -> Bool {
+        let known = subscribers.topics.topic(of: subscription)
+        return known.table == topic.table && known.isKey == topic.isKey
+            && known.key == topic.key
     }
 
     /// Drops a subscription. Answers to its pending requests will be ignored.
-    private mutating func forget(_ listener: UInt32, _ stream: UnsafeMutablePointer<Subscriber>) {
-        let subscription = unsafe live.subscribers.topics.subscription(listener)
-        let state = unsafe SubscriptionState(rawValue: subscription.pointee.state)
+    private mutating func forget(_ subscription: SubscriptionID, _ stream: SubscriberID) {
+        let state = subscribers.topics[subscription].state
         if !state.isLive {
             var asked: UInt16 = state.isAsked ? 1 : 0
-            if let catchUp = unsafe CatchUp.of(subscription) { asked = catchUp.askedCount }
-            unsafe stream.pointee.asked -= min(asked, stream.pointee.asked)
-            unsafe stream.pointee.pending -= 1
-            if unsafe stream.pointee.pending == 0 {
-                unsafe stream.pointee.flags.insert(.isCurrent)
+            if let catchUp = subscribers.catchUps[subscription] { asked = catchUp.askedCount }
+            subscribers[stream].asked -= min(asked, subscribers[stream].asked)
+            subscribers[stream].pending -= 1
+            if subscribers[stream].pending == 0 {
+                subscribers[stream].flags.insert(.isCurrent)
             }
-            unsafe subscription.pointee.state = SubscriptionState.live.rawValue
+            subscribers.topics[subscription].state = .live
         }
-        unsafe stream.pointee.logs?.remove(live.subscribers.topics.topic(of: listener))
-        endListening(listener)
+        subscribers[stream].logs?.remove(subscribers.topics.topic(of: subscription))
+        endListening(subscription)
     }
 }

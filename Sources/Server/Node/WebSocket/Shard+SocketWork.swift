@@ -79,7 +79,7 @@ extension Shard {
         case .auth: unsafe identify(refusedToken: request.token.bytes, in: &event)
         case .subscribe:
             event.topics = topics(of: request, in: 0).prefix(ActivityEvent.topicsMax).map {
-                TopicText.of(table: table, key: $0.bytes, isKey: $0.isKey)
+                TopicText.of(table: table, key: $0.key, isKey: $0.isKey)
             }
         default: event.topics = [TopicText.of(table: table, key: key, isKey: !key.isEmpty)]
         }
@@ -223,7 +223,7 @@ extension Shard {
         }
         if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix.bytes)
         {
-            let topic = unsafe Wanted(table: table, isKey: false, bytes: Array(request.prefix))
+            let topic = unsafe Wanted(table: table, isKey: false, key: Array(request.prefix))
             return unsafe sendRefusal(line, session, request.id, topic, work.asker)
         }
         var query = ListQuery()
@@ -255,13 +255,12 @@ extension Shard {
         credential.renew(with: self.credential(of: caller))
         http.sockets[session].credential = credential
         setPayer(Payer(caller.asker), of: line)
-        if case .events(let number) = line.stream {
-            let stream = unsafe live.subscribers.slots.place(number)
-            unsafe stream.pointee.credential = credential
-            unsafe stream.pointee.flags.remove(.isExpiring)
+        if case .events(let stream) = line.stream {
+            subscribers[stream].credential = credential
+            subscribers[stream].flags.remove(.isExpiring)
         }
         unsafe sendSocketAnswer(line, request.id, .ok)
-        if case .events(let number) = line.stream, endIfPresenceIsLost(line, number) { return }
+        if case .events(let stream) = line.stream, endIfPresenceIsLost(line, stream) { return }
         settle(line)
     }
 
@@ -275,7 +274,7 @@ extension Shard {
         }
         unsafe sendError(
             line, id: id, .forbidden,
-            mayNotRead(topic.table, key: topic.bytes, isKey: topic.isKey, asker))
+            mayNotRead(topic.table, key: topic.key, isKey: topic.isKey, asker))
     }
 
     // MARK: Operations in flight

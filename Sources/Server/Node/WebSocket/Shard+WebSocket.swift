@@ -277,15 +277,14 @@ extension Shard {
     ) {
         // The client has had its time to answer our Close.
         guard http.sockets[session].ending.stage == .open else { return close(line) }
-        if case .events(let number) = line.stream,
+        if case .events(let stream) = line.stream,
             let dueMs = tokenIsDueMs(line), dueMs <= turn.wallMs
         {
-            let stream = unsafe live.subscribers.slots.place(number)
-            if unsafe stream.pointee.credential.endsAtMs <= turn.wallMs {
-                return expireStream(line, number)
+            if subscribers[stream].credential.endsAtMs <= turn.wallMs {
+                return expireStream(line, stream)
             }
-            unsafe stream.pointee.flags.insert(.isExpiring)
-            sendControl(number, "expiring")
+            subscribers[stream].flags.insert(.isExpiring)
+            sendControl(stream, "expiring")
         }
         let since = http.sockets[session].incompleteSinceMs
         if since > 0, turn.nowMs >= since + settings.bodyTimeoutMs {
@@ -332,12 +331,12 @@ extension Shard {
     ) -> Bool {
         let purpose = line.webSocket.map { http.sockets[$0].purpose }
         let code = purpose == .pusher ? code?.forPusher : code
-        if case .events(let number) = line.stream {
-            sendEvent(number, capacity: WebSocketFrame.controlFrameBytesMax) { _, writer in
+        if case .events(let stream) = line.stream {
+            sendEvent(stream, capacity: WebSocketFrame.controlFrameBytesMax) { _, writer in
                 WebSocketFrame.close(code, reason, into: &writer)
             }
-            unsafe live.subscribers.slots.place(number).pointee.flags.insert(.ended)
-            stopListening(number)
+            subscribers[stream].flags.insert(.ended)
+            stopListening(stream)
             makeDirty(line)
             return true
         }

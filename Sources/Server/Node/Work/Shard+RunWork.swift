@@ -47,7 +47,8 @@ extension Shard {
             }
             let count =
                 work.form == .total
-                ? 0 : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key)
+                ? 0
+                : unsafe store.events.interest.listeners(of: work.table, work.hash, work.key.bytes)
             return Outcome(status: .ok, body: .count(count + work.subscribersCounted))
         }
 

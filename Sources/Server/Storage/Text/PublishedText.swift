@@ -46,7 +46,7 @@ extension Store {
         guard events.hasSubscribers else { return }
         unsafe message.key.withUnsafeBytes { key in
             let hash = unsafe keyspace.hashing.hash(table, key.bytes)
-            let interest = unsafe events.interest.interest(in: table, hash, key)
+            let interest = unsafe events.interest.interest(in: table, hash, key.bytes)
             guard interest.hasListeners else { return }
             let text = message.isLost ? [] : PublishedText.make(message)
             var entry = RecentChanges.Entry(

@@ -34,7 +34,7 @@ extension Shard {
         var counts: [TableNumber: (listeners: Int, last: UInt32?)] = [:]
         for index in transport.lineNumbers where transport.line(index).state == .open {
             guard case .events(let stream) = transport.line(index).stream else { continue }
-            live.subscribers.forEachTopic(of: stream) { topic in
+            subscribers.forEachTopic(of: stream) { topic in
                 let (listeners, last) = counts[topic.table] ?? (0, nil)
                 if last != index { counts[topic.table] = (listeners + 1, index) }
             }

@@ -196,7 +196,7 @@ extension Shard {
             return finish(call, found.reply, found.body)
         }
         let wanted = Wanted(
-            table: table, isKey: true, bytes: call.name.key, from: .after(found.end))
+            table: table, isKey: true, key: call.name.key, from: .after(found.end))
         var listener = Listener(credential: call.credential, network: call.network)
         listener.needsToken = !found.isPublic
         resume(call) { shard, line in

@@ -229,7 +229,7 @@ struct PrefixDeletion: GatherJob {
         unsafe key.withUnsafeBytes { key -> Outcome? in
             let hash = unsafe shard.store.keyspace.hashing.hash(walk.table, key.bytes)
             if shard.hasLocks, shard.mustWait(hash) { return .later }
-            if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key) > 0 {
+            if unsafe shard.store.events.interest.listeners(of: walk.table, hash, key.bytes) > 0 {
                 eventsAhead += 1
             }
             let work = unsafe TableWork(
