@@ -1,6 +1,7 @@
 import Cluster
 import Keyspace
 import Pusher
+import Safety
 import Testing
 
 @testable import Node
@@ -16,7 +17,7 @@ import Testing
             TopicMessage(
                 table: Array("pusher".utf8), key: Array("private-a".utf8), value: event.value,
                 isJSON: true, timeMs: 0, ownerHigh: 0, ownerLow: 0, ownerName: []))
-        let found = MessageShares.publisher(of: text.span, owner: .pusher)
+        let found = MessageShares.publisher(of: text.bytes, owner: .pusher)
         #expect(found == publisher)
     }
 }

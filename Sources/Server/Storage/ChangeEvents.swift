@@ -76,7 +76,7 @@ extension Store {
         owner: Principal, stamp: Stamp, skipped: UInt32, text: [UInt8]
     ) {
         let hash = keyspace.hashing.hash(table, key)
-        let interest = unsafe events.interest.interest(in: table, hash, key.unsafeBuffer)
+        let interest = events.interest.interest(in: table, hash, key)
         guard interest.isWanted else { return }
         let isKept =
             text.count <= ReplyMemory.inlineBytesMax
@@ -95,7 +95,7 @@ extension Store {
             return unsafe textCount > 0 && LogEventHead(in: text)?.kind != .wake
         }
         if !isWhole {
-            unsafe events.interest.passOver(table, hash, key.unsafeBuffer, events.recent.lastSeq)
+            events.interest.passOver(table, hash, key, events.recent.lastSeq)
         }
     }
 

@@ -19,8 +19,8 @@ public struct Topic: Sendable {
 
     public init(_ table: TableNumber, isKey: Bool, _ key: [UInt8], _ hashing: KeyHash) {
         let hash =
-            unsafe isKey
-            ? hashing.hash(table, key.bytes.unsafeBuffer)
+            isKey
+            ? hashing.hash(table, key.bytes)
             : PrefixHash(hashing, table, key.bytes).value
         self.init(table, isKey: isKey, hash: hash, key)
     }

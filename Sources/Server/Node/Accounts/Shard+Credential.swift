@@ -50,7 +50,7 @@ extension Shard {
     /// The user who has just logged in.
     mutating func caller(of reply: LoginReply) -> Caller {
         let token = reply.token
-        return unsafe caller(token: token.bytes)
+        return caller(token: token.bytes)
     }
 
     mutating func credential(of caller: Caller) -> Credential {

@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Identity
 import Wire
@@ -25,13 +26,13 @@ extension Shard {
     /// Sends a record of `AccountService` to the database. False: it belongs in the node's own store.
     mutating func storeInDatabase(_ record: AccountRecord) -> Bool {
         guard let database = accounts.database, record.table == ReservedTable.accounts,
-            let service = unsafe accounts.service
+            let service = accounts.service
         else { return false }
         let encoded = record.value
-        guard let account = unsafe Account(encoded: encoded.bytes) else {
+        guard let account = Account(encoded: encoded.bytes) else {
             fatalError("the service has made an account that can't be read")
         }
-        let former = unsafe service.value.logins.account(named: account.name)
+        let former = service.value.logins.account(named: account.name)
         let request = DatabaseExchange.Request(
             work: .store(account, former: former), user: account.id, shard: number,
             ticket: record.serial)
@@ -70,15 +71,15 @@ extension Shard {
     }
 
     private mutating func adoptFromDatabase(_ changed: [Account]) {
-        guard let service = unsafe accounts.service else { return }
+        guard let service = accounts.service else { return }
         // Apply the accounts that were loaded at start first, because these changes are newer.
         if isLoading { takeLoaded() }
         for account in changed {
-            let former = unsafe service.value.logins.account(named: account.name)
-            unsafe service.value.adopt(account)
+            let former = service.value.logins.account(named: account.name)
+            service.value.adopt(account)
             announce(account)
             guard account.state != .active, account.state != former?.state else { continue }
-            unsafe service.value.end(
+            service.value.end(
                 nil, of: account.id, nowMs: UInt64(turn.wallMs), isBan: true, then: .loggedOut,
                 asker: LoginAnswer.nobody)
         }

@@ -2,6 +2,7 @@ import Accounts
 import HTTPAPI
 import Identity
 import Replication
+import Safety
 import Wire
 
 /// Accounts in a cluster. A name or an e-mail address must be unique. So only the write leader
@@ -10,15 +11,15 @@ import Wire
 extension Shard {
     /// Writes an account, unless another node has changed it or has taken its e-mail address meanwhile.
     mutating func storeShared(_ record: AccountRecord) {
-        guard let service = unsafe accounts.service,
-            let account = unsafe Account(encoded: record.value.bytes)
+        guard let service = accounts.service,
+            let account = Account(encoded: record.value.bytes)
         else { return accountStored(record.serial, .serviceUnavailable) }
-        let before = unsafe service.value.logins.account(named: account.name)
+        let before = service.value.logins.account(named: account.name)
         withMajority { shard, hasMajority in
             let owner = account.email.flatMap {
-                unsafe service.value.logins.account(named: service.value.logins.name(of: $0))
+                service.value.logins.account(named: service.value.logins.name(of: $0))
             }
-            guard hasMajority, unsafe service.value.logins.account(named: account.name) == before,
+            guard hasMajority, service.value.logins.account(named: account.name) == before,
                 owner == nil || owner?.id == account.id
             else {
                 shard.accounts.lacksMajority = !hasMajority

@@ -55,28 +55,11 @@ extension Message {
         }
     }
 
-    /// An `EventPage`, which travels as a pointer.
-    @safe struct CatchUpPage: MessageHead {
-        static var kind: Kind { .catchUpPage }
-        let kind = Self.kind
-        var memory: UnsafeMutableRawPointer
-    }
-
-    /// A change. Its key follows, then its text, unless that is long and has memory of its own.
-    @safe struct Event: MessageHead {
+    /// A change. Its key follows, then its text.
+    struct Event: MessageHead {
         static var kind: Kind { .event }
         let kind = Self.kind
-        var change: Change.Kind
-        var isMessage: Bool
-        var keyCount: UInt16
-        var table: TableNumber
-        var owner: UInt32
-        var textCount: UInt32
-        var seq: UInt64
-        var hash: UInt64
-        var atNs: UInt64
-        var skipped: UInt32
-        var textMemory: UnsafeMutableRawPointer?
+        let change: RecentChanges.Entry
     }
 
     /// The receiver was too far behind: it has lost changes of the sending shard.

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 
 /// Each publisher's accepted messages that have not been handed to their streams.
 ///
@@ -25,7 +26,7 @@ struct MessageShares {
     init(shareBytes: Int) { self.shareBytes = shareBytes }
 
     /// Whose share a message takes. The third brace of its text opens the published value.
-    static func publisher(of bytes: Span<UInt8>, owner: Principal) -> Principal {
+    static func publisher(of bytes: RawSpan, owner: Principal) -> Principal {
         guard owner == .pusher else { return owner }
         var braces = 0
         for start in 0..<max(0, bytes.count - clientEventStart.count)

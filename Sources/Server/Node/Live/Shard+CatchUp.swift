@@ -67,9 +67,9 @@ extension Shard {
             // Before the head is sent, the only question is whether the client may read the record.
             let isHeld = subscribers[stream].flags.contains(
                 .headWaits)
-            unsafe ask(
+            ask(
                 stream, subscription, serial, isHeld ? .fromNow : state.missing, topic, after: [],
-                seq: 0, of: store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table))
+                seq: 0, of: store.shard(of: topic.key.bytes, in: topic.table))
             return true
         }
         if catchUp.missing == .stale {
@@ -77,7 +77,7 @@ extension Shard {
             let serial = subscribers.nextAskSerial()
             catchUp.stale[key] = serial
             let staleKey = Topic(topic.table, isKey: true, key, store.keyspace.hashing)
-            let shard = unsafe store.shard(of: key.bytes.unsafeBuffer, in: topic.table)
+            let shard = store.shard(of: key.bytes, in: topic.table)
             ask(
                 stream, subscription, serial, .stale, staleKey, after: [], seq: 0, of: shard,
                 isOfKey: true)
@@ -116,7 +116,7 @@ extension Shard {
         guard shard != number else {
             return answer(head, topic.key, after: after, from: shard)
         }
-        unsafe withMessage(head, topic.key, after) { $0.postCopy($1, to: shard) }
+        withMessage(head, topic.key, after) { $0.postCopy($1, to: shard) }
     }
 
     /// A request in the form in which it travels between shards.
@@ -126,7 +126,7 @@ extension Shard {
     ) {
         ask.withMessage(bodyCount: bytes.count + after.count) {
             $0.write(bytes.bytes)
-$0.write(after.bytes)
+            $0.write(after.bytes)
         } use: {
             body(&self, $0)
         }
@@ -135,8 +135,8 @@ $0.write(after.bytes)
     // MARK: Receiving
 
     /// Handles a catch-up answer when it reaches the front of the event queue.
-    mutating func applyCatchUpPage(_ memory: UnsafeMutableRawPointer) {
-        let head = unsafe memory.load(as: EventPage.Head.self)
+    mutating func applyCatchUpPage(_ page: EventPage) {
+        let head = page.head
         guard Int(head.connection) < transport.slotCount,
             case .events(let stream) = transport.line(head.connection).stream,
             transport.line(head.connection).state == .open
@@ -150,19 +150,18 @@ $0.write(after.bytes)
             subscribers.topics[subscription].stream == stream
         else { return }
         let state = subscribers.topics[subscription].state
-        var entries = unsafe EventPage.Entries(memory)
         let line = transport.line(head.connection)
         var single = false
 
         if let catchUp = subscribers.catchUps[subscription] {
-            guard isAwaited(catchUp, head, entries) else { return }
+            guard isAwaited(catchUp, head) else { return }
             subscribers[stream].asked -= 1
             if head.isUnavailable { return endUnavailableStream(line) }
             if head.isForgotten {
                 restart(stream)
                 return askNext(stream)
             }
-            unsafe continueCatchUp(catchUp, head, memory)
+            continueCatchUp(catchUp, page)
             single =
                 catchUp.missing == .replay && subscribers[stream].subscriptionCount == 1
                 && !subscribers[stream].spansShards
@@ -193,30 +192,29 @@ $0.write(after.bytes)
             return end(line, session, .policyViolation, reason)
         }
         sendHeadIfChecked(stream)
-        if head.entryCount > 0 { subscribers[stream].lastEventMs = turn.wallMs }
+        if !page.entries.isEmpty { subscribers[stream].lastEventMs = turn.wallMs }
         let isCurrent = subscribers[stream].pending == 0
         if !single { subscribers.advance(stream, to: head.seq, on: Int(head.from)) }
         if let translator = translator(of: stream) {
-            return unsafe translatePage(memory, for: translator, stream)
+            return translatePage(page, for: translator, stream)
         }
 
-        let isOfLog = unsafe head.wantsEntries && applyEntries(memory, head, stream)
+        let isOfLog = head.wantsEntries && applyEntries(page, stream)
         if isOfLog, head.endsStream { return }
 
-        var left = head.entryCount
-        while !isOfLog, let entry = entries.next() {
-            left -= 1
+        for (index, entry) in page.entries.enumerated() where !isOfLog {
+            let isLast = index == page.entries.count - 1
             // With one topic on one shard, the client can resume after any of the missed changes.
             if single { subscribers.advance(stream, to: entry.seq, on: Int(head.from)) }
-            let withID = single || isCurrent && left == 0
-            if let logHead = unsafe LogEventHead(in: entry.text) {
+            let withID = single || isCurrent && isLast
+            if let logHead = unsafe LogEventHead(in: entry.text.bytes.unsafeBuffer) {
                 replay(logHead, entry, to: head.subscription, stream, withID: withID)
-            } else if let long = unsafe entry.long {
-                unsafe sendEvent(stream, SharedBytes.at(long), withID: withID)
-            } else if left == 0, !withID {
-                unsafe sendEvent(unended: entry.text, stream)
+            } else if let long = entry.long {
+                sendEvent(stream, long, withID: withID)
+            } else if isLast, !withID {
+                sendEvent(unended: entry.text.bytes, stream)
             } else {
-                unsafe sendEvent(stream, entry.text, withID: withID)
+                sendEvent(stream, entry.text.bytes, withID: withID)
             }
         }
         if isCurrent, !subscribers[stream].flags.contains(.isCurrent) {
@@ -227,9 +225,9 @@ $0.write(after.bytes)
             let isAwaited = !subscribers[stream].flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])
-            if isAwaited, !isOfLog, head.entryCount == 0 || single {
+            if isAwaited, !isOfLog, page.entries.isEmpty || single {
                 sendID(stream)
-            } else if !isOfLog, head.entryCount == 0 {
+            } else if !isOfLog, page.entries.isEmpty {
                 // Until it learns that nothing more comes, a client shows records that are gone.
                 sendHeartbeat(stream)
             }
@@ -251,7 +249,7 @@ $0.write(after.bytes)
     }
 
     private mutating func isAwaited(
-        _ catchUp: CatchUp, _ head: EventPage.Head, _ entries: EventPage.Entries
+        _ catchUp: CatchUp, _ head: EventPage.Head
     ) -> Bool {
         if catchUp.missing == .stale {
             guard head.isOfKey else { return false }
@@ -267,11 +265,10 @@ $0.write(after.bytes)
     }
 
     private mutating func continueCatchUp(
-        _ catchUp: CatchUp, _ head: EventPage.Head, _ memory: UnsafeMutableRawPointer
+        _ catchUp: CatchUp, _ page: EventPage
     ) {
-        var entries = unsafe EventPage.Entries(memory)
-        while entries.next() != nil {}
-        let last = unsafe Array(entries.lastKey(head.lastKeyCount))
+        let head = page.head
+        let last = page.lastKey
         if catchUp.missing == .stale {
             // A log may take several pages.
             catchUp.stale[last] = head.isLast ? nil : 0

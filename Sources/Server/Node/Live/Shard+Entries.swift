@@ -64,7 +64,7 @@ extension Shard {
             }
         }
         cursor.holesLeft = LogCursor.holesPerStep
-        if let framing = wish.framing, page.head.entryCount == 0,
+        if let framing = wish.framing, page.entries.isEmpty,
             addRun(framing, of: log, topic, &cursor, &page)
         {
             (page.head.logEnd, page.head.isLast) = (cursor.offset, false)
@@ -83,14 +83,14 @@ extension Shard {
                 return .done
             }
             guard add(entry, of: log, topic, &page) else {
-                if page.head.entryCount == 0 { return .lacksMemory }
+                if page.entries.isEmpty { return .lacksMemory }
                 break
             }
             idBytes += wish.idBytes
         }
         if cursor.state == .paused { page.head.logEnd = cursor.offset }
         page.head.isLast = false
-        let isStuck = page.head.entryCount == 0 && cursor.state != .ready && cursor.state != .paused
+        let isStuck = page.entries.isEmpty && cursor.state != .ready && cursor.state != .paused
         return isStuck ? lacksWrites(wish, &page) : .done
     }
 
@@ -118,7 +118,7 @@ extension Shard {
         let text = unsafe LogEventText(
             LogEventHead(kind, at: offset), table: store.tableName(topic.table),
             key: topic.key.bytes.unsafeBuffer)
-        unsafe page.add(topic.key.bytes.unsafeBuffer, text, count: text.byteCount)
+        page.add(topic.key, text, count: text.byteCount)
     }
 
     /// False: there is no memory for a long entry now.
@@ -141,7 +141,7 @@ extension Shard {
                 count = text.byteCount
             }
             if count <= ReplyMemory.inlineBytesMax {
-                unsafe page.add(topic.key.bytes.unsafeBuffer, text, count: count)
+                page.add(topic.key, text, count: count)
                 return true
             }
             event = replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true) {
@@ -150,7 +150,7 @@ extension Shard {
             }
         }
         guard let event else { return false }
-        unsafe page.add(topic.key.bytes.unsafeBuffer, text.logHead, event)
+        page.add(topic.key, text.logHead, event)
         return true
     }
 }

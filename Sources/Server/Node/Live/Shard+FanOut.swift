@@ -41,57 +41,22 @@ extension Shard {
 
     // MARK: Receiving
 
-    /// Queues a change of this shard for its subscribers.
-    mutating func fanOut(_ change: RecentChanges.Look) {
-        let frame = unsafe subscribers.frames.make(key: change.key, text: change.text)
-        let entry = change.entry
-        unsafe frame.pointee.kind = entry.kind
-        unsafe frame.pointee.isMessage = entry.isMessage
-        unsafe frame.pointee.from = UInt16(truncatingIfNeeded: number)
-        unsafe frame.pointee.table = entry.table
-        unsafe frame.pointee.owner = entry.owner
-        unsafe frame.pointee.seq = entry.seq
-        unsafe frame.pointee.hash = entry.hash
-        unsafe frame.pointee.atNs = entry.atNs
-        unsafe frame.pointee.skipped = entry.skipped
-        unsafe enqueue(frame)
+    /// Queues a change of any shard for this shard's subscribers.
+    mutating func enqueue(
+        _ change: RecentChanges.Entry, key: RawSpan, text: RawSpan, from shard: Int
+    ) {
+        let frame = EventFrame(
+            change, key: key, text: text, from: shard, origin: subscribers.origin,
+            in: subscribers.frames)
+        subscribers.queue.append(.event(frame))
     }
 
-    /// Queues a change of another shard for this shard's subscribers.
     mutating func receiveEvent(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Event.self)
         var body = message.body(after: head)
-        let key = unsafe body.take(head.keyCount).unsafeBuffer
-        let text: UnsafeRawBufferPointer
-        if let memory = unsafe head.textMemory {
-            unsafe text = unsafe UnsafeRawBufferPointer(start: memory, count: Int(head.textCount))
-        } else {
-            unsafe text = body.take(head.textCount).unsafeBuffer
-        }
-        let frame = unsafe subscribers.frames.make(key: key, text: text)
-        if let memory = unsafe head.textMemory {
-            unsafe memory.deallocate()
-            clientMemory.releaseBuffer(text.count)
-        }
-        unsafe frame.pointee.kind = head.change
-        unsafe frame.pointee.isMessage = head.isMessage
-        unsafe frame.pointee.from = UInt16(truncatingIfNeeded: shard)
-        unsafe frame.pointee.table = head.table
-        unsafe frame.pointee.owner = RecordOwner(rawValue: head.owner)
-        unsafe frame.pointee.seq = head.seq
-        unsafe frame.pointee.hash = head.hash
-        unsafe frame.pointee.atNs = head.atNs
-        unsafe frame.pointee.skipped = head.skipped
-        unsafe enqueue(frame)
-    }
-
-    mutating func receiveCatchUpPage(_ message: MessageView) {
-        let head = message.head(as: Message.CatchUpPage.self)
-        unsafe subscribers.queue.append(.page(head.memory))
-    }
-
-    private mutating func enqueue(_ frame: UnsafeMutablePointer<Frame>) {
-        unsafe subscribers.queue.append(.event(frame))
+        let key = body.take(head.change.keyCount)
+        let text = body.take(head.change.textCount)
+        enqueue(head.change, key: key, text: text, from: shard)
     }
 
     // MARK: Sorting by topic
@@ -131,51 +96,44 @@ extension Shard {
         var freePages = Self.freePagesPerTurn
         while let item = subscribers.queue.popFirst() {
             switch item {
-            case .event(let frame): unsafe sort(frame)
-            case .page(let memory):
+            case .event(let frame): sort(frame)
+            case .page(var page):
                 // Events wait behind pages, but not without a limit.
                 if subscribers.queue.count > Self.queuedEventsMax { sends = max(sends, 1) }
                 guard sends > 0 else { return subscribers.queue.putBack(item) }
-                let head = unsafe memory.assumingMemoryBound(to: EventPage.Head.self)
-                let bytes = unsafe head.pointee.heldBytes + Int(head.pointee.runBytes)
-                let isSmall = bytes <= Self.smallPageBytesMax
+                let isSmall = page.count + Int(page.head.runBytes) <= Self.smallPageBytesMax
                 var cost = isSmall ? 1 : Self.pageSends
-                if unsafe head.pointee.sourceChange == nil {
-                    if isSmall, freePages > 0, unsafe transport.isStream(head.pointee.connection) {
-                        (freePages, cost) = (freePages - 1, 0)
+                if page.head.sourceChange == nil {
+                    if isSmall, freePages > 0, transport.isStream(page.head.connection) {
+                        freePages -= 1
+                        cost = 0
                     }
-                    if case .events(let stream) = unsafe transport.line(head.pointee.connection)
-                        .stream
-                    {
+                    if case .events(let stream) = transport.line(page.head.connection).stream {
                         cost += deliverAll(to: stream, through: subscribers.order) / 64
                     }
-                    unsafe applyCatchUpPage(memory)
-                } else if unsafe !restartStreams(after: &head.pointee, &sends) {
-                    return subscribers.queue.putBack(item)
+                    applyCatchUpPage(page)
+                } else if !restartStreams(after: &page.head, &sends) {
+                    return subscribers.queue.putBack(.page(page))
                 }
-                unsafe EventPage.release(memory, countedIn: clientMemory)
                 sends -= cost
             case .lost(let shard): restartStreams(of: shard)
             }
         }
     }
 
-    private mutating func sort(_ frame: UnsafeMutablePointer<Frame>) {
-        defer { unsafe subscribers.frames.release(frame) }
-        let topics = unsafe subscribers.topics.matches(
-            frame.pointee.table, frame.pointee.hash, FramePool.key(frame).bytes)
+    private mutating func sort(_ frame: EventFrame) {
+        let key = frame.topic.key
+        let topics = subscribers.topics.matches(frame.change.table, frame.change.hash, key.bytes)
         guard !topics.isEmpty else { return }
-        unsafe FramePool.writePrefix(frame, origin: subscribers.origin)
         for topic in topics {
             let queue = subscribers.topicQueue(of: topic)
-            let isLost = unsafe frame.pointee.isMessage && mustDrop(frame, from: queue)
-            unsafe frame.pointee.references += 1
-            let event = unsafe TopicQueue.Event(
+            let isLost = frame.change.isMessage && mustDrop(frame, from: queue)
+            let event = TopicQueue.Event(
                 frame: frame, order: EventOrder(number: subscribers.order.number &+ 1),
                 queuedMs: turn.nowMs, isShared: topics.count > 1, isLost: isLost)
             queue.append(event)
             if event.messageBytes > 0 {
-                unsafe countMessages(event.messageBytes, of: publisher(of: frame), in: queue)
+                countMessages(event.messageBytes, of: publisher(of: frame), in: queue)
             }
             // Among thousands of topics, a turn comes too late to bound the memory.
             if queue.isBehind(roundBytes: 0, nowMs: turn.nowMs), isCrowded { shorten(queue) }
@@ -189,21 +147,20 @@ extension Shard {
         let oldest = EventOrder(number: subscribers.order.number &- 1 << 29)
         for index in transport.lineNumbers {
             guard case .events(let stream) = transport.line(index).stream else { continue }
-            if unsafe oldest.isAfter(subscribers[stream].served) {
+            if oldest.isAfter(subscribers[stream].served) {
                 subscribers[stream].served = oldest
             }
         }
     }
 
-    private func mustDrop(_ message: UnsafeMutablePointer<Frame>, from queue: TopicQueue) -> Bool {
-        if unsafe FramePool.text(message).isEmpty { return true }
-        return unsafe queue.messageBytes > Self.messageBytesMax
+    private func mustDrop(_ message: EventFrame, from queue: TopicQueue) -> Bool {
+        if message.json.isEmpty { return true }
+        return queue.messageBytes > Self.messageBytesMax
             && queue.shares.isFull(for: publisher(of: message))
     }
 
-    private func publisher(of message: UnsafeMutablePointer<Frame>) -> Principal {
-        let text = unsafe FramePool.text(message).assumingMemoryBound(to: UInt8.self)
-        return unsafe MessageShares.publisher(of: text.span, owner: message.pointee.owner)
+    private func publisher(of message: EventFrame) -> Principal {
+        MessageShares.publisher(of: message.text, owner: message.change.owner)
     }
 
     /// Counts bytes that enter or leave a queue. A publisher waits while it has its share.
@@ -261,14 +218,14 @@ extension Shard {
     private mutating func endRound(of queue: TopicQueue) {
         if queue.messageBytes > 0 {
             for event in queue.endingEvents where event.messageBytes > 0 {
-                unsafe countMessages(-event.messageBytes, of: publisher(of: event.frame), in: queue)
+                countMessages(-event.messageBytes, of: publisher(of: event.frame), in: queue)
             }
         }
         let nowNs = Clock.monotonicNs()
         let shown = metrics.shown
         var totalNs: UInt64 = 0
-        queue.endRound(&subscribers.frames) { event in
-            let ns = unsafe nowNs &- event.frame.pointee.atNs
+        queue.endRound { event in
+            let ns = nowNs &- event.frame.change.atNs
             shown.countPush(ns: ns)
             totalNs &+= ns
         }
@@ -326,7 +283,7 @@ extension Shard {
             {
                 deliverBatch(events, of: queue, to: subscription, stream, reader)
             } else {
-                for place in events { deliver(queue.events[place], to: subscription) }
+                for place in events { deliverEvent(queue.events[place], to: subscription) }
             }
         }
         return Self.cost(events: count, bytes: Int(subscribers[stream].heldBytes &- heldBytes))
@@ -342,22 +299,22 @@ extension Shard {
         let known = queue.batches.firstIndex { $0.layout == reader.layout }
         if let known, case let batch = queue.batches[known], batch.events == events,
             batch.logBefore == reader.log?.offset,
-            unsafe subscribers[stream].seq < queue.events[events.lowerBound].frame.pointee.seq,
+            subscribers[stream].seq < queue.events[events.lowerBound].frame.change.seq,
             canHold(stream, batch.bytes.count)
                 || batch.hasOnlyMessages && canHoldMessages(stream, batch.bytes.count),
             mayReceive(stream, events, of: queue)
         {
             metrics.counters.eventsPushed &+= UInt64(events.count)
             subscribers[stream].lastEventMs = turn.wallMs
-            unsafe subscribers[stream].seq = queue.events[events.upperBound - 1].frame.pointee.seq
+            subscribers[stream].seq = queue.events[events.upperBound - 1].frame.change.seq
             if let log = reader.log, let offset = batch.logAfter {
                 subscribers[stream].logs?.places[log.index].from = .after(offset)
             }
-            return unsafe add(
-                batch.frame, batch.bytes.lowerBound, batch.bytes.upperBound, to: stream)
+            return add(
+                batch.frame, batch.bytes, to: stream)
         }
         let (before, pushed) = (lastPiece(of: stream), metrics.counters.eventsPushed)
-        for place in events { deliver(queue.events[place], to: subscription) }
+        for place in events { deliverEvent(queue.events[place], to: subscription) }
         guard metrics.counters.eventsPushed &- pushed == events.count,
             transport.line(subscribers[stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
@@ -365,22 +322,18 @@ extension Shard {
                 subscribers[stream], of: subscribers.topics.topic(of: subscription)),
             after.layout == reader.layout, let piece = onePiece(of: stream, after: before)
         else { return }
-        if let known {
-            unsafe subscribers.frames.release(queue.batches.remove(at: known).frame)
-        }
-        unsafe piece.frame.pointee.references += 1
+        if let known { queue.batches.remove(at: known) }
         queue.batches.append(
-            unsafe TopicQueue.Batch(
+            TopicQueue.Batch(
                 events: events, layout: reader.layout, logBefore: reader.log?.offset,
-                logAfter: after.log?.offset, frame: piece.frame, bytes: piece.start..<piece.end,
+                logAfter: after.log?.offset, frame: piece.frame, bytes: piece.range,
                 hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 }))
     }
 
     /// All of a stream's output that follows `before`; nil if it can't be combined.
     private mutating func onePiece(of stream: SubscriberID, after before: PieceID?) -> Piece? {
-        _ = gatherPieces(stream, after: before)
-        var first = subscribers[stream].firstPiece
-        if let before { first = subscribers.pieces[before].next }
+        gatherPieces(stream, after: before)
+        let first = piece(of: stream, after: before)
         guard first == lastPiece(of: stream) else { return nil }
         return subscribers.pieces[first]
     }
@@ -403,7 +356,7 @@ extension Shard {
             guard let queue = subscribers.queues[topic] else { continue }
             if transport.isPaced { live.advancedBytes += queue.messageBytes }
             // A busy topic must not fill the stream's buffer before the other topics' events.
-            queue.conflate(beyond: settings.streamBufferBytes / 2, &subscribers.frames)
+            queue.conflate(beyond: settings.streamBufferBytes / 2)
             if last.isAfter(queue.seen) { queue.seen = last }
             var place = queue.index(after: subscribers[stream].served)
             while place < queue.events.count, case let event = queue.events[place],
@@ -415,39 +368,39 @@ extension Shard {
                 place += 1
             }
         }
-        unsafe subscribers[stream].served = last
+        subscribers[stream].served = last
         due.sort {
             $0.event.order.number == $1.event.order.number
                 ? $0.rank < $1.rank : $1.event.order.isAfter($0.event.order)
         }
-        for one in due { deliver(one.event, to: one.subscription) }
+        for one in due { deliverEvent(one.event, to: one.subscription) }
         live.advancedBytes = 0
         return due.count
     }
 
-    private mutating func deliver(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
-        let frame = unsafe event.frame
-        if unsafe LogEventHead(in: FramePool.text(frame)) != nil {
+    private mutating func deliverEvent(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
+        let frame = event.frame
+        if frame.logHead != nil {
             return deliverEntry(event, to: subscription)
         }
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state
-        guard unsafe mayReceive(stream, frame), state.isLive || wants(subscription, state, event),
-            unsafe markReceived(frame, by: stream)
+        guard mayReceive(stream, frame), state.isLive || wants(subscription, state, event),
+            markReceived(frame, by: stream)
         else { return }
-        let count = unsafe Int(frame.pointee.dataEnd &- frame.pointee.chunkStart) + 2
+        let count = frame.chunk.frame.count
         // An event without text says that the key's record has to be asked for.
-        if !event.isLost, unsafe !FramePool.text(frame).isEmpty,
-            unsafe canHold(stream, count)
-                || (frame.pointee.isMessage || subscribers[stream].isTranslated)
+        if !event.isLost, !frame.json.isEmpty,
+            canHold(stream, count)
+                || (frame.change.isMessage || subscribers[stream].isTranslated)
                     && canHoldMessages(stream, count)
         {
             // A gap between messages is reported where it is.
-            if unsafe frame.pointee.isMessage && subscribers[stream].skipped > 0 {
+            if frame.change.isMessage && subscribers[stream].skipped > 0 {
                 reportLag(stream)
             }
             if subscribers[stream].flags.contains(.followsLogs) {
-                guard unsafe leaveLog(frame, to: subscription, stream) else { return }
+                guard leaveLog(frame, to: subscription, stream) else { return }
             }
             // Of the records under a prefix, a translator needs only the newest state.
             if event.skipped > 0,
@@ -456,7 +409,7 @@ extension Shard {
             {
                 sendLagged(stream, UInt64(event.skipped))
             }
-            unsafe push(frame, to: stream)
+            push(frame, to: stream)
         } else {
             markStale(event, to: subscription, stream)
         }
@@ -467,10 +420,10 @@ extension Shard {
     ) -> Bool {
         var checked: RecordOwner? = nil
         for place in events {
-            let frame = unsafe queue.events[place].frame
-            if queue.isOfKey, unsafe checked == frame.pointee.owner { continue }
-            guard unsafe mayReceive(stream, frame) else { return false }
-            checked = unsafe frame.pointee.owner
+            let frame = queue.events[place].frame
+            if queue.isOfKey, checked == frame.change.owner { continue }
+            guard mayReceive(stream, frame) else { return false }
+            checked = frame.change.owner
         }
         return true
     }
@@ -478,28 +431,27 @@ extension Shard {
     /// Whether the stream is open, and its client may see the event.
     @inline(__always)
     mutating func mayReceive(
-        _ stream: SubscriberID, _ frame: UnsafeMutablePointer<Frame>
+        _ stream: SubscriberID, _ frame: EventFrame
     ) -> Bool {
         guard !subscribers[stream].flags.contains(.ended),
             transport.line(subscribers[stream].connection).state == .open
         else { return false }
-        let everybody = unsafe store.reading(frame.pointee.table, .nobody)
-        if unsafe everybody.covers(FramePool.key(frame).bytes, of: frame.pointee.owner) {
-            return true
-        }
+        let key = frame.topic.key
+        let everybody = store.reading(frame.change.table, .nobody)
+        if everybody.covers(key.bytes, of: frame.change.owner) { return true }
         if subscribers[stream].isTranslated { return true }
-        let access = unsafe store.reading(
-            frame.pointee.table, subscribers[stream].credential.asker(atMs: turn.wallMs))
-        return unsafe access.covers(FramePool.key(frame).bytes, of: frame.pointee.owner)
+        let access = store.reading(
+            frame.change.table, subscribers[stream].credential.asker(atMs: turn.wallMs))
+        return access.covers(key.bytes, of: frame.change.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks
     /// the event as received.
     @inline(__always)
-    mutating func markReceived(_ frame: UnsafeMutablePointer<Frame>, by stream: SubscriberID)
+    mutating func markReceived(_ frame: EventFrame, by stream: SubscriberID)
         -> Bool
     {
-        unsafe subscribers.advance(stream, to: frame.pointee.seq, on: Int(frame.pointee.from))
+        subscribers.advance(stream, to: frame.change.seq, on: frame.shard)
     }
 
     /// Leaves out an event for a stream that will get the key's newest state later.
@@ -514,46 +466,44 @@ extension Shard {
     mutating func wants(
         _ subscription: SubscriptionID, _ state: SubscriptionState, _ event: TopicQueue.Event
     ) -> Bool {
-        let frame = unsafe event.frame
+        let frame = event.frame
         let stream = subscribers.topics[subscription].stream
         // The client takes "now" to be the reply's head, and another node's answer comes much later.
         if state.missing == .fromNow,
-            unsafe store.isSpread(frame.pointee.table) || subscribers[stream].isTranslated
+            store.isSpread(frame.change.table) || subscribers[stream].isTranslated
         {
             return !subscribers[stream].flags.contains(.headWaits)
         }
         guard let catchUp = subscribers.catchUps[subscription] else {
             // The pending catch-up answer will include this change or a newer one.
-            if state.missing == .stale, unsafe state.isWaiting || frame.pointee.isMessage {
+            if state.missing == .stale, state.isWaiting || frame.change.isMessage {
                 skip(event, stream)
             }
             return false
         }
-        let key = unsafe FramePool.key(frame)
+        let key = frame.topic.key
         if catchUp.missing == .stale {
-            guard let serial = unsafe catchUp.stale[Array(key)] else { return true }
-            if unsafe serial == 0 || frame.pointee.isMessage { skip(event, stream) }
+            guard let serial = catchUp.stale[key] else { return true }
+            if serial == 0 || frame.change.isMessage { skip(event, stream) }
             return false
         }
-        let from = unsafe Int(frame.pointee.from)
+        let from = frame.shard
         if catchUp.parts[from].state == .live { return true }
         if let place = catchUp.parts[from].place {
-            let group = unsafe store.group(of: key.bytes, in: frame.pointee.table)
-            return unsafe place.hasListed(key, in: group, after: catchUp.parts[from].after)
+            let group = store.group(of: key.bytes, in: frame.change.table)
+            return place.hasListed(key, in: group, after: catchUp.parts[from].after)
         }
         guard catchUp.missing == .records, !catchUp.parts[from].after.isEmpty else { return false }
         // Keys after this one are not listed yet. The listing will show their newest state, so they
         // need no event.
-        return unsafe catchUp.parts[from].after.withUnsafeBytes { after in
-            unsafe !after.lexicographicallyPrecedes(key)
-        }
+        return !catchUp.parts[from].after.lexicographicallyPrecedes(key)
     }
 
     // MARK: Too many events
 
     private var isCrowded: Bool {
         mutating get {
-            subscribers.frames.bytesInUse
+            subscribers.frames.value.bytesInUse
                 > min(Self.crowdedBytes, clientMemory.backlogBytesMax / store.shardCount)
         }
     }
@@ -561,7 +511,7 @@ extension Shard {
     /// Conflates a queue that is behind, and gives it up if that is not enough.
     @inline(never)
     private mutating func shorten(_ queue: TopicQueue) {
-        queue.conflate(&subscribers.frames)
+        queue.conflate()
         let hasMemory = clientMemory.hasRoom(0)
         var most = hasMemory ? Self.queuedEventsMax : Self.queuedWhenShortMax
         if !hasMemory || queue.messageBytes == 0, isCrowded {

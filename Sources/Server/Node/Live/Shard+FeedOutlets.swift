@@ -193,10 +193,9 @@ extension Shard {
     }
 
     @inline(never)
-    mutating func sendToOutlet(_ answer: Publisher.Answer) {
-        defer { unsafe EventPage.release(answer.memory, countedIn: clientMemory) }
+    mutating func sendToOutlet(_ answer: Publisher.PendingPage) {
         guard let outlet = live.feeds?.outlets[answer.target] else { return }
-        let head = unsafe answer.memory.load(as: EventPage.Head.self)
+        let head = answer.page.head
         var packer = Packer()
         packer.put(head.serial)
         for flag in [head.isLast, head.isRefused, head.endsStream, head.logEnd != nil] {
@@ -204,14 +203,13 @@ extension Shard {
         }
         if let end = head.logEnd { packer.put(offset: end) }
         packer.put(place: head.place)
-        packer.put(head.entryCount)
-        var entries = unsafe EventPage.Entries(answer.memory)
-        while let entry = entries.next() {
-            unsafe packer.put(raw: entry.key)
-            unsafe packer.put(raw: entry.text)
-            packer.put(unsafe entry.long.map { unsafe Array(SharedBytes.at($0).bytes) } ?? [])
+        packer.put(UInt32(answer.page.entries.count))
+        for entry in answer.page.entries {
+            packer.put(entry.key)
+            packer.put(entry.text)
+            packer.put(entry.long.map { [UInt8]($0.span) } ?? [])
         }
-        unsafe packer.put(raw: entries.lastKey(head.lastKeyCount))
+        packer.put(answer.page.lastKey)
         send(.page, packer, on: outlet.flow)
     }
 }

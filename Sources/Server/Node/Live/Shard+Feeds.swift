@@ -118,8 +118,8 @@ extension Shard {
         let tail = topic.key.drop { $0 != UInt8(ascii: "{") }
         let end = tail.firstIndex(of: UInt8(ascii: "}"))
         guard topic.isKey || end ?? 0 > tail.startIndex + 1 else { return .all }
-        return unsafe GroupSet(
-            group: store.group(of: topic.key.bytes.unsafeBuffer, in: topic.table))
+        return GroupSet(
+            group: store.group(of: topic.key.bytes, in: topic.table))
     }
 
     /// True: this shard answers the request from what it has, for the groups that `ask.place` names.
@@ -182,13 +182,11 @@ extension Shard {
 
     /// Delivers a page after all changes so far.
     private mutating func queue(_ page: inout EventPage, after last: [UInt8], for shard: Int) {
-        let memory = unsafe last.withUnsafeBytes {
-            unsafe page.finish(after: $0, countedIn: clientMemory)
-        }
+        page.finish(after: last, countedIn: clientMemory)
         store.events.hasSubscribers = true
         live.publisher.answers.append(
-            unsafe Publisher.Answer(
-                target: shard, seq: store.events.recent.lastSeq, position: 0, memory: memory))
+            Publisher.PendingPage(
+                target: shard, seq: store.events.recent.lastSeq, position: 0, page: page))
     }
 
     // MARK: What a feed brings
@@ -261,10 +259,10 @@ extension Shard {
         for _ in 0..<from.takeCount(bytesMin: 12) {
             let (key, text, long) = (from.takeBytes(), from.takeBytes(), from.takeBytes())
             let event = long.isEmpty ? nil : shared(long)
-            unsafe key.withUnsafeBytes { unsafe page.add($0, text: text, event) }
+            page.add(EventPage.Entry(seq: page.head.seq, key: key, text: text, long: event))
         }
         let last = from.takeBytes()
-        // A damaged page must still be freed, which its subscriber's shard does.
+        // The subscriber waits for an answer, even if the page is damaged.
         page.head.isUnavailable = !from.isWhole
         queue(&page, after: last, for: request.shard)
         return from.isWhole
@@ -272,7 +270,7 @@ extension Shard {
 
     private func shared(_ bytes: [UInt8]) -> SharedBytes {
         SharedBytes(bytes.count, countedIn: clientMemory) { writer in
-            unsafe bytes.withUnsafeBytes { unsafe writer.write($0) }
+            writer.write(bytes.bytes)
         }
     }
 
@@ -282,11 +280,11 @@ extension Shard {
     private mutating func announce(_ change: SourceChange) {
         guard !store.events.interest.isEmpty else { return }
         for shard in 0..<store.shardCount {
-            var page = unsafe EventPage(
+            var page = EventPage(
                 EventPage.Head(
                     connection: 0, stream: 0, subscription: .null, serial: 0, from: UInt16(number),
                     missing: .records))
-            unsafe page.head.sourceChange = .passRetained(change)
+            page.head.sourceChange = change
             queue(&page, after: [], for: shard)
         }
     }
@@ -295,7 +293,7 @@ extension Shard {
     /// `connection` on. False: it must go on in the next turn, before any later event.
     @inline(never)
     mutating func restartStreams(after page: inout EventPage.Head, _ budget: inout Int) -> Bool {
-        guard let change = unsafe page.sourceChange?.takeUnretainedValue() else { return true }
+        guard let change = page.sourceChange else { return true }
         let (shard, first) = (Int(page.from), page.connection)
         for index in transport.lineNumbers.dropFirst(Int(first)) {
             page.connection = index

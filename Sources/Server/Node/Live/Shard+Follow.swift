@@ -109,9 +109,8 @@ extension Shard {
 
     @inline(never)
     mutating func deliverEntry(_ event: TopicQueue.Event, to subscription: SubscriptionID) {
-        let frame = unsafe event.frame
-        let text = unsafe FramePool.text(frame)
-        guard let logHead = unsafe LogEventHead(in: text) else { return }
+        let frame = event.frame
+        guard let logHead = frame.logHead else { return }
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state
         let isNamed = subscribers.topics.isOfKey(subscription)
@@ -119,53 +118,51 @@ extension Shard {
         if subscribers[stream].isTranslated { return }
         // The answer that the subscription waits for will have the entry.
         if isNamed, !state.isLive { return }
-        guard unsafe mayReceive(stream, frame) else { return }
-        let topic = unsafe Topic(
-            frame.pointee.table, isKey: true, hash: frame.pointee.hash, Array(FramePool.key(frame)))
+        guard mayReceive(stream, frame) else { return }
+        let topic = frame.topic
         let logs = subscribers[stream].logs
         let index = logs?.index(of: topic)
         let known = index.flatMap { logs?.places[$0].from }
         if !isNamed {
             guard known == nil, state.isLive || wants(subscription, state, event) else { return }
         }
-        guard unsafe markReceived(frame, by: stream) else { return }
+        guard markReceived(frame, by: stream) else { return }
         let from = known ?? .after(event.logFrom ?? logHead.before)
         if logHead.kind != .wake, from == .after(logHead.before),
             logs?.dialect ?? .events == .events,
-            canHold(stream, text.count + idRoom(stream))
+            canHold(stream, frame.json.count + idRoom(stream))
         {
             metrics.counters.eventsPushed &+= 1
             subscribers[stream].lastEventMs = turn.wallMs
             if isNamed { follow(topic, from: .after(logHead.after), stream, at: index) }
             let withID = subscribers[stream].flags.contains(.isCurrent)
-            return unsafe send(logHead, text, nil, to: stream, withID: withID, isNamed: isNamed)
+            return send(logHead, frame.text, nil, to: stream, withID: withID, isNamed: isNamed)
         }
         if isNamed {
             follow(topic, from: from, stream)
         } else {
             place(in: topic, from: from, stream)
         }
-        unsafe requestLater(frame, to: subscription, stream)
+        requestLater(frame, to: subscription, stream)
     }
 
     /// Called before an ordinary event is sent to a stream with logs: if the key had a log, that is
     /// gone. False: the stream sends no such events.
     @inline(never)
     mutating func leaveLog(
-        _ frame: UnsafeMutablePointer<Frame>, to subscription: SubscriptionID,
+        _ frame: EventFrame, to subscription: SubscriptionID,
         _ stream: SubscriberID
     ) -> Bool {
-        let topic = unsafe Topic(
-            frame.pointee.table, isKey: true, hash: frame.pointee.hash, Array(FramePool.key(frame)))
+        let topic = frame.topic
         guard let logs = subscribers[stream].logs,
             let index = logs.index(of: topic)
         else { return true }
-        if unsafe frame.pointee.isMessage { return logs.dialect == .events }
+        if frame.change.isMessage { return logs.dialect == .events }
         guard logs.dialect == .events else {
-            unsafe requestLater(frame, to: subscription, stream)
+            requestLater(frame, to: subscription, stream)
             return false
         }
-        if unsafe frame.pointee.kind == .updated {
+        if frame.change.kind == .updated {
             logs.places.remove(at: index)
         } else {
             logs.places[index].from = .after(.zero)
@@ -211,22 +208,22 @@ extension Shard {
     /// Sends a page that answers a request with a `wish`. False: the key holds no log, so the page
     /// is an ordinary one.
     mutating func applyEntries(
-        _ memory: UnsafeMutableRawPointer, _ head: EventPage.Head, _ stream: SubscriberID
+        _ page: EventPage, _ stream: SubscriberID
     ) -> Bool {
+        let head = page.head
         var topic = subscribers.topics.topic(of: head.subscription)
         if head.isOfKey {
-            var entries = unsafe EventPage.Entries(memory)
-            while entries.next() != nil {}
-            topic = unsafe Topic(
-                topic.table, isKey: true, Array(entries.lastKey(head.lastKeyCount)),
+            topic = Topic(
+                topic.table, isKey: true, page.lastKey,
                 store.keyspace.hashing
             )
         }
         let line = transport.line(subscribers[stream].connection)
-        var entries = unsafe EventPage.Entries(memory)
         if let logs = subscribers[stream].logs, logs.dialect != .events {
-            while let entry = entries.next() {
-                unsafe sendEvent(stream, capacity: entry.text.count) { unsafe $1.write(entry.text) }
+            for entry in page.entries {
+                sendEvent(stream, capacity: entry.text.count) {
+                    $1.write(entry.text.bytes)
+                }
             }
             if let end = head.logEnd { follow(topic, from: .after(end), stream) }
             if head.endsStream { endStream(line) }
@@ -243,18 +240,14 @@ extension Shard {
         }
         guard let end = head.logEnd else { return false }
         let isNamed = !head.isOfKey
-        var left = head.entryCount
-        if head.runBytes > 0, let long = unsafe entries.next()?.long {
-            left -= 1
-            let run = unsafe SharedBytes.at(long)
-            let frame = unsafe subscribers.frames.make(of: run)
-            unsafe add(frame, UInt32(run.count - Int(head.runBytes)), UInt32(run.count), to: stream)
-            unsafe subscribers.frames.release(frame)
+        var entries = page.entries[...]
+        if head.runBytes > 0, let run = entries.popFirst()?.long {
+            let frame = Frame(in: subscribers.frames, sharing: run)
+            add(frame, (run.count - Int(head.runBytes))..<run.count, to: stream)
         }
-        while let entry = entries.next() {
-            left -= 1
-            let withID = subscribers[stream].pending == 0 && left == 0
-            let logHead = unsafe LogEventHead(in: entry.text)
+        while let entry = entries.popFirst() {
+            let withID = subscribers[stream].pending == 0 && entries.isEmpty
+            let logHead = unsafe LogEventHead(in: entry.text.bytes.unsafeBuffer)
             if isNamed {
                 let index = follow(topic, from: .after(logHead?.after ?? .zero), stream)
                 if logHead?.kind == .following {
@@ -264,11 +257,11 @@ extension Shard {
                 }
             }
             guard let logHead else {
-                unsafe sendEvent(stream, entry.text, withID: withID)
+                sendEvent(stream, entry.text.bytes, withID: withID)
                 continue
             }
-            unsafe send(
-                logHead, entry.text, entry.long, to: stream, withID: withID, isNamed: isNamed)
+            send(
+                logHead, entry.text.bytes, entry.long, to: stream, withID: withID, isNamed: isNamed)
         }
         if isNamed {
             follow(topic, from: .after(end), stream)
@@ -280,7 +273,7 @@ extension Shard {
 
     /// Sends an entry that a client has missed, from the replay of a shard's recent changes.
     mutating func replay(
-        _ logHead: LogEventHead, _ entry: EventPage.Entries.Entry, to subscription: SubscriptionID,
+        _ logHead: LogEventHead, _ entry: EventPage.Entry, to subscription: SubscriptionID,
         _ stream: SubscriberID,
         withID: Bool
     ) {
@@ -288,12 +281,12 @@ extension Shard {
         if topic.isKey {
             follow(topic, from: .after(logHead.after), stream)
         } else {
-            let log = unsafe Topic(
-                topic.table, isKey: true, Array(entry.key), store.keyspace.hashing)
+            let log = Topic(
+                topic.table, isKey: true, entry.key, store.keyspace.hashing)
             guard subscribers[stream].logs?.index(of: log) == nil
             else { return }
         }
-        unsafe send(logHead, entry.text, nil, to: stream, withID: withID, isNamed: false)
+        send(logHead, entry.text.bytes, nil, to: stream, withID: withID, isNamed: false)
     }
 
     // MARK: Sending
@@ -301,24 +294,24 @@ extension Shard {
     /// `text` begins with `logHead`. `withID`: the stream's position in the feed is complete. The
     /// event of a named log has an id anyway.
     private mutating func send(
-        _ logHead: LogEventHead, _ text: UnsafeRawBufferPointer, _ long: UnsafeMutableRawPointer?,
+        _ logHead: LogEventHead, _ text: RawSpan, _ long: SharedBytes?,
         to stream: SubscriberID, withID: Bool, isNamed: Bool
     ) {
         let withID = withID || (isNamed && subscribers[stream].logsInID > 0)
-        if let long = unsafe long {
-            return unsafe sendEvent(stream, SharedBytes.at(long), withID: withID)
+        if let long {
+            return sendEvent(stream, long, withID: withID)
         }
-        let json = unsafe UnsafeRawBufferPointer(rebasing: text[LogEventHead.byteCount...])
+        let json = text.extracting(LogEventHead.byteCount...)
         let isControl = logHead.kind == .following || logHead.kind == .reset
         guard isControl, subscribers[stream].format != .webSocket else {
-            return unsafe sendEvent(stream, json, withID: withID)
+            return sendEvent(stream, json, withID: withID)
         }
         sendEvent(stream, capacity: json.count + idRoom(stream) + 32) { shard, writer in
             writer.write("event: ")
             writer.write(LogEventText.word(logHead.kind))
             writer.write(byte: 0x0A)
             if withID { shard.writeIDLine(stream, into: &writer) }
-            unsafe EventStream.data(json, into: &writer)
+            unsafe EventStream.data(json.unsafeBuffer, into: &writer)
         }
     }
 }

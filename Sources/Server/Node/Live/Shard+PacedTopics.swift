@@ -94,7 +94,7 @@ extension Shard {
             let topic = subscribers.topics[subscription].topic
             guard let queue = subscribers.queues[topic] else { continue }
             for event in queue.events[queue.index(after: subscriber.served)...]
-            where unsafe mayReceive(stream, event.frame) {
+            where mayReceive(stream, event.frame) {
                 bytes += event.bytes
                 if event.messageBytes > 0 || event.isLost { messages.insert(event.order.number) }
             }

@@ -35,7 +35,7 @@ extension Shard {
                 live.publisher.answers[answered].seq <= live.publisher.deliveredSeq,
                 live.publisher.answers[answered].position <= limit
             {
-                deliver(live.publisher.answers[answered])
+                deliverPage(live.publisher.answers[answered])
                 answered += 1
             }
             if answered < live.publisher.answers.count,
@@ -44,7 +44,7 @@ extension Shard {
                 break
             }
             guard let change, change.entry.position <= limit else { break }
-            deliver(change, at: cursor)
+            deliverChange(change, at: cursor)
             store.events.recent.advance(&cursor, over: change)
         }
         live.publisher.deliveredCursor = cursor
@@ -67,14 +67,17 @@ extension Shard {
         return first.position <= store.deliverable
     }
 
-    private mutating func deliver(_ change: RecentChanges.Look, at cursor: RecentChanges.Cursor) {
+    private mutating func deliverChange(
+        _ change: RecentChanges.Look, at cursor: RecentChanges.Cursor
+    ) {
         var shards = change.entry.interest
         while let bit = shards.popFirst() {
             if bit == Feeds.interestBit { sendToOutlets(change) }
             var target = bit
             while target < nodeState.shardCount {
                 if target == number {
-                    fanOut(change)
+                    unsafe enqueue(
+                        change.entry, key: change.key.bytes, text: change.text.bytes, from: number)
                 } else if !live.publisher.outlets[target].isBehind, !post(change, to: target) {
                     live.publisher.outlets[target].isBehind = true
                     live.publisher.outlets[target].cursor = cursor
@@ -86,9 +89,9 @@ extension Shard {
         }
     }
 
-    private mutating func deliver(_ answer: Publisher.Answer) {
+    private mutating func deliverPage(_ answer: Publisher.PendingPage) {
         if answer.target == number {
-            unsafe subscribers.queue.append(.page(answer.memory))
+            subscribers.queue.append(.page(answer.page))
         } else if answer.target >= Feeds.firstOutlet {
             sendToOutlet(answer)
         } else if live.publisher.outlets[answer.target].isBehind {
@@ -98,35 +101,31 @@ extension Shard {
         }
     }
 
-    private mutating func post(_ answer: Publisher.Answer) {
-        let message = unsafe Message.CatchUpPage(memory: answer.memory)
-        postMessage(message, to: answer.target)
+    private mutating func post(_ answer: Publisher.PendingPage) {
+        run(on: answer.target) { $0.subscribers.queue.append(.page(answer.page)) }
     }
 
     /// Sends a change to another shard. False: its mailbox is full, or has a backlog.
     private mutating func post(_ change: RecentChanges.Look, to target: Int) -> Bool {
-        let isInline = unsafe change.text.count <= ReplyMemory.inlineBytesMax
-        let bodyCount = unsafe change.key.count + (isInline ? change.text.count : 0)
+        let entry = change.entry
+        let isInline = entry.textCount <= ReplyMemory.inlineBytesMax
+        let bodyCount = Int(entry.keyCount) + (isInline ? Int(entry.textCount) : 0)
         guard mail.backlogs[target].isEmpty,
             mailbox(to: target).hasRoom(Message.Event.messageBytes(bodyCount: bodyCount))
         else { return false }
-        var memory: UnsafeMutableRawPointer? = nil
-        if !isInline {
-            unsafe clientMemory.holdBuffer(change.text.count)
-            let copy = unsafe UnsafeMutableRawBufferPointer.allocate(
-                byteCount: change.text.count, alignment: 8)
-            unsafe copy.copyMemory(from: change.text)
-            unsafe memory = copy.baseAddress
-        }
-        let entry = change.entry
-        let head = unsafe Message.Event(
-            change: entry.kind, isMessage: entry.isMessage, keyCount: entry.keyCount,
-            table: entry.table,
-            owner: entry.owner.rawValue, textCount: entry.textCount, seq: entry.seq,
-            hash: entry.hash, atNs: entry.atNs, skipped: entry.skipped, textMemory: memory)
-        postMessage(head, to: target, bodyCount: bodyCount) { body in
-            unsafe body.write(change.key)
-            if isInline { unsafe body.write(change.text) }
+        if isInline {
+            postMessage(Message.Event(change: entry), to: target, bodyCount: bodyCount) { body in
+                unsafe body.write(change.key.bytes)
+                unsafe body.write(change.text.bytes)
+            }
+        } else {
+            let key = unsafe Array(change.key)
+            let text = SharedBytes(Int(entry.textCount), countedIn: clientMemory) {
+                unsafe $0.write(change.text.bytes)
+            }
+            run(on: target) { [number] in
+                $0.enqueue(entry, key: key.bytes, text: text.span, from: number)
+            }
         }
         return true
     }
@@ -181,7 +180,7 @@ extension Shard {
     mutating func receiveListen(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Listen.self)
         var body = message.body(after: head)
-        let topic = unsafe Topic(
+        let topic = Topic(
             head.table, isKey: head.isKey, hash: head.hash,
             Array(body.take(head.byteCount)))
         listen(topic, head.subscription, from: shard, begins: head.begins, isLast: head.isLast)
@@ -207,7 +206,7 @@ extension Shard {
         var body = message.body(after: head)
         let topic = body.take(head.byteCount)
         let after = body.take(head.afterCount)
-        unsafe answer(head, Array(topic), after: Array(after), from: shard)
+        answer(head, Array(topic), after: Array(after), from: shard)
     }
 
     /// Answers a subscription's catch-up request. The answer is delivered in order with the
@@ -232,7 +231,6 @@ extension Shard {
         page.head.wantsEntries = ask.log != nil
         let entries = ask.log.map { addEntries(topic, ask, $0, &page) } ?? .noLog
         if page.head.awaitsWrites {
-            page.drop()
             return answerAfterWrites(ask, bytes, from: shard)
         }
         switch ask.missing {
@@ -254,8 +252,7 @@ extension Shard {
         }
         guard hasRoom else {
             // The stream waits for memory. The records may have changed by then.
-            page.drop()
-            return unsafe withMessage(ask, bytes, after) { $0.waitForRoom($1, from: shard) }
+            return withMessage(ask, bytes, after) { $0.waitForRoom($1, from: shard) }
         }
         if let place = ask.place {
             page.head.place = page.head.isLast ? place.finishingCurrent : place
@@ -263,17 +260,17 @@ extension Shard {
         }
         // The answer about a stale key names the key, even if the page has no entry for it.
         if ask.isOfKey { last = bytes }
-        let memory = unsafe page.finish(after: last.bytes.unsafeBuffer, countedIn: clientMemory)
+        page.finish(after: last, countedIn: clientMemory)
         // The request may have waited for memory until after the last subscriber had left.
         store.events.hasSubscribers = true
         live.publisher.answers.append(
-            unsafe Publisher.Answer(
+            Publisher.PendingPage(
                 target: shard, seq: store.events.recent.lastSeq,
-                position: isAllSynced ? 0 : store.keyspace.position, memory: memory))
+                position: isAllSynced ? 0 : store.keyspace.position, page: page))
     }
 
     func head(answering ask: Message.Ask) -> EventPage.Head {
-        unsafe EventPage.Head(
+        EventPage.Head(
             connection: ask.connection, stream: ask.stream, subscription: ask.subscription,
             serial: ask.serial, from: UInt16(truncatingIfNeeded: number), missing: ask.missing,
             isOfKey: ask.isOfKey, seq: store.events.recent.lastSeq)
@@ -312,8 +309,7 @@ extension Shard {
         let version = store.keyspace.tombstoneVersion(of: key) ?? 0
         let text = unsafe EventText(
             gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
-        unsafe page.add(topic.key.bytes.unsafeBuffer, seq: page.head.seq, textCount: text.byteCount)
-        {
+        page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
             text.write(into: &$0)
         }
     }
@@ -330,14 +326,16 @@ extension Shard {
         switch store.render(text, record, of: table, .text, mayWait: true) {
         case .later: return false
         case .text(let event):
-            unsafe page.add(record.key, seq: page.head.seq, event)
+            unsafe page.add(Array(record.key), seq: page.head.seq, event)
             return true
         case .length(let length): count = length - LongEvent.count(0)
         case .tooLong:
             text.isTooLong = true
             count = text.byteCount
         }
-        unsafe page.add(record.key, seq: page.head.seq, textCount: count) { text.write(into: &$0) }
+        unsafe page.add(Array(record.key), seq: page.head.seq, textCount: count) {
+            text.write(into: &$0)
+        }
         return true
     }
 
@@ -347,8 +345,8 @@ extension Shard {
         _ topic: Topic, _ ask: Message.Ask, after: [UInt8], _ page: inout EventPage
     ) -> [UInt8]? {
         let access = store.reading(topic.table, ask.asker)
-        var scan = unsafe store.keyspace.list(
-            topic.table, prefix: topic.key.bytes.unsafeBuffer, after: after.bytes.unsafeBuffer,
+        var scan = store.keyspace.list(
+            topic.table, prefix: topic.key.bytes, after: after.bytes,
             steps: ListingPage.stepsMax)
         var last = after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
@@ -358,7 +356,7 @@ extension Shard {
                 !add(record, of: topic.table, isInitial: true, &page)
             {
                 // These records are sent now. The next page brings the rest.
-                guard page.head.entryCount > 0 else { return nil }
+                guard !page.entries.isEmpty else { return nil }
                 page.head.isLast = false
                 return last
             }
@@ -390,7 +388,7 @@ extension Shard {
                 unsafe access.covers(change.key.bytes, of: change.entry.owner),
                 !change.entry.isMessage, !add(change, &page)
             {
-                guard page.head.entryCount > 0 else { return false }
+                guard !page.entries.isEmpty else { return false }
                 page.head.isLast = false
                 return true
             }
@@ -404,7 +402,7 @@ extension Shard {
     private mutating func add(_ change: RecentChanges.Look, _ page: inout EventPage) -> Bool {
         let text = unsafe change.text
         guard text.count > ReplyMemory.inlineBytesMax else {
-            unsafe page.add(change.key, seq: change.entry.seq, textCount: text.count) {
+            unsafe page.add(Array(change.key), seq: change.entry.seq, textCount: text.count) {
                 unsafe $0.write(text)
             }
             return true
@@ -417,7 +415,7 @@ extension Shard {
             LongEvent.write(into: &writer) { unsafe $0.write(text) }
         }
         guard let event else { return false }
-        unsafe page.add(change.key, seq: change.entry.seq, event)
+        unsafe page.add(Array(change.key), seq: change.entry.seq, event)
         return true
     }
 }

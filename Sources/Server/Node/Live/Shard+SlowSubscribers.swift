@@ -23,13 +23,13 @@ extension Shard {
         metrics.counters.eventsConflated &+= 1
         if !hasExpired(stream) {
             let isSlow =
-                unsafe subscribers[stream].heldBytes > 0 && !event.isLost
-                && !FramePool.text(event.frame).isEmpty
+                subscribers[stream].heldBytes > 0 && !event.isLost
+                && !event.frame.json.isEmpty
             recordLag(
                 of: stream, subscription: subscription,
                 because: isSlow ? Self.clientFellBehind : Self.nodeFellBehind)
         }
-        unsafe requestLater(event.frame, to: subscription, stream)
+        requestLater(event.frame, to: subscription, stream)
     }
 
     /// Tells a stream how many events it has missed since the last report.
@@ -42,7 +42,7 @@ extension Shard {
 
     /// Makes the event's key stale: the stream asks for it when it has room.
     mutating func requestLater(
-        _ frame: UnsafeMutablePointer<Frame>, to subscription: SubscriptionID,
+        _ frame: EventFrame, to subscription: SubscriptionID,
         _ stream: SubscriberID
     ) {
         // Stale keys are requested when a send completes. An empty stream has no send in flight,
@@ -51,7 +51,7 @@ extension Shard {
             makeDirty(transport.line(subscribers[stream].connection))
         }
         // A message that is not stored is lost, and leaves the record as the client knows it.
-        if unsafe frame.pointee.isMessage { return }
+        if frame.change.isMessage { return }
         subscribers[stream].flags.remove(.isCurrent)
         if subscribers.topics.isOfKey(subscription) {
             let state = subscribers.topics[subscription].state
@@ -71,7 +71,7 @@ extension Shard {
             subscribers.topics[subscription].state = SubscriptionState(waitingFor: .stale)
             subscribers[stream].pending += 1
         }
-        let key = unsafe Array(FramePool.key(frame))
+        let key = frame.topic.key
         guard catchUp.stale.updateValue(0, forKey: key) == nil else { return }
         let held = catchUp.held ?? memory(for: stream)
         catchUp.held = held

@@ -9,7 +9,7 @@ import Wire
 struct StreamForms {
     var forms = SplitMap<StreamForm>()
     /// The data of the last event, as JSON and raw. All of its subscribers share it.
-    var last: [(shard: UInt16, seq: UInt64, data: SharedBytes)?] = [nil, nil]
+    var last: [(shard: Int, seq: UInt64, data: SharedBytes)?] = [nil, nil]
     /// The raw data of long events that streams still read, by the event that it keeps alive.
     var longs: [ObjectIdentifier: RawData] = [:]
 
@@ -29,31 +29,31 @@ extension Shard {
     /// `frame` or in `long`.
     @inline(never)
     mutating func sendInForm(
-        _ stream: SubscriberID, _ event: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0,
-        of frame: UnsafeMutablePointer<Frame>? = nil, long: SharedBytes? = nil
+        _ stream: SubscriberID, _ event: RawSpan, withID: Bool, skipped: UInt32 = 0,
+        of frame: EventFrame? = nil, long: SharedBytes? = nil
     ) {
         guard let form = live.forms.forms[stream] else { return }
-        let name = unsafe form.nameLine(of: event)
+        let name = unsafe form.nameLine(of: event.unsafeBuffer)
         let data: SharedBytes
         if let long {
-            data = form.isRaw ? unsafe rawData(of: event, in: long) : long
+            data = form.isRaw ? rawData(of: event, in: long) : long
         } else {
-            data = unsafe self.data(of: event, isRaw: form.isRaw, frame)
+            data = self.data(of: event, isRaw: form.isRaw, frame)
         }
         // The name must stay with its data, so it follows `lagged` and the end of the last message.
         sendEvent(stream, capacity: name.count + EventStream.laggedBytesMax) { _, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
-            unsafe name.withUnsafeBytes { unsafe writer.write($0) }
+            writer.write(name.bytes)
         }
         sendData(stream, data, withID: withID)
     }
 
     /// One copy serves all streams of this shard that read the same long event.
-    private mutating func rawData(of event: UnsafeRawBufferPointer, in long: SharedBytes)
+    private mutating func rawData(of event: RawSpan, in long: SharedBytes)
         -> SharedBytes
     {
         if let known = live.forms.longs[ObjectIdentifier(long)]?.bytes { return known }
-        let raw = unsafe rawLines(of: event)
+        let raw = rawLines(of: event)
         raw?.source = long
         let made = raw ?? long
         // Only a full dictionary is swept, and it then gets room for as many again.
@@ -67,19 +67,19 @@ extension Shard {
 
     /// The data lines of an event, laid out as a `LongEvent`.
     private mutating func data(
-        of event: UnsafeRawBufferPointer, isRaw: Bool, _ frame: UnsafeMutablePointer<Frame>?
+        of event: RawSpan, isRaw: Bool, _ frame: EventFrame?
     ) -> SharedBytes {
-        let id = unsafe frame.map { unsafe (shard: $0.pointee.from, seq: $0.pointee.seq) }
+        let id = frame.map { (shard: $0.shard, seq: $0.change.seq) }
         let slot = isRaw ? 1 : 0
         if let id, let last = live.forms.last[slot], (last.shard, last.seq) == id {
             return last.data
         }
         let data: SharedBytes
-        if isRaw, let raw = unsafe rawLines(of: event) {
+        if isRaw, let raw = rawLines(of: event) {
             data = raw
         } else {
             data = SharedBytes(LongEvent.count(event.count), countedIn: clientMemory) { writer in
-                LongEvent.write(into: &writer) { unsafe $0.write(event) }
+                LongEvent.write(into: &writer) { $0.write(event) }
             }
         }
         if let id { live.forms.last[slot] = (id.shard, id.seq, data) }
@@ -87,14 +87,14 @@ extension Shard {
     }
 
     /// Nil: the event stays JSON, because it has too many lines, or is long and finds no memory.
-    private mutating func rawLines(of event: UnsafeRawBufferPointer) -> SharedBytes? {
+    private mutating func rawLines(of event: RawSpan) -> SharedBytes? {
         replyMemory.countRendering(event.count)
         replyMemory.dropUnusedTexts(for: event.count)
         guard event.count <= ReplyMemory.copiedBytesMax || clientMemory.hasRoom(event.count),
-            let lines = unsafe StreamForm.rawData(of: event)
+            let lines = unsafe StreamForm.rawData(of: event.unsafeBuffer)
         else { return nil }
         return SharedBytes(lines.count + 2, countedIn: clientMemory) { writer in
-            unsafe lines.withUnsafeBytes { unsafe writer.write($0) }
+            writer.write(lines.bytes)
             HTTPChunkWriter.tail(into: &writer)
         }
     }

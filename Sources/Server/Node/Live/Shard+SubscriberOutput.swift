@@ -26,7 +26,6 @@ extension Shard {
     private static let copiedDataMax = 8 * 1024
     /// The same while client memory is short: a million copies would each take up to 16 KiB.
     private static let copiedWhenShortMax = 256
-    private static let chunkRoom = 10
     /// A stream that holds no more than this counts as empty: a heartbeat is shorter, and any
     /// event is longer.
     private static let emptyBytesMax: UInt32 = 32
@@ -102,30 +101,24 @@ extension Shard {
 
     // MARK: Adding
 
-    /// Adds a part of a frame. The stream has a reference to the frame from now on.
+    /// Queues a frame, or a part of it.
     mutating func add(
-        _ frame: UnsafeMutablePointer<Frame>, _ start: UInt32, _ end: UInt32,
-        to stream: SubscriberID,
-        joinsNext: Bool = false
+        _ frame: Frame, _ part: Range<Int>? = nil, to stream: SubscriberID, joinsNext: Bool = false
     ) {
         if subscribers[stream].flags.contains(.isUnended) {
             subscribers[stream].flags.remove(.isUnended)
-            unsafe sendStatic(subscribers.messageEnd, stream)
+            add(subscribers.messageEnd, to: stream)
         }
-        guard
-            let piece = unsafe subscribers.pieces.insert(
-                Piece(
-                    next: .null, start: start, end: end, frame: frame,
-                    joinsNext: joinsNext))
+        let range = part ?? 0..<frame.count
+        guard let piece = subscribers.pieces.insert(Piece(frame, range, joinsNext: joinsNext))
         else { return closeWithoutRoom(stream) }
-        unsafe frame.pointee.references += 1
         if let last = lastPiece(of: stream) {
             subscribers.pieces[last].next = piece
         } else {
             subscribers[stream].firstPiece = piece
         }
         subscribers.pieces[subscribers[stream].firstPiece].last = piece
-        subscribers[stream].heldBytes += end - start
+        subscribers[stream].heldBytes += UInt32(range.count)
         if !subscribers[stream].flags.contains(.headWaits) {
             makeDirty(transport.line(subscribers[stream].connection))
         }
@@ -138,36 +131,35 @@ extension Shard {
         close(line)
     }
 
+    /// The piece that follows `before`, or the first one.
+    func piece(of stream: SubscriberID, after before: PieceID?) -> PieceID {
+        guard let before else { return subscribers[stream].firstPiece }
+        return subscribers.pieces[before].next
+    }
+
     func lastPiece(of stream: SubscriberID) -> PieceID? {
         let first = subscribers[stream].firstPiece
-        return first == .null
-            ? nil : subscribers.pieces[first].last
+        return first == .null ? nil : subscribers.pieces[first].last
     }
 
     /// Sends a stream an event that it has not received.
-    mutating func push(_ frame: UnsafeMutablePointer<Frame>, to stream: SubscriberID) {
+    mutating func push(_ frame: EventFrame, to stream: SubscriberID) {
         metrics.counters.eventsPushed &+= 1
         subscribers[stream].lastEventMs = turn.wallMs
         if subscribers[stream].format == .webSocket {
             if subscribers[stream].isTranslated {
-                return unsafe pushTranslated(frame, to: stream)
+                return pushTranslated(frame, to: stream)
             }
-            return unsafe pushMessage(frame, to: stream)
+            return pushMessage(frame, to: stream)
         }
-        let isShared = subscribers[stream].sharesIDs
-        if isShared {
-            if subscribers[stream].format == .chunked {
-                return unsafe add(
-                    frame, frame.pointee.chunkStart, frame.pointee.dataEnd + 2, to: stream)
-            }
-            return unsafe add(frame, frame.pointee.textStart, frame.pointee.dataEnd, to: stream)
-        }
-        let data = unsafe FramePool.data(frame)
+        if subscribers[stream].sharesIDs { return add(frame.chunk, to: stream) }
+        let output = frame.chunk.frame
+        let data = frame.data
         let withID = subscribers[stream].flags.contains(.isCurrent)
-        let skipped = unsafe frame.pointee.skipped
+        let skipped = frame.change.skipped
         if subscribers[stream].flags.contains(.hasForm) {
-            return unsafe sendInForm(
-                stream, FramePool.text(frame), withID: withID, skipped: skipped, of: frame)
+            return sendInForm(
+                stream, frame.text, withID: withID, skipped: skipped, of: frame)
         }
         if isCopied(data.count) {
             return sendEvent(
@@ -176,7 +168,7 @@ extension Shard {
                 shard, writer in
                 if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
                 if withID { shard.writeIDLine(stream, into: &writer) }
-                unsafe writer.write(data)
+                writer.write(output.bytes.extracting(data))
             }
         }
         // The id line is written for this stream alone. The data is shared with other streams.
@@ -186,8 +178,8 @@ extension Shard {
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             if withID { shard.writeIDLine(stream, into: &writer) }
         }
-        let tail: UInt32 = subscribers[stream].format == .chunked ? 2 : 0
-        unsafe add(frame, frame.pointee.dataStart, frame.pointee.dataEnd + tail, to: stream)
+        let end = subscribers[stream].format == .chunked ? output.count : data.upperBound
+        add(output, data.lowerBound..<end, to: stream)
     }
 
     /// Sends bytes to one stream only, as one HTTP chunk if its reply is chunked. `chunkBeyond` is
@@ -196,48 +188,39 @@ extension Shard {
         _ stream: SubscriberID, capacity: Int, chunkBeyond: Int = 0,
         _ write: (inout Shard, inout ByteWriter) -> Void
     ) {
-        let frame = unsafe subscribers.frames.make(capacity + Self.chunkRoom + 2)
-        let bytes = unsafe FramePool.bytes(frame)
-        var writer = unsafe ByteWriter(bytes + Self.chunkRoom, capacity: capacity + 2)
-        write(&self, &writer)
-        var start = Self.chunkRoom
-        if subscribers[stream].format == .chunked,
-            writer.count + chunkBeyond > 0
-        {
-            var head = InlineArray<16, UInt8>(repeating: 0)
-            var span = head.mutableSpan
-            unsafe span.withUnsafeMutableBufferPointer { room in
-                var headWriter = unsafe ByteWriter(
-                    room.baseAddress.unsafelyUnwrapped, capacity: room.count)
-                HTTPChunkWriter.head(writer.count + chunkBeyond, into: &headWriter)
-                start -= headWriter.count
-                unsafe (bytes + start).update(
-                    from: room.baseAddress.unsafelyUnwrapped, count: headWriter.count)
-            }
-            if chunkBeyond == 0 { HTTPChunkWriter.tail(into: &writer) }
+        let isChunk = subscribers[stream].format == .chunked
+        let tailBytes = isChunk && chunkBeyond == 0 ? Chunk.tailBytes : 0
+        let frame = Frame(
+            in: subscribers.frames, capacity: capacity + Chunk.tailBytes,
+            headCapacity: Chunk.headBytesMax
+        ) { body in
+            write(&self, &body)
+            if tailBytes > 0, body.count > 0 { HTTPChunkWriter.tail(into: &body) }
+        } head: { count, head in
+            // An empty chunk would end the reply.
+            let length = count - tailBytes + chunkBeyond
+            if isChunk, length > 0 { HTTPChunkWriter.head(length, into: &head) }
         }
-        let end = Self.chunkRoom + writer.count
-        if end > start { unsafe add(frame, UInt32(start), UInt32(end), to: stream) }
-        unsafe subscribers.frames.release(frame)
+        if frame.count > 0 { add(frame, to: stream) }
     }
 
     /// Sends an event's JSON to one stream.
     mutating func sendEvent(
-        _ stream: SubscriberID, _ text: UnsafeRawBufferPointer, withID: Bool, skipped: UInt32 = 0
+        _ stream: SubscriberID, _ text: RawSpan, withID: Bool, skipped: UInt32 = 0
     ) {
         if subscribers[stream].flags.contains(.hasForm) {
-            return unsafe sendInForm(stream, text, withID: withID, skipped: skipped)
+            return sendInForm(stream, text, withID: withID, skipped: skipped)
         }
         let capacity =
             text.count + idRoom(stream) + EventStream.dataOverhead + EventStream.laggedBytesMax
         if subscribers[stream].format == .webSocket {
             if skipped > 0 { sendLagged(stream, UInt64(skipped)) }
-            return unsafe sendMessage(stream, text, withID: withID)
+            return sendMessage(stream, text, withID: withID)
         }
         sendEvent(stream, capacity: capacity) { shard, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             if withID { shard.writeIDLine(stream, into: &writer) }
-            unsafe EventStream.data(text, into: &writer)
+            unsafe EventStream.data(text.unsafeBuffer, into: &writer)
         }
     }
 
@@ -246,27 +229,25 @@ extension Shard {
         guard subscribers[stream].flags.contains(.hasForm) else {
             return sendData(stream, event, withID: withID)
         }
-        let text = unsafe UnsafeRawBufferPointer(rebasing: event.bytes[LongEvent.json(event.count)])
-        unsafe sendInForm(stream, text, withID: withID, long: event)
-        withExtendedLifetime(event) {}
+        let text = event.span.extracting(LongEvent.json(event.count))
+        sendInForm(stream, text, withID: withID, long: event)
     }
 
     /// Sends data that is laid out as a `LongEvent`, whatever form the stream has.
     mutating func sendData(_ stream: SubscriberID, _ event: SharedBytes, withID: Bool) {
-        let frame = unsafe subscribers.frames.make(of: event)
+        let frame = Frame(in: subscribers.frames, sharing: event)
         let count = event.count
         let format = subscribers[stream].format
         if format == .webSocket {
-            unsafe sendMessage(stream, frame, LongEvent.json(count), withID: withID)
+            sendMessage(stream, frame, LongEvent.json(count), withID: withID)
         } else {
             let data = LongEvent.data(count, isChunk: false)
             sendEvent(stream, capacity: idRoom(stream), chunkBeyond: data.count) { shard, writer in
                 if withID { shard.writeIDLine(stream, into: &writer) }
             }
             let sent = LongEvent.data(count, isChunk: format == .chunked)
-            unsafe add(frame, UInt32(sent.lowerBound), UInt32(sent.upperBound), to: stream)
+            add(frame, sent, to: stream)
         }
-        unsafe subscribers.frames.release(frame)
     }
 
     /// Sends a message that is not an event: `reset`, `bye`.
@@ -298,13 +279,13 @@ extension Shard {
 
     /// Sends an event's JSON but leaves the SSE message open, because the stream's id may still
     /// follow. The next output ends the message.
-    mutating func sendEvent(unended text: UnsafeRawBufferPointer, _ stream: SubscriberID) {
+    mutating func sendEvent(unended text: RawSpan, _ stream: SubscriberID) {
         if subscribers[stream].format == .webSocket || subscribers[stream].flags.contains(.hasForm)
         {
-            return unsafe sendEvent(stream, text, withID: false)
+            return sendEvent(stream, text, withID: false)
         }
         sendEvent(stream, capacity: text.count + EventStream.dataOverhead) { shard, writer in
-            unsafe EventStream.data(text, into: &writer)
+            unsafe EventStream.data(text.unsafeBuffer, into: &writer)
             writer.rewind(to: writer.count - 1)
         }
         subscribers[stream].flags.insert(.isUnended)
@@ -322,14 +303,13 @@ extension Shard {
     }
 
     mutating func sendHeartbeat(_ stream: SubscriberID) {
-        unsafe sendStatic(subscribers.heartbeat, stream)
+        add(subscribers.heartbeat, to: stream)
     }
 
-    private mutating func sendStatic(_ frame: UnsafeMutablePointer<Frame>, _ stream: SubscriberID) {
+    private mutating func add(_ chunk: Chunk, to stream: SubscriberID) {
         switch subscribers[stream].format {
-        case .chunked: unsafe add(frame, 0, frame.pointee.dataEnd + 2, to: stream)
-        case .bare:
-            unsafe add(frame, frame.pointee.textStart, frame.pointee.dataEnd, to: stream)
+        case .chunked: add(chunk.frame, to: stream)
+        case .bare: add(chunk.frame, chunk.content, to: stream)
         case .webSocket: break
         }
     }
@@ -369,51 +349,41 @@ extension Shard {
     /// Sends a WebSocket an event that it has not received. Streams with topics on one shard that
     /// have received the same events share the bytes.
     private mutating func pushMessage(
-        _ frame: UnsafeMutablePointer<Frame>, to stream: SubscriberID
+        _ frame: EventFrame, to stream: SubscriberID
     ) {
-        let isShared = subscribers[stream].sharesIDs
-        if unsafe frame.pointee.skipped > 0 {
-            unsafe sendLagged(stream, UInt64(frame.pointee.skipped))
+        if frame.change.skipped > 0 { sendLagged(stream, UInt64(frame.change.skipped)) }
+        let withID = subscribers[stream].flags.contains(.isCurrent)
+        if subscribers[stream].sharesIDs {
+            if let message = frame.message { return add(message, to: stream) }
+            let message = makeMessage(frame.text, withIDOf: stream)
+            frame.message = message
+            add(message, to: stream)
+        } else if isCopied(frame.json.count) {
+            sendMessage(stream, frame.text, withID: withID)
+        } else {
+            sendMessage(stream, frame.chunk.frame, frame.json, withID: withID)
         }
-        if !isShared, unsafe !isCopied(FramePool.text(frame).count) {
-            let start = unsafe Int(frame.pointee.dataStart) + LongEvent.dataPrefix
-            let end = unsafe Int(frame.pointee.dataEnd) - LongEvent.dataSuffix
-            return unsafe sendMessage(
-                stream, frame, start..<end, withID: subscribers[stream].flags.contains(.isCurrent))
-        }
-        guard isShared else {
-            return unsafe sendMessage(
-                stream, FramePool.text(frame),
-                withID: subscribers[stream].flags.contains(.isCurrent))
-        }
-        if unsafe frame.pointee.message == nil {
-            unsafe frame.pointee.message = unsafe makeMessage(
-                FramePool.text(frame), withIDOf: stream)
-        }
-        guard let message = unsafe frame.pointee.message else { return }
-        unsafe add(message, message.pointee.textStart, message.pointee.dataEnd, to: stream)
     }
 
     /// Sends an event as a text message, with its id as the first member.
     private mutating func sendMessage(
-        _ stream: SubscriberID, _ text: UnsafeRawBufferPointer, withID: Bool
+        _ stream: SubscriberID, _ text: RawSpan, withID: Bool
     ) {
         guard withID else {
-            return sendMessage(stream, capacity: text.count) { unsafe $0.write(text) }
+            return sendMessage(stream, capacity: text.count) { $0.write(text) }
         }
-        let message = unsafe makeMessage(text, withIDOf: stream)
-        unsafe add(message, message.pointee.textStart, message.pointee.dataEnd, to: stream)
-        unsafe subscribers.frames.release(message)
+        let message = makeMessage(text, withIDOf: stream)
+        add(message, to: stream)
     }
 
     /// Sends a long event as a text message, from shared memory.
     private mutating func sendMessage(
-        _ stream: SubscriberID, _ frame: UnsafeMutablePointer<Frame>, _ json: Range<Int>,
+        _ stream: SubscriberID, _ frame: Frame, _ json: Range<Int>,
         withID: Bool
     ) {
         // The id comes after the brace at the beginning of the text.
         let start = withID ? json.lowerBound + 1 : json.lowerBound
-        let head = unsafe makeMessage(
+        let head = makeMessage(
             capacity: idRoom(stream) + 16, beyond: json.upperBound - start
         ) {
             shard, writer in
@@ -422,47 +392,39 @@ extension Shard {
             shard.writeID(stream, into: &writer)
             writer.write("\",")
         }
-        unsafe add(
-            head, head.pointee.textStart, head.pointee.dataEnd, to: stream, joinsNext: true)
-        unsafe subscribers.frames.release(head)
-        unsafe add(frame, UInt32(start), UInt32(json.upperBound), to: stream)
+        add(
+            head, to: stream, joinsNext: true)
+        add(frame, start..<json.upperBound, to: stream)
     }
 
     private mutating func makeMessage(
-        _ text: UnsafeRawBufferPointer, withIDOf stream: SubscriberID
-    ) -> UnsafeMutablePointer<Frame> {
-        unsafe makeMessage(capacity: text.count + idRoom(stream) + 16) { shard, writer in
+        _ text: RawSpan, withIDOf stream: SubscriberID
+    ) -> Frame {
+        makeMessage(capacity: text.count + idRoom(stream) + 16) { shard, writer in
             writer.write("{\"id\":\"")
             shard.writeID(stream, into: &writer)
             writer.write("\",")
-            unsafe writer.write(UnsafeRawBufferPointer(rebasing: text[1...]))
+            writer.write(text.extracting(1...))
         }
     }
 
     mutating func sendMessage(
         _ stream: SubscriberID, capacity: Int, _ write: (inout ByteWriter) -> Void
     ) {
-        let message = unsafe makeMessage(capacity: capacity) { write(&$1) }
-        unsafe add(message, message.pointee.textStart, message.pointee.dataEnd, to: stream)
-        unsafe subscribers.frames.release(message)
+        let message = makeMessage(capacity: capacity) { write(&$1) }
+        add(message, to: stream)
     }
 
     /// A text message in one frame, or the beginning of a message that has `beyond` more bytes.
     mutating func makeMessage(
         capacity: Int, beyond: Int = 0, _ write: (inout Shard, inout ByteWriter) -> Void
-    ) -> UnsafeMutablePointer<Frame> {
-        let headRoom = WebSocketFrame.headBytesMax
-        let frame = unsafe subscribers.frames.make(capacity + headRoom)
-        let bytes = unsafe FramePool.bytes(frame)
-        var writer = unsafe ByteWriter(bytes + headRoom, capacity: capacity)
-        write(&self, &writer)
-        let headCount = WebSocketFrame.headCount(writer.count + beyond)
-        let start = headRoom - headCount
-        var head = unsafe ByteWriter(bytes + start, capacity: headCount)
-        WebSocketFrame.head(.text, writer.count + beyond, into: &head)
-        unsafe frame.pointee.textStart = UInt32(start)
-        unsafe frame.pointee.dataEnd = UInt32(headRoom + writer.count)
-        return unsafe frame
+    ) -> Frame {
+        Frame(in: subscribers.frames, capacity: capacity, headCapacity: WebSocketFrame.headBytesMax)
+        { body in
+            write(&self, &body)
+        } head: { count, head in
+            WebSocketFrame.head(.text, count + beyond, into: &head)
+        }
     }
 
     // MARK: Sending
@@ -493,15 +455,13 @@ extension Shard {
 
     /// Sends the first queued part of a frame. True: the send completed at once.
     private mutating func sendPiece(_ line: Line, _ stream: SubscriberID) -> Bool {
-        _ = gatherPieces(stream, after: nil)
-        let piece = subscribers[stream].firstPiece
-        let count = min(
-            subscribers.pieces[piece].end - subscribers.pieces[piece].start, Self.sendBytesMax)
+        gatherPieces(stream, after: nil)
+        let piece = subscribers.pieces[subscribers[stream].firstPiece]
+        let count = min(piece.end - piece.start, Self.sendBytesMax)
         guard admitSend(line, count: count) else { return false }
         subscribers[stream].flags.insert(.sendingPiece)
-        let start =
-            unsafe FramePool.sentBytes(subscribers.pieces[piece].frame)
-            + Int(subscribers.pieces[piece].start)
+        // The piece keeps its frame until `pieceSent`, or until the driver has closed the socket.
+        let start = unsafe piece.frame.address(at: Int(piece.start))
         if unsafe transport.sendBytes(line, start, count: Int(line.sendCount)) {
             pieceSent(line, stream)
             return true
@@ -516,6 +476,7 @@ extension Shard {
     /// Removes the sent bytes from the first queued part.
     private mutating func pieceSent(_ line: Line, _ stream: SubscriberID) {
         let count = line.sendCount
+        invariant(count <= subscribers[stream].heldBytes, "a stream has sent more than it held")
         subscribers[stream].flags.remove(.sendingPiece)
         let piece = subscribers[stream].firstPiece
         subscribers.pieces[piece].start += count
@@ -535,50 +496,43 @@ extension Shard {
     }
 
     private mutating func dropPiece(_ stream: SubscriberID) {
-        let number = subscribers[stream].firstPiece
-        let piece = subscribers.pieces[number]
+        let piece = subscribers.pieces.remove(subscribers[stream].firstPiece)
         subscribers[stream].firstPiece = piece.next
         if piece.next != .null {
             subscribers.pieces[piece.next].last = piece.last
         }
-        unsafe subscribers.frames.release(piece.frame)
-        subscribers.pieces.remove(number)
     }
 
-    /// Combines the small parts that follow `before`, or those at the front, into one. Returns that
-    /// part; nil if there was nothing to combine.
-    mutating func gatherPieces(_ stream: SubscriberID, after before: PieceID?)
-        -> Piece?
-    {
-        var first = subscribers[stream].firstPiece
-        if let before { first = subscribers.pieces[before].next }
-        var (count, total, at) = (0, 0, first)
-        while at != .null {
-            let piece = subscribers.pieces[at]
-            let size = Int(piece.end - piece.start)
-            guard size <= Self.gatheredPieceMax, total + size <= Self.batchBytesMax else {
-                break
+    /// Combines the small parts that follow `before`, or those at the front, into one.
+    mutating func gatherPieces(_ stream: SubscriberID, after before: PieceID?) {
+        let first = piece(of: stream, after: before)
+        var count = 0
+        var total = 0
+        var rest = first
+        while rest != .null {
+            let size = subscribers.pieces[rest].range.count
+            guard size <= Self.gatheredPieceMax, total + size <= Self.batchBytesMax else { break }
+            count += 1
+            total += size
+            rest = subscribers.pieces[rest].next
+        }
+        guard count > 1, total <= Self.copiedWhenShortMax || !isMemoryShort else { return }
+        let last = rest == .null ? first : lastPiece(of: stream) ?? first
+        var joinsNext = false
+        let frame = Frame(in: subscribers.frames, capacity: total) { writer in
+            var next = first
+            while next != rest {
+                let piece =
+                    next == first ? subscribers.pieces[next] : subscribers.pieces.remove(next)
+                let source = piece.frame
+                writer.write(source.bytes.extracting(piece.range))
+                joinsNext = piece.joinsNext
+                next = piece.next
             }
-            (count, total, at) = (count + 1, total + size, piece.next)
         }
-        guard count > 1, total <= Self.copiedWhenShortMax || !isMemoryShort else { return nil }
-        let frame = unsafe subscribers.frames.make(total)
-        var writer = unsafe ByteWriter(FramePool.bytes(frame), capacity: total)
-        let last = at == .null ? first : lastPiece(of: stream) ?? first
-        var gathered = unsafe Piece(next: at, start: 0, end: UInt32(total), frame: frame)
-        at = first
-        for _ in 0..<count {
-            let piece = subscribers.pieces[at]
-            let start = unsafe FramePool.sentBytes(piece.frame) + Int(piece.start)
-            unsafe writer.write(
-                UnsafeRawBufferPointer(start: start, count: Int(piece.end - piece.start)))
-            unsafe subscribers.frames.release(piece.frame)
-            if at != first { subscribers.pieces.remove(at) }
-            (gathered.joinsNext, at) = (piece.joinsNext, piece.next)
-        }
-        subscribers.pieces[first] = gathered
+        subscribers.pieces[first] = Piece(frame, 0..<total, joinsNext: joinsNext)
+        subscribers.pieces[first].next = rest
         subscribers.pieces[subscribers[stream].firstPiece].last = last
-        return gathered
     }
 
     /// Called when the driver has completed a send of the stream.
@@ -591,7 +545,7 @@ extension Shard {
         if hasExpired(stream), !subscribers[stream].flags.contains(.ended) {
             expireStream(line, stream)
             // A long poll is over now.
-            guard case .events = line.stream else { return }
+            guard case .events(stream) = line.stream else { return }
         }
         flushStream(line, stream)
     }

@@ -125,7 +125,7 @@ extension Shard {
         var found: Int? = nil
         for topic in wanted {
             guard topic.isKey else { return Subscriber.spansShards }
-            let shard = unsafe store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table)
+            let shard = store.shard(of: topic.key.bytes, in: topic.table)
             if let found, found != shard { return Subscriber.spansShards }
             found = shard
         }
@@ -187,7 +187,7 @@ extension Shard {
         if !wanted.isKey || resume != nil {
             let catchUp = CatchUp(missing, shards: shards)
             if wanted.isKey {
-                let own = unsafe store.shard(of: topic.key.bytes.unsafeBuffer, in: topic.table)
+                let own = store.shard(of: topic.key.bytes, in: topic.table)
                 for other in 0..<shards where other != own {
                     catchUp.parts[other].state = .live
                 }
@@ -207,7 +207,7 @@ extension Shard {
         of subscription: SubscriptionID, _ topic: Topic, begins: Bool, isLast: Bool
     ) {
         if topic.isKey {
-            let owner = unsafe store.shard(of: topic.bytes.key.bytes.unsafeBuffer, in: topic.table)
+            let owner = store.shard(of: topic.key.bytes, in: topic.table)
             return informOwner(owner, of: subscription, topic, begins: begins, isLast: isLast)
         }
         for owner in 0..<nodeState.shardCount {
@@ -226,7 +226,7 @@ extension Shard {
             subscription: subscription, begins: begins, isLast: isLast, isKey: topic.isKey,
             table: topic.table,
             byteCount: UInt32(count), hash: topic.hash)
-        postMessage(head, to: owner, bodyCount: count) { unsafe $0.write(topic.key.bytes) }
+        postMessage(head, to: owner, bodyCount: count) { $0.write(topic.key.bytes) }
     }
 
     /// A client that does not read must not make the kernel keep megabytes for it.

@@ -40,7 +40,9 @@ extension Shard {
 
     mutating func translator(of stream: SubscriberID) -> (any StreamTranslator)? {
         guard subscribers[stream].isTranslated else { return nil }
-        guard let socket = unsafe transport.line(subscribers[stream].connection).webSocket else { return nil }
+        guard let socket = transport.line(subscribers[stream].connection).webSocket else {
+            return nil
+        }
         return http.sockets[socket].translator
     }
 
@@ -48,56 +50,52 @@ extension Shard {
     /// not read the earlier ones.
     mutating func sendTranslated(_ text: [UInt8], to stream: SubscriberID) -> Int? {
         guard canHold(stream, 0) || canHoldMessages(stream, text.count) else { return nil }
-        let before = subscribers.frames.bytesInUse
+        let before = subscribers.frames.value.bytesInUse
         sendMessage(stream, capacity: text.count) { writer in
-            unsafe text.withUnsafeBytes { unsafe writer.write($0) }
+            writer.write(text.bytes)
         }
-        return subscribers.frames.bytesInUse - before
+        return subscribers.frames.value.bytesInUse - before
     }
 
     /// A message is translated once for all clients of the shard.
     @inline(never)
-    mutating func pushTranslated(_ frame: UnsafeMutablePointer<Frame>, to stream: SubscriberID) {
+    mutating func pushTranslated(_ frame: EventFrame, to stream: SubscriberID) {
         guard let translator = translator(of: stream) else { return }
-        let (key, text) = unsafe (FramePool.key(frame), FramePool.text(frame))
-        if unsafe frame.pointee.isMessage {
-            guard unsafe frame.pointee.skipped == 0 else { return translator.miss(in: &self) }
-            if let id = translator.sharingID {
-                if unsafe frame.pointee.translation == nil,
-                    let made = unsafe translator.translate(Array(text), of: Array(key))
-                {
-                    let message = unsafe makeMessage(capacity: made.text.count) { _, writer in
-                        unsafe made.text.withUnsafeBytes { unsafe writer.write($0) }
-                    }
-                    unsafe message.pointee.seq = made.except
-                    unsafe frame.pointee.translation = message
-                }
-                if let message = unsafe frame.pointee.translation {
-                    guard unsafe message.pointee.seq != id else { return }
-                    return unsafe add(
-                        message, message.pointee.textStart, message.pointee.dataEnd, to: stream)
-                }
+        if frame.change.isMessage {
+            guard frame.change.skipped == 0 else { return translator.miss(in: &self) }
+            if let id = translator.sharingID, let shared = translation(of: frame, by: translator) {
+                if shared.except != id { add(shared.message, to: stream) }
+                return
             }
         }
-        unsafe translator.hear(Array(text), of: Array(key), in: &self)
+        translator.hear(Array(frame.text), of: frame.topic.key, in: &self)
+    }
+
+    private mutating func translation(of frame: EventFrame, by translator: any StreamTranslator)
+        -> (message: Frame, except: UInt64)?
+    {
+        if let known = frame.translation { return known }
+        guard let (text, except) = translator.translate(Array(frame.text), of: frame.topic.key)
+        else { return nil }
+        let message = makeMessage(capacity: text.count) { _, writer in writer.write(text.bytes) }
+        frame.translation = (message, except)
+        return frame.translation
     }
 
     /// Hands a catch-up page to a translator.
     @inline(never)
     mutating func translatePage(
-        _ memory: UnsafeMutableRawPointer, for translator: any StreamTranslator,
+        _ page: EventPage, for translator: any StreamTranslator,
         _ stream: SubscriberID
     ) {
-        let subscription = unsafe memory.load(as: EventPage.Head.self).subscription
+        let subscription = page.head.subscription
         let topic = subscribers.topics.topic(of: subscription)
-        let bytes = topic.key
         let state = subscribers.topics[subscription].state
-        var entries = unsafe EventPage.Entries(memory)
-        while let entry = entries.next() {
-            unsafe translator.hear(Array(entry.text), of: Array(entry.key), in: &self)
+        for entry in page.entries {
+            translator.hear(entry.text, of: entry.key, in: &self)
         }
         if state.isLive {
-            translator.isListening(to: bytes, isKey: topic.isKey, in: &self)
+            translator.isListening(to: topic.key, isKey: topic.isKey, in: &self)
         }
         askNext(stream)
     }

@@ -248,3 +248,27 @@ final class CatchUp {
         return UInt16(parts.count { $0.state == .asked })
     }
 }
+
+typealias PieceID = SlotID<Piece>
+
+/// A part of a frame that a stream has to send.
+struct Piece {
+    let frame: Frame
+    var start: UInt32
+    let end: UInt32
+    var next = PieceID.null
+    /// In a stream's first piece: its last one.
+    var last = PieceID.null
+    /// The next piece belongs to the same message, so nothing may be sent between the two.
+    let joinsNext: Bool
+
+    init(_ frame: Frame, _ range: Range<Int>, joinsNext: Bool) {
+        invariant(range.upperBound <= frame.count, "a piece lies outside its frame")
+        self.frame = frame
+        start = UInt32(range.lowerBound)
+        end = UInt32(range.upperBound)
+        self.joinsNext = joinsNext
+    }
+
+    var range: Range<Int> { Int(start)..<Int(end) }
+}

@@ -6,7 +6,7 @@ import Storage
 import Wire
 
 /// This shard's subscribers, and the events on their way to them.
-@safe struct Subscribers: ~Copyable {
+struct Subscribers: ~Copyable {
     /// The most subscriptions of one shard beside the first of each stream: at a hundred bytes each
     /// they take 25 MiB. Beyond this limit, or beyond the share of the client's address, the node
     /// asks the client to reconnect later.
@@ -29,7 +29,7 @@ import Wire
     private let shardCount: Int
     var furtherTopics = Pool(.subscriptions, capacity: subscriptionsMax)
     var pieces = Slab<Piece>(countMax: piecesMax)
-    var frames = FramePool()
+    let frames = Immortal(FramePool())
     /// How much memory of the frames is counted in `ClientMemory`.
     var countedFrameBytes = 0
     var queue = FanOutQueue()
@@ -48,9 +48,9 @@ import Wire
     private var random: UInt64
 
     /// The SSE comment that serves as a heartbeat. All streams share it.
-    let heartbeat: UnsafeMutablePointer<Frame>
+    let heartbeat: Chunk
     /// The empty line that ends a message if no id followed it.
-    let messageEnd: UnsafeMutablePointer<Frame>
+    let messageEnd: Chunk
 
     init(_ start: ShardStart) {
         let hashing = KeyHash(seed: start.keyspace.seed)
@@ -60,10 +60,10 @@ import Wire
         shardCount = start.state.value.shardCount
         origin = start.eventOrigin
         random = (start.keyspace.seed &+ UInt64(start.number)) | 1
-        unsafe heartbeat = frames.make(EventStream.heartbeat)
-        unsafe messageEnd = frames.make("\n")
+        heartbeat = Chunk(in: frames, capacity: 16) { $0.write(EventStream.heartbeat) }
+        messageEnd = Chunk(in: frames, capacity: 16) { $0.write("\n") }
         // These two belong to no client.
-        countedFrameBytes = frames.bytesInUse
+        countedFrameBytes = frames.value.bytesInUse
     }
 
     // MARK: Streams
@@ -199,53 +199,36 @@ extension SplitMap {
 
 /// What has arrived for a shard's subscribers, in order: events, catch-up pages, and notices of lost
 /// events.
-@safe struct FanOutQueue: ~Copyable {
-    @safe enum Item {
-        case event(UnsafeMutablePointer<Frame>)
-        /// An `EventPage`.
-        case page(UnsafeMutableRawPointer)
+struct FanOutQueue {
+    enum Item {
+        case event(EventFrame)
+        indirect case page(EventPage)
         case lost(from: Int)
     }
 
-    private var items: UnsafeMutablePointer<Item>
-    private var capacity = 64
-    private var first = 0
+    /// The oldest items, in reverse order.
+    private var front: [Item] = []
+    private var back: [Item] = []
     private(set) var count = 0
 
-    init() { unsafe items = .allocate(capacity: capacity) }
-
-    deinit { unsafe items.deallocate() }
-
     mutating func append(_ item: Item) {
-        if count == capacity { grow() }
-        unsafe (items + (first + count) & (capacity - 1)).initialize(to: item)
+        back.append(item)
         count += 1
     }
 
     mutating func popFirst() -> Item? {
         guard count > 0 else { return nil }
-        let item = unsafe items[first]
-        first = (first + 1) & (capacity - 1)
+        if front.isEmpty {
+            swap(&front, &back)
+            front.reverse()
+        }
         count -= 1
-        return item
+        return front.removeLast()
     }
 
     /// Undoes the last `popFirst`.
     mutating func putBack(_ item: Item) {
-        if count == capacity { grow() }
-        first = (first - 1) & (capacity - 1)
+        front.append(item)
         count += 1
-        unsafe items[first] = item
-    }
-
-    private mutating func grow() {
-        let larger = UnsafeMutablePointer<Item>.allocate(capacity: capacity * 2)
-        for place in 0..<count {
-            unsafe (larger + place).initialize(to: items[(first + place) & (capacity - 1)])
-        }
-        unsafe items.deallocate()
-        unsafe items = unsafe larger
-        capacity *= 2
-        first = 0
     }
 }

@@ -11,9 +11,9 @@ import Storage
 /// events   … │ every subscriber gets these │ joined during the round │ for later rounds
 ///            ▲ first                       ▲ done                    ▲ taken
 /// ```
-@safe final class TopicQueue {
-    @safe struct Event {
-        let frame: UnsafeMutablePointer<Frame>
+final class TopicQueue {
+    struct Event {
+        fileprivate(set) var frame: EventFrame
         let order: EventOrder
         var queuedMs: UInt64
         /// Another topic's queue has the frame too.
@@ -26,25 +26,25 @@ import Storage
         var logFrom: LogOffset? = nil
 
         /// How many changes a subscriber misses with this event.
-        var changeCount: UInt32 { unsafe 1 &+ skipped &+ frame.pointee.skipped }
+        var changeCount: UInt32 { 1 &+ skipped &+ frame.change.skipped }
         /// Enough for the data with its id, its framing and `lagged`.
-        var bytes: Int { unsafe Int(frame.pointee.dataEnd - frame.pointee.dataStart) + 96 }
-        var messageBytes: Int { unsafe frame.pointee.isMessage && !isLost ? bytes : 0 }
+        var bytes: Int { frame.data.count + 96 }
+        var messageBytes: Int { frame.change.isMessage && !isLost ? bytes : 0 }
         /// False if the event deletes or replaces what the key holds.
         var keepsLog: Bool {
-            unsafe frame.pointee.isMessage || LogEventHead(in: FramePool.text(frame)) != nil
+            frame.change.isMessage || frame.logHead != nil
         }
     }
 
     /// Some events as one stream got them, in one frame. Streams at the same place share it.
-    @safe struct Batch {
+    struct Batch {
         let events: Range<Int>
         let layout: BatchReader.Layout
         /// Where its readers stand in the topic's log, before and after these events.
         let logBefore: LogOffset?
         let logAfter: LogOffset?
-        let frame: UnsafeMutablePointer<Frame>
-        let bytes: Range<UInt32>
+        let frame: Frame
+        let bytes: Range<Int>
         let hasOnlyMessages: Bool
     }
 
@@ -96,10 +96,10 @@ import Storage
 
     var count: Int { events.count - first }
     var roundBytes: Int { takenBytes }
-    var firstOwner: RecordOwner? { count == 0 ? nil : unsafe events[first].frame.pointee.owner }
+    var firstOwner: RecordOwner? { count == 0 ? nil : events[first].frame.change.owner }
 
     var endsWithEntry: Bool {
-        unsafe count > 0 && LogEventHead(in: FramePool.text(events[events.count - 1].frame)) != nil
+        count > 0 && events[events.count - 1].frame.logHead != nil
     }
 
     func append(_ event: Event) {
@@ -148,20 +148,26 @@ import Storage
     var endingEvents: ArraySlice<Event> { events[first..<(isAbandoned ? events.count : done)] }
 
     /// Removes the events that every subscriber has, or all if the queue is abandoned.
-    func endRound(_ frames: inout FramePool, delivered: (Event) -> Void) {
+    func endRound(delivered: (Event) -> Void) {
         let end = isAbandoned ? events.count : done
-        for place in first..<end {
+        let ended = first..<end
+        for place in ended {
             let event = events[place]
             takenBytes -= event.bytes
             messageBytes -= event.messageBytes
             if !isAbandoned { delivered(event) }
-            unsafe frames.release(event.frame)
         }
-        while let batch = batches.popLast() { unsafe frames.release(batch.frame) }
-        (first, visitedCount) = (end, 0)
-        guard 2 * first >= events.count else { return }
-        events.removeFirst(first)
-        (first, taken) = (0, max(0, taken - first))
+        batches.removeAll(keepingCapacity: true)
+        first = end
+        visitedCount = 0
+        if 2 * first >= events.count {
+            events.removeFirst(first)
+            taken = max(0, taken - first)
+            first = 0
+        } else if let last = events.last {
+            // Removing moves all later events, so it is put off. But the frames are released now.
+            for place in ended { events[place].frame = last.frame }
+        }
     }
 
     // MARK: Conflation
@@ -175,7 +181,7 @@ import Storage
 
     /// Among the events for later rounds, the last of each key replaces the others. A pass runs only
     /// if half of these events are new, so its cost for each event is constant.
-    func conflate(beyond bytes: Int = 0, _ frames: inout FramePool) {
+    func conflate(beyond bytes: Int = 0) {
         guard laterBytes > bytes, 2 * unconflatedCount >= events.count - taken else { return }
         unconflatedCount = 0
         var newest: [UInt64: Int] = [:]
@@ -183,10 +189,9 @@ import Storage
         for place in (taken..<events.count).reversed() {
             let event = events[place]
             if event.messageBytes == 0 {
-                let key = unsafe event.frame.pointee.hash ^ (event.isLost ? 1 : 0)
+                let key = event.frame.change.hash ^ (event.isLost ? 1 : 0)
                 if let later = newest[key], replace(event, by: later) {
                     laterBytes -= event.bytes
-                    unsafe frames.release(event.frame)
                     continue
                 }
                 newest[key] = kept - 1
@@ -198,12 +203,12 @@ import Storage
     }
 
     private func replace(_ event: Event, by later: Int) -> Bool {
-        let (old, new) = unsafe (event.frame, events[later].frame)
-        let logHead = unsafe LogEventHead(in: FramePool.text(old))
-        guard unsafe FramePool.key(old).elementsEqual(FramePool.key(new)),
-            unsafe (logHead == nil) == (LogEventHead(in: FramePool.text(new)) == nil),
+        let (old, new) = (event.frame, events[later].frame)
+        let logHead = old.logHead
+        guard old.topic.key == new.topic.key,
+            (logHead == nil) == (new.logHead == nil),
             // Who may see the earlier event may not see the later one.
-            unsafe old.pointee.owner == new.pointee.owner
+            old.change.owner == new.change.owner
         else { return false }
         if let logHead {
             // Readers take the entries from the log instead. The reader of a prefix keeps no offset,

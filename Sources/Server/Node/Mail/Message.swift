@@ -16,7 +16,6 @@ enum Message {
         case task
         case listen
         case ask
-        case catchUpPage
         case event
         case lost
         case command

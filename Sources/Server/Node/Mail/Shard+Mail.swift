@@ -349,7 +349,6 @@ extension Shard {
                 LoginAsker(shard: shard, ticket: message.head(as: Message.ForgetLogin.self).ticket))
         case .listen: receiveListen(message, from: shard)
         case .ask: receiveAsk(message, from: shard)
-        case .catchUpPage: receiveCatchUpPage(message)
         case .event: receiveEvent(message, from: shard)
         case .lost: subscribers.queue.append(.lost(from: shard))
         case .command: receiveCommand(message, from: shard)

@@ -87,7 +87,7 @@ extension Shard {
         for write in first {
             submitToPusher(kind, write.key, value: write.value, ttlMs: ttlMs) { shard, answer in
                 let status = answer?.status ?? .serviceUnavailable
-                if status.rawValue >= 300 { refusal = (status, answer?.error ?? .tooBusy) }
+                if status.rawValue >= 300 { refusal = unsafe (status, answer?.error ?? .tooBusy) }
                 left -= 1
                 guard left == 0 else { return }
                 if let refusal { return shard.refuse(ticket, refusal.status, refusal.sentence) }

@@ -335,7 +335,7 @@ import Wire
     /// Releases memory to the kernel that was not used for a second, as after a burst of
     /// connections.
     private mutating func giveMemoryBack() {
-        let frameBytes = subscribers.frames.bytesInUse
+        let frameBytes = subscribers.frames.value.bytesInUse
         if frameBytes != subscribers.countedFrameBytes {
             clientMemory.holdBuffer(frameBytes - subscribers.countedFrameBytes)
             subscribers.countedFrameBytes = frameBytes
@@ -355,7 +355,7 @@ import Wire
         guard turn.nowMs >= due else { return }
         let buffersLeft = transport.driver.giveBack(most: Self.releasedPerTurnMax)
         let blocksLeft = transport.pool.giveBack(most: Self.releasedPerTurnMax)
-        let framesLeft = subscribers.frames.giveBack(
+        let framesLeft = subscribers.frames.value.giveBack(
             most: Self.releasedPerTurnMax * 4, freed: &transport.freedFrames)
         if buffersLeft || blocksLeft || framesLeft {
             transport.giveBackDueMs = turn.nowMs + 1
@@ -370,7 +370,7 @@ import Wire
 
     private var mayGiveBack: Bool {
         transport.driver.mayGiveBack || transport.pool.mayGiveBack
-            || subscribers.frames.mayGiveBack
+            || subscribers.frames.value.mayGiveBack
     }
 
     // MARK: Ending

@@ -99,8 +99,8 @@ struct Line: BitwiseCopyable {
         @inline(__always) nonmutating set { slot.value.input = newValue }
     }
     var arriving: ArrivingRequestID? {
-        @inline(__always) get { unsafe slot.value.arriving }
-        @inline(__always) nonmutating set { unsafe slot.value.arriving = newValue }
+        @inline(__always) get { slot.value.arriving }
+        @inline(__always) nonmutating set { slot.value.arriving = newValue }
     }
     var firstBlock: UInt32 {
         @inline(__always) get { slot.value.firstBlock }

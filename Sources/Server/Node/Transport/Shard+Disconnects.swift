@@ -229,7 +229,7 @@ extension Shard {
             let line = transport.line(number)
             if line.state != .free { addBuffers(of: line, to: &count) }
         }
-        let ofLines = count.bytes(frameBytes: subscribers.frames.bytesInUse)
+        let ofLines = count.bytes(frameBytes: subscribers.frames.value.bytesInUse)
         var ofPayers: [Payer: Int] = [:]
         for (number, bytes) in ofLines {
             ofPayers[transport.bills[Int(number)].payer, default: 0] += bytes
@@ -286,8 +286,8 @@ extension Shard {
             // Only a stream with little to send takes a long event, so that is among the first.
             for _ in 0..<Self.countedPiecesMax where next != .null {
                 let piece = subscribers.pieces[next]
-                if let long = unsafe piece.frame.pointee.outside {
-                    count.add(unsafe SharedBytes.at(long), to: line.number)
+                if let long = piece.frame.shared {
+                    count.add(long, to: line.number)
                     unsent -= Int(piece.end - piece.start)
                 }
                 next = piece.next

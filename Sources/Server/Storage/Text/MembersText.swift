@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// A hash, a set or a sorted set as JSON: an object, an array of strings, an array of

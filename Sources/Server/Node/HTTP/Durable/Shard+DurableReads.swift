@@ -265,7 +265,7 @@ extension Shard {
             guard replyMemory.admits(max(count, EventPage.bytesMax)) else {
                 return .lacksMemory
             }
-            unsafe page.add(record.key, seq: 0, textCount: count) {
+            unsafe page.add(Array(record.key), seq: 0, textCount: count) {
                 batch.writeEvents(cursor: cursor, into: &$0)
             }
         }
