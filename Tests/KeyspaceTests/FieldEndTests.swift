@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Testing
 
 @Suite("Fields that expire") struct FieldEndTests {
@@ -13,8 +14,8 @@ import Testing
             var edits = MemberEdits(in: room)
             for (name, endMs) in ends {
                 Array(name.utf8).withUnsafeBytes { name in
-                    guard let endMs else { return edits.remove(name) }
-                    value.withUnsafeBytes { edits.put(name, $0, endMs: endMs) }
+                    guard let endMs else { return edits.remove(name.bytes) }
+                    value.withUnsafeBytes { edits.put(name.bytes, $0.bytes, endMs: endMs) }
                 }
             }
             return Array(key.utf8).withUnsafeBytes { key in
@@ -36,7 +37,7 @@ import Testing
             room.withUnsafeMutableBytes { room in
                 var removals = MemberEdits(in: room)
                 Members(record.value).eachExpired(at: shard.now) {
-                    names.insert(String(decoding: $0.name, as: UTF8.self))
+                    names.insert(String(decoding: $0.name))
                     removals.remove($0.name)
                     return removals.count < 100
                 }

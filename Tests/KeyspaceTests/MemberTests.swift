@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Testing
 
 /// What a collection should hold.
@@ -32,7 +33,7 @@ struct MemberTests {
             let name = Array(member.name)
             names.append(name)
             guard let truth = model.members[name] else { return bad = "a member nobody added" }
-            if !isSame(member.value, truth.value) { bad = "a value nobody wrote" }
+            if !isSame(member.value.unsafeBuffer, truth.value) { bad = "a value nobody wrote" }
             if member.score != truth.score { bad = "score \(member.score), not \(truth.score)" }
         }
         if let bad { return bad }
@@ -42,7 +43,7 @@ struct MemberTests {
         members.each(from..<names.count, isReversed: true) { reversed.append(Array($0.name)) }
         guard reversed.reversed().elementsEqual(names[from...]) else { return "backwards differs" }
         for name in names.prefix(40) + names.suffix(40) {
-            let found = name.withUnsafeBytes { members.find($0).map { Array($0.value) } }
+            let found = storedValue(of: name, in: members)
             guard found == model.members[name]?.value else { return "a member can't be found" }
         }
         var scanned = Set<[UInt8]>()
@@ -52,7 +53,7 @@ struct MemberTests {
         } while cursor != 0
         guard scanned == Set(names) else { return "a scan missed members" }
         for rank in stride(from: 0, to: names.count, by: names.count / 20 + 1)
-        where names[rank].withUnsafeBytes({ members.rank(of: $0) }) != rank {
+        where names[rank].withUnsafeBytes({ members.rank(of: $0.bytes) }) != rank {
             return "a wrong rank"
         }
         guard model.kind == .sortedSet else { return nil }
@@ -60,7 +61,7 @@ struct MemberTests {
         guard truth.map(\.name) == names else { return "the order is wrong" }
         for _ in 0..<min(names.count, 20) {
             let rank = dice.roll(names.count)
-            guard isSame(members.member(at: rank).name, names[rank]) else {
+            guard isSame(members.member(at: rank).name.unsafeBuffer, names[rank]) else {
                 return "another member"
             }
             let score = truth[rank].score
@@ -104,7 +105,7 @@ struct MemberTests {
                     let name = name(dice.roll(names), &dice, long: long)
                     if (dice.roll(5) == 0) == isGrowing {
                         // What is not there can be removed: it changes nothing.
-                        name.withUnsafeBytes { edits.remove($0) }
+                        name.withUnsafeBytes { edits.remove($0.bytes) }
                         model.members[name] = nil
                         isSame = false
                         continue
@@ -116,15 +117,15 @@ struct MemberTests {
                         let length = long && (dice.roll(12) == 0) ? dice.roll(6000) : dice.roll(30)
                         value = (0..<length).map { UInt8(truncatingIfNeeded: $0 &* 7 &+ step) }
                         name.withUnsafeBytes { name in
-                            value.withUnsafeBytes { edits.put(name, $0) }
+                            value.withUnsafeBytes { edits.put(name.bytes, $0.bytes) }
                         }
                     case .sortedSet:
                         score =
                             (dice.roll(3) == 0)
                             ? MemberTests.scores[dice.roll(MemberTests.scores.count)]
                             : Double(dice.roll(50))
-                        name.withUnsafeBytes { edits.put($0, score) }
-                    default: name.withUnsafeBytes { edits.put($0) }
+                        name.withUnsafeBytes { edits.put($0.bytes, score) }
+                    default: name.withUnsafeBytes { edits.put($0.bytes) }
                     }
                     if model.members[name]?.1 != score { isSame = false }
                     model.members[name] = (value, score)
@@ -168,7 +169,7 @@ struct MemberTests {
         for number in 0..<20_000 {
             room.withUnsafeMutableBytes { room in
                 var edits = MemberEdits(in: room)
-                Array("m\(number)".utf8).withUnsafeBytes { edits.put($0, Double(number)) }
+                Array("m\(number)".utf8).withUnsafeBytes { edits.put($0.bytes, Double(number)) }
                 #expect(shard.edit("k", .sortedSet, edits.bytes) != .outOfMemory)
             }
         }
@@ -182,7 +183,9 @@ struct MemberTests {
         var room = [UInt8](repeating: 0, count: 40_000)
         room.withUnsafeMutableBytes { room in
             var edits = MemberEdits(in: room)
-            for number in 0..<1000 { Array("m\(number)".utf8).withUnsafeBytes { edits.put($0) } }
+            for number in 0..<1000 {
+                Array("m\(number)".utf8).withUnsafeBytes { edits.put($0.bytes) }
+            }
             #expect(shard.edit("k", .set, edits.bytes) == .created)
         }
         let before = shard.withMembers("k") { $0?.count }
@@ -256,4 +259,9 @@ extension Shard {
             }
         }
     }
+}
+
+private func storedValue(of name: [UInt8], in members: Members) -> [UInt8]? {
+    guard let member = members.find(name.bytes) else { return nil }
+    return Array(member.value)
 }

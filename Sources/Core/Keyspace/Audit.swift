@@ -14,7 +14,7 @@ extension Keyspace {
             alive.insert(ref)
             if record.expiresAt != 0 { expiring.insert(ref) }
             invariant(record.created <= record.stamp, "a record is older than its creation")
-            if record.kind.hasMembers { unsafe Members(record.value).audit() }
+            if record.kind.hasMembers { unsafe Members(record.value).reader.audit() }
         }
         var inIndex = Set<Ref>()
         var cursor: UInt64 = 0

@@ -145,8 +145,8 @@ extension Keyspace {
     private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
         guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
         var (place, bytes) = (0, 0)
-        while let edit = unsafe MemberEdits.edit(splice.inserted, kind, at: &place) {
-            if !edit.isRemoval { bytes += unsafe edit.bytes.count }
+        while let edit = unsafe MemberEdits.edit(splice.inserted.bytes, kind, at: &place) {
+            if !edit.isRemoval { bytes += edit.bytes.count }
         }
         return bytes
     }

@@ -5,6 +5,8 @@ public import Machine
 public import Wire
 
 /// What the commands of one shard reuse, and what they tell the shard besides their replies.
+///
+/// It is safe because it owns all its memory.
 @safe public struct CommandScratch: ~Copyable {
     /// A buffer to build a value in, outside the arena.
     var value = ScratchBuffer()

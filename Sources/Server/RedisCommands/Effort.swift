@@ -64,7 +64,8 @@ extension Call {
             return effortOfStreams()
         case .hrandfield:
             let fields = peekMembers(words[1], context.table)
-            let expiringUs = fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
+            let expiringUs =
+                unsafe fields?.hasExpired(at: store.wallMs) == true ? fields?.count ?? 0 : 0
             return expiringUs + facts.effort(words, on: size()) + 1
         case .lpop, .rpop, .lmpop, .blmpop, .spop, .zpopmin, .zpopmax, .zmpop, .bzmpop,
             .srandmember, .zrandmember:
@@ -125,7 +126,7 @@ extension Call {
             let visited = count ?? members.count
             effort += visited / speed + 1
             if copyUs > 0 { effort += copyUs * visited / max(1, members.count) }
-            if members.hasExpired(at: store.wallMs) { effort += members.count }
+            if unsafe members.hasExpired(at: store.wallMs) { effort += members.count }
         }
         return max(1, effort)
     }

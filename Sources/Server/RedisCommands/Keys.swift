@@ -101,20 +101,20 @@ extension Call {
         if members.kind == .set {
             guard Int64(members.count) <= numbersMax else { return "hashtable" }
             var areNumbers = true
-            members.each(all) {
-                areNumbers = unsafe areNumbers && RESPNumber.integer($0.name.bytes) != nil
+            unsafe members.each(all) {
+                areNumbers = areNumbers && RESPNumber.integer($0.name) != nil
             }
             return areNumbers ? "intset" : "hashtable"
         }
         var isPacked = Int64(members.count) <= packedMax
         if isPacked {
-            members.each(all) {
+            unsafe members.each(all) {
                 isPacked =
-                    unsafe isPacked && Int64($0.name.count) <= wordMax
+                    isPacked && Int64($0.name.count) <= wordMax
                     && Int64($0.value.count) <= wordMax
             }
         }
-        if isPacked, members.hasEnds { return "listpackex" }
+        if isPacked, unsafe members.hasEnds { return "listpackex" }
         return isPacked ? "listpack" : members.kind == .hash ? "hashtable" : "skiplist"
     }
 

@@ -1,5 +1,6 @@
 import Buffers
 public import Keyspace
+import Safety
 public import Storage
 public import Wire
 
@@ -42,7 +43,7 @@ extension Call {
     func ensureRoomToCopy(_ ranks: Range<Int>, of members: Members) -> Bool {
         guard ranks.count > 1, members.bytes > store.limits.valueBytesMax else { return true }
         var bytes = 0
-        members.each(ranks) { bytes += unsafe $0.name.count }
+        unsafe members.each(ranks) { bytes += $0.name.count }
         return ensureRoomToCopy(bytes)
     }
 }

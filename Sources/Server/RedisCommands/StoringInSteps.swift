@@ -95,9 +95,9 @@ extension Call {
             first.begin(members.kind, seed: Randomness.word())
             let isLast = walk.next(all, of: members) { member in
                 switch members.kind {
-                case .hash: unsafe first.put(member.name, value: member.value, endMs: member.endMs)
-                case .sortedSet: unsafe first.put(member.name, score: member.score)
-                default: unsafe first.put(member.name)
+                case .hash: first.put(member.name, value: member.value, endMs: member.endMs)
+                case .sortedSet: first.put(member.name, score: member.score)
+                default: first.put(member.name)
                 }
             }
             let value = unsafe Value(members.kind, first.value)
@@ -109,16 +109,16 @@ extension Call {
         walk.limitSteps(all, of: members, toBytes: Self.partBytes)
         let (part, isLast) = walk.next(all)
         var bytes = 0
-        members.each(part) { member in
-            let value = unsafe members.kind == .hash ? member.value.count : 0
-            bytes += unsafe MemberEdits.bytesMax(name: member.name.count, value: value)
+        unsafe members.each(part) { member in
+            let value = members.kind == .hash ? member.value.count : 0
+            bytes += MemberEdits.bytesMax(name: member.name.count, value: value)
         }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        members.each(part) { member in
+        unsafe members.each(part) { member in
             switch members.kind {
-            case .hash: unsafe edits.put(member.name, member.value, endMs: member.endMs)
-            case .sortedSet: unsafe edits.put(member.name, member.score)
-            default: unsafe edits.put(member.name)
+            case .hash: edits.put(member.name, member.value, endMs: member.endMs)
+            case .sortedSet: edits.put(member.name, member.score)
+            default: edits.put(member.name)
             }
         }
         let count = edit(key, members.kind, edits, isLast ? event : nil, isSequel: true)

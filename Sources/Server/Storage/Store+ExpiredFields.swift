@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// Removes the expired fields of hashes, a bounded number at a time.
 extension Store {
@@ -9,23 +10,23 @@ extension Store {
 
     /// Removes one batch of a hash's expired fields. This invalidates `record`.
     public mutating func expireFields(of record: Record) -> ExpiredFields {
-        var fields: [Member] = []
+        var fields: [UnsafeRawBufferPointer] = unsafe []
         unsafe Members(record.value).eachExpired(at: wallMs) {
-            fields.append($0)
-            return fields.count < Self.expiredFieldsMax
+            unsafe fields.append($0.name.unsafeBuffer)
+            return unsafe fields.count < Self.expiredFieldsMax
         }
-        guard expire(fields, of: record) else { return .refused }
-        return fields.count < Self.expiredFieldsMax ? .gone : .more
+        guard unsafe expire(fields, of: record) else { return .refused }
+        return unsafe fields.count < Self.expiredFieldsMax ? .gone : .more
     }
 
-    /// Removes these fields, which are all different. False: there was no memory for it.
-    public mutating func expire(_ fields: [Member], of record: Record) -> Bool {
-        guard !fields.isEmpty else { return true }
-        let bytes = fields.reduce(0) { unsafe $0 + MemberEdits.bytesMax(name: $1.name.count) }
+    /// Removes the fields of these names, which are all different. False: there was no memory for it.
+    public mutating func expire(_ fields: [UnsafeRawBufferPointer], of record: Record) -> Bool {
+        guard unsafe !fields.isEmpty else { return true }
+        let bytes = unsafe fields.reduce(0) { $0 + MemberEdits.bytesMax(name: $1.count) }
         let room = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes, alignment: 8)
         defer { unsafe room.deallocate() }
         var removals = unsafe MemberEdits(in: room)
-        for field in fields { unsafe removals.remove(field.name) }
+        for place in unsafe fields.indices { unsafe removals.remove(fields[place].bytes) }
         let table = record.table
         let isDone = unsafe Array(record.key).withUnsafeBytes { name in
             let key = unsafe Key(table, name, keyspace.hashing)

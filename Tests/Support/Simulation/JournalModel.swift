@@ -1,6 +1,7 @@
 import Glibc
 import Journal
 import Keyspace
+import Safety
 
 /// The reference model of a trial's records. Each recovery is compared with it.
 struct JournalModel {
@@ -107,7 +108,8 @@ struct JournalModel {
     static func slot(_ key: Int) -> UInt16 {
         unsafe table(key).withUnsafeBytes { table in
             unsafe Self.key(key).withUnsafeBytes { key in
-                unsafe Slot.of(key, offset: Slot.offset(space(keyNumber(key)), table: table))
+                unsafe Slot.of(
+                    key.bytes, offset: Slot.offset(space(keyNumber(key)), table: table.bytes))
             }
         }
     }
@@ -169,9 +171,9 @@ struct JournalModel {
     private static func put(_ seed: UInt64, _ kind: ValueKind, into edits: inout MemberEdits) {
         unsafe element(seed).withUnsafeBytes { name in
             switch kind {
-            case .hash: unsafe edits.put(name, name, endMs: endMs(seed))
-            case .sortedSet: unsafe edits.put(name, score(seed))
-            default: unsafe edits.put(name)
+            case .hash: unsafe edits.put(name.bytes, name.bytes, endMs: endMs(seed))
+            case .sortedSet: unsafe edits.put(name.bytes, score(seed))
+            default: unsafe edits.put(name.bytes)
             }
         }
     }
@@ -187,7 +189,8 @@ struct JournalModel {
                 var edits = unsafe MemberEdits(in: room)
                 put(seed, kind(ofSet: key), into: &edits)
                 // After its first byte, an edit has the same encoding as a member of a set.
-                unsafe members.put(encoded: UnsafeRawBufferPointer(rebasing: edits.bytes[1...]))
+                unsafe members.put(
+                    encoded: UnsafeRawBufferPointer(rebasing: edits.bytes[1...]).bytes)
             }
         }
         return unsafe Array(members.value)
@@ -202,7 +205,7 @@ struct JournalModel {
         var room = [UInt8](repeating: 0, count: bytes)
         let used = unsafe room.withUnsafeMutableBytes { room in
             var edits = unsafe MemberEdits(in: room)
-            for name in gone { unsafe name.withUnsafeBytes { unsafe edits.remove($0) } }
+            for name in gone { unsafe name.withUnsafeBytes { unsafe edits.remove($0.bytes) } }
             for seed in splice.inserted { put(seed, kind(ofSet: key), into: &edits) }
             return edits.bytesCount
         }
@@ -213,16 +216,18 @@ struct JournalModel {
     private static func seeds(ofSet value: UnsafeRawBufferPointer) -> [UInt64]? {
         let members = unsafe Members(value)
         var seeds: [UInt64] = []
-        members.each(0..<members.count) { member in
-            guard unsafe member.name.count >= 8 else { return }
-            let seed = unsafe member.name.loadUnaligned(as: UInt64.self)
+        unsafe members.each(0..<members.count) { member in
+            guard member.name.count >= 8 else { return }
+            let seed = member.name.integer(at: 0, as: UInt64.self)
             if members.kind == .sortedSet, member.score != score(seed) { return }
             if members.kind == .hash {
-                guard member.endMs == endMs(seed), unsafe isSame(member.value, element(seed)) else {
+                guard member.endMs == endMs(seed),
+                    unsafe isSame(member.value.unsafeBuffer, element(seed))
+                else {
                     return
                 }
             }
-            if unsafe isSame(member.name, element(seed)) { seeds.append(seed) }
+            if unsafe isSame(member.name.unsafeBuffer, element(seed)) { seeds.append(seed) }
         }
         return seeds.count == members.count ? seeds : nil
     }

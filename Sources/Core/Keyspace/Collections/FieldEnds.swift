@@ -3,23 +3,21 @@
 /// A tree by hash does not need a child's prefix for ordering. The prefix holds the earliest expiry
 /// below that child instead, so a walk from the root finds the fields that are due. The header
 /// holds the earliest expiry of all. 0 means never.
-extension Members {
-    /// Whether any field has had an expiry since the hash was made.
-    @inline(__always)
-    public var hasEnds: Bool { count > 0 && ground.u8(0) & Members.endsMark != 0 }
+extension MemberReader {
 
-    /// When the first field expires, in milliseconds since 1970; 0 is never.
-    public var earliestEndMs: Int64 {
+    @inline(__always)
+    var hasEnds: Bool { count > 0 && ground.u8(0) & Members.endsMark != 0 }
+
+    var earliestEndMs: Int64 {
         guard hasEnds else { return 0 }
         if isPaged { return Int64(bitPattern: ground.u64(MemberPages.earliestEndAt)) }
         return form.earliestEnd(from: Members.flatHeadBytes, to: valueBytes)
     }
 
     @inline(__always)
-    public func hasExpired(at now: Int64) -> Bool { hasEnds && isDue(earliestEndMs, at: now) }
+    func hasExpired(at now: Int64) -> Bool { hasEnds && isDue(earliestEndMs, at: now) }
 
-    /// Calls `body` for each expired field until it returns false.
-    public func eachExpired(at now: Int64, _ body: (Member) -> Bool) {
+    func eachExpired(at now: Int64, _ body: (Member) -> Bool) {
         guard hasEnds else { return }
         if isPaged {
             let tree = paged.hashed

@@ -42,7 +42,7 @@ extension Keyspace {
         invariant(ref != 0 && !records[ref].isTombstone, "fields expire in a hash that is missing")
         var head = records[ref].head
         head.version = min(head.version + UInt64(removals.count), Record.versionMax)
-        let made = unsafe change(removals.bytes, head, key, over: ref, records[ref])
+        let made = unsafe change(removals.bytes.bytes, head, key, over: ref, records[ref])
         guard made.ref != 0 else { return false }
         if made.isEmpty {
             let tombstone = bury(

@@ -1,95 +1,93 @@
 import Glibc
+import Safety
 
 /// The bytes of a collection, accessed by their offsets from its start.
 ///
 /// Nothing is aligned. A collection names its parts by offsets alone, so it can be moved, journaled
 /// and loaded as it is.
+///
+/// It is safe because it checks each offset, and can't escape the scope that lends it the bytes.
 @safe
-struct Ground {
-    let base: UnsafeMutableRawPointer
+struct Ground: ~Escapable {
+    private let base: UnsafeMutableRawPointer
+    let count: Int
 
-    @inline(__always)
-    init(_ base: UnsafeMutableRawPointer) { unsafe self.base = unsafe base }
-
-    /// A read-only view of the bytes.
-    @inline(__always)
-    init(reading bytes: UnsafeRawBufferPointer) {
-        unsafe base = UnsafeMutableRawPointer(mutating: bytes.baseAddress.unsafelyUnwrapped)
+    /// The caller keeps the memory in place while this is used.
+    @inline(__always) @_lifetime(immortal)
+    init(_ base: UnsafeMutableRawPointer?, count: Int) {
+        // Without bytes, no offset passes the check, so any address will do.
+        unsafe self.base = unsafe base ?? UnsafeMutableRawPointer(bitPattern: 8)!
+        self.count = count
     }
 
-    @inline(__always)
-    func u8(_ at: Int) -> Int { Int(unsafe base.load(fromByteOffset: at, as: UInt8.self)) }
-
-    @inline(__always)
-    func u16(_ at: Int) -> Int {
-        Int(unsafe base.loadUnaligned(fromByteOffset: at, as: UInt16.self))
+    /// The caller must only read.
+    @unsafe @inline(__always) @_lifetime(copy bytes)
+    init(reading bytes: RawSpan) {
+        unsafe self.init(.init(mutating: bytes.unsafeBuffer.baseAddress), count: bytes.count)
     }
 
-    @inline(__always)
-    func u32(_ at: Int) -> Int {
-        Int(unsafe base.loadUnaligned(fromByteOffset: at, as: UInt32.self))
-    }
+    @inline(__always) func u8(_ at: Int) -> Int { Int(load(at, as: UInt8.self)) }
+    @inline(__always) func u16(_ at: Int) -> Int { Int(load(at, as: UInt16.self)) }
+    @inline(__always) func u32(_ at: Int) -> Int { Int(load(at, as: UInt32.self)) }
+    @inline(__always) func u64(_ at: Int) -> UInt64 { load(at, as: UInt64.self) }
 
     @inline(__always)
-    func u64(_ at: Int) -> UInt64 {
-        unsafe base.loadUnaligned(fromByteOffset: at, as: UInt64.self)
-    }
+    func put8(_ at: Int, _ value: Int) { store(UInt8(truncatingIfNeeded: value), at) }
 
     @inline(__always)
-    func put8(_ at: Int, _ value: Int) {
-        unsafe base.storeBytes(
-            of: UInt8(truncatingIfNeeded: value), toByteOffset: at, as: UInt8.self)
-    }
+    func put16(_ at: Int, _ value: Int) { store(UInt16(truncatingIfNeeded: value), at) }
 
     @inline(__always)
-    func put16(_ at: Int, _ value: Int) {
-        unsafe base.storeBytes(
-            of: UInt16(truncatingIfNeeded: value), toByteOffset: at, as: UInt16.self)
-    }
+    func put32(_ at: Int, _ value: Int) { store(UInt32(truncatingIfNeeded: value), at) }
 
     @inline(__always)
-    func put32(_ at: Int, _ value: Int) {
-        unsafe base.storeBytes(
-            of: UInt32(truncatingIfNeeded: value), toByteOffset: at, as: UInt32.self)
-    }
+    func put64(_ at: Int, _ value: UInt64) { store(value, at) }
 
-    @inline(__always)
-    func put64(_ at: Int, _ value: UInt64) {
-        unsafe base.storeBytes(of: value, toByteOffset: at, as: UInt64.self)
+    /// For a search loop that has checked the offset itself.
+    @unsafe @inline(__always)
+    func unchecked<Number: BitwiseCopyable>(_ at: Int, as: Number.Type) -> Number {
+        unsafe (base + at).loadUnaligned(as: Number.self)
     }
 
     /// Moves bytes within the collection. Source and destination may overlap.
-    @inline(__always)
-    func move(_ from: Int, to: Int, _ count: Int) {
-        if count > 0 { unsafe memmove(base + to, base + from, count) }
+    @inline(__always) func move(_ from: Int, to: Int, _ count: Int) {
+        if count > 0 { unsafe memmove(address(to, count), address(from, count), count) }
     }
 
     /// Copies external bytes to offset `at`.
-    @inline(__always)
-    func put(_ at: Int, _ bytes: UnsafeRawBufferPointer) {
-        if let start = bytes.baseAddress { unsafe memcpy(base + at, start, bytes.count) }
+    @inline(__always) func put(_ at: Int, _ bytes: RawSpan) {
+        guard let start = unsafe bytes.unsafeBuffer.baseAddress else { return }
+        unsafe memcpy(address(at, bytes.count), start, bytes.count)
+    }
+
+    @inline(__always) @_lifetime(copy self)
+    func bytes(_ at: Int, _ count: Int) -> RawSpan {
+        unsafe RawSpan(unsafeBuffer: .init(start: address(at, count), count: count))
+    }
+
+    /// Whether the bytes at offset `at` equal `other`.
+    @inline(__always) func isEqual(_ at: Int, _ other: RawSpan) -> Bool {
+        bytes(at, other.count).equals(other)
     }
 
     @inline(__always)
-    func bytes(_ at: Int, _ count: Int) -> UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: base + at, count: count)
+    private func load<Number: BitwiseCopyable>(_ at: Int, as: Number.Type) -> Number {
+        unsafe address(at, MemoryLayout<Number>.size).loadUnaligned(as: Number.self)
     }
 
-    /// Whether the bytes at offset `at` equal `bytes`.
     @inline(__always)
-    func isEqual(_ at: Int, _ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard let start = bytes.baseAddress else { return true }
-        return unsafe memcmp(base + at, start, bytes.count) == 0
+    private func store<Number: BitwiseCopyable>(_ number: Number, _ at: Int) {
+        unsafe address(at, MemoryLayout<Number>.size).storeBytes(of: number, as: Number.self)
     }
-}
 
-/// Orders names by their bytes; negative when `one` comes first.
-@inline(__always)
-func compareNames(_ one: UnsafeRawBufferPointer, _ other: UnsafeRawBufferPointer) -> Int {
-    let shared = min(one.count, other.count)
-    if shared > 0, let left = one.baseAddress, let right = other.baseAddress {
-        let order = unsafe memcmp(left, right, shared)
-        if order != 0 { return Int(order) }
+    @inline(__always)
+    private func address(_ at: Int, _ size: Int) -> UnsafeMutableRawPointer {
+        if size == 1 {
+            checkIndex(at, count: count)
+        } else {
+            checkIndex(at, count: count &+ 1)
+            checkIndex(size, count: count &+ 1 &- at)
+        }
+        return unsafe base + at
     }
-    return one.count - other.count
 }

@@ -1,7 +1,7 @@
 import Safety
 
 /// Consistency checks of a collection, for tests.
-extension Members {
+extension MemberReader {
     /// Stops the process when counts, order or pages disagree.
     func audit() {
         invariant(count > 0, "a collection without members was kept")
@@ -21,7 +21,8 @@ extension Members {
         let paged = paged
         var pagesSeen = 0
         var bytesSeen = 0
-        for tree in kind == .sortedSet ? [paged.hashed, paged.ordered] : [paged.hashed] {
+        for isOrdered in kind == .sortedSet ? [false, true] : [false] {
+            let tree = isOrdered ? paged.ordered : paged.hashed
             bytesSeen = 0
             var last = 0
             let count = tree.audit(tree.root, tree.levels, &last, &pagesSeen, &bytesSeen)
@@ -31,7 +32,9 @@ extension Members {
         let pages = paged.pages
         invariant(pagesSeen == pages.used - pages.free, "a page of a collection was lost")
         invariant(pages.used <= pages.capacity, "a collection has pages beyond its value")
-        invariant(bytesSeen == bytes, "the bytes of a collection are miscounted")
+        invariant(
+            bytesSeen == ground.u64(MemberPages.bytesAt), "the bytes of a collection are miscounted"
+        )
     }
 }
 
@@ -68,10 +71,10 @@ extension MemberTree {
                 pagesSeen += MemberPages.run(ground.u32(at + 5)).pages
             }
             bytesSeen += form.length(at)
-            let name = unsafe form.name(at)
+            let name = form.name(at)
             let probe =
                 isOrdered
-                ? unsafe MemberTree.ordered(form.score(ofMember: at), name) : unsafe hashed(name)
+                ? MemberTree.ordered(form.score(ofMember: at), name) : hashed(name)
             find(probe, &way)
             invariant(way.leaf == page, "a member can't be found in its tree")
             if isOrdered {

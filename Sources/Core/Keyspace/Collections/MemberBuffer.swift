@@ -4,6 +4,8 @@ import Safety
 /// A collection in its own buffer, used to edit small collections and to build new ones.
 ///
 /// The buffer is reused, so a change allocates nothing.
+///
+/// It is safe because it owns its memory, and reaches it through a `Ground`.
 @safe
 public struct MemberBuffer: ~Copyable {
     /// Above either limit a collection becomes paged, because scanning or copying it would take too
@@ -27,22 +29,31 @@ public struct MemberBuffer: ~Copyable {
 
     deinit { unsafe free(room) }
 
-    /// Uses `malloc`, because `realloc` can then move a large block without copying it.
-    private static func memory(_ bytes: Int) -> UnsafeMutableRawPointer {
-        let memory = unsafe malloc(bytes)
-        invariant(unsafe memory != nil, "no memory for a collection")
-        return unsafe memory.unsafelyUnwrapped
+    /// `realloc` can move a large block without copying it.
+    private static func memory(_ bytes: Int, replacing old: UnsafeMutableRawPointer? = nil)
+        -> UnsafeMutableRawPointer
+    {
+        guard let memory = unsafe realloc(old, bytes) else {
+            invariantBroken("no memory for a collection")
+        }
+        return unsafe memory
     }
 
-    private var ground: Ground { unsafe Ground(room) }
-    private var form: MemberForm { MemberForm(ground: ground, kind: kind) }
+    private var ground: Ground {
+        @inline(__always) @_lifetime(borrow self) get { unsafe Ground(room, count: capacity) }
+    }
+    private var form: MemberForm {
+        @inline(__always) @_lifetime(borrow self) get { MemberForm(ground: ground, kind: kind) }
+    }
     private var isPaged: Bool { ground.u8(0) & Members.pagedMark != 0 }
-    private var paged: PagedMembers { PagedMembers(ground, valueBytes: bytes) }
+    private var paged: PagedMembers {
+        @inline(__always) @_lifetime(borrow self) get { PagedMembers(ground, valueBytes: bytes) }
+    }
 
     public var count: Int { isPaged ? paged.count : ground.u8(1) }
 
     /// The memory that the members take; 0 before `begin`.
-    public var usedBytes: Int { bytes == 0 ? 0 : members.usedBytes }
+    public var usedBytes: Int { unsafe bytes == 0 ? 0 : members.usedBytes }
 
     /// The bytes to store as the record's value. Valid until the next change.
     public var value: UnsafeRawBufferPointer {
@@ -70,56 +81,54 @@ public struct MemberBuffer: ~Copyable {
     }
 
     /// Begins with a copy of a small collection.
-    mutating func begin(with small: Members, seed: UInt64) {
+    mutating func begin(with small: MemberReader, seed: UInt64) {
         begin(small.kind, seed: seed)
         guard small.count > 0 else { return }
         reserve(small.valueBytes)
-        unsafe ground.put(0, small.ground.bytes(0, small.valueBytes))
+        ground.put(0, small.ground.bytes(0, small.valueBytes))
         bytes = small.valueBytes
     }
 
     private mutating func reserve(_ need: Int) {
         guard need > capacity else { return }
         let larger = max(need, capacity * 2)
-        let new = unsafe realloc(room, larger)
-        invariant(unsafe new != nil, "no memory for a collection")
-        unsafe room = new.unsafelyUnwrapped
+        unsafe room = unsafe MemberBuffer.memory(larger, replacing: room)
         capacity = larger
     }
 
     /// Adds or replaces a member encoded by `MemberForm`. Returns true if its name is new.
     @discardableResult
-    public mutating func put(encoded member: UnsafeRawBufferPointer) -> Bool {
+    public mutating func put(encoded member: RawSpan) -> Bool {
         let before = count
         if isPaged {
-            while case .needs(let pages) = unsafe paged.put(member) { widen(pages) }
+            while case .needs(let pages) = paged.put(member) { widen(pages) }
             return count > before
         }
         let new = unsafe MemberForm(ground: Ground(reading: member), kind: kind)
-        let old = unsafe form.find(new.name(0), from: Members.flatHeadBytes, to: bytes)
+        let old = form.find(new.name(0), from: Members.flatHeadBytes, to: bytes)
         let more = member.count - (old.map { $0.end - $0.at } ?? 0)
         if bytes + more > MemberBuffer.flatBytesMax
             || old == nil && before == MemberBuffer.flatCountMax
         {
             takePages()
-            return unsafe put(encoded: member)
+            return put(encoded: member)
         }
         reserve(bytes + member.count)
         if new.endMs(ofMember: 0) != 0 { ground.put8(0, ground.u8(0) | Members.endsMark) }
         if let old, kind != .sortedSet {
             ground.move(old.end, to: old.at + member.count, bytes - old.end)
-            unsafe ground.put(old.at, member)
+            ground.put(old.at, member)
             bytes += more
             return false
         }
         if let old { cut(old.at, old.end) }
         var at = bytes
         if kind == .sortedSet {
-            let place = unsafe MemberTree.ordered(new.score(ofMember: 0), new.name(0))
+            let place = MemberTree.ordered(new.score(ofMember: 0), new.name(0))
             at = form.place(of: place, from: Members.flatHeadBytes, to: bytes).at
             ground.move(at, to: at + member.count, bytes - at)
         }
-        unsafe ground.put(at, member)
+        ground.put(at, member)
         bytes += member.count
         if old == nil { ground.put8(1, before + 1) }
         return old == nil
@@ -128,27 +137,28 @@ public struct MemberBuffer: ~Copyable {
     /// Like `put(encoded:)`, but takes the member's parts.
     @discardableResult
     public mutating func put(
-        _ name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer? = nil, score: Double = 0,
+        _ name: RawSpan, value: RawSpan = RawSpan(), score: Double = 0,
         endMs: Int64 = 0
     ) -> Bool {
-        let most = unsafe MemberEdits.bytesMax(name: name.count, value: value?.count ?? 0)
-        return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
-            var end = unsafe MemberForm.write(name, room, at: 0)
-            if kind == .hash, let value = unsafe value {
-                end = unsafe MemberForm.write(endMs: endMs, room, at: end)
-                end = unsafe MemberForm.write(value, room, at: end)
+        let most = MemberEdits.bytesMax(name: name.count, value: value.count)
+        return unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { memory in
+            let room = unsafe Ground(memory.baseAddress, count: memory.count)
+            var end = MemberForm.write(name, room, at: 0)
+            if kind == .hash {
+                end = MemberForm.write(endMs: endMs, room, at: end)
+                end = MemberForm.write(value, room, at: end)
             } else if kind == .sortedSet {
-                end = unsafe MemberForm.write(score, room, at: end)
+                end = MemberForm.write(score, room, at: end)
             }
-            return unsafe put(encoded: UnsafeRawBufferPointer(rebasing: room[..<end]))
+            return put(encoded: room.bytes(0, end))
         }
     }
 
     /// Returns true if the member existed.
     @discardableResult
-    public mutating func remove(_ name: UnsafeRawBufferPointer) -> Bool {
+    public mutating func remove(_ name: RawSpan) -> Bool {
         if isPaged { return unsafe paged.remove(name) != .done(0, isChanged: false) }
-        guard let old = unsafe form.find(name, from: Members.flatHeadBytes, to: bytes)
+        guard let old = form.find(name, from: Members.flatHeadBytes, to: bytes)
         else { return false }
         cut(old.at, old.end)
         ground.put8(1, ground.u8(1) - 1)
@@ -179,21 +189,21 @@ public struct MemberBuffer: ~Copyable {
         bytes = MemberPages.valueBytes(pages)
         unsafe room = MemberBuffer.memory(capacity)
         MemberPages(ground, valueBytes: bytes).begin(kind, seed: seed)
-        let old = unsafe MemberForm(ground: Ground(flat), kind: kind)
+        let old = unsafe MemberForm(ground: Ground(flat, count: flatBytes), kind: kind)
         var at = Members.flatHeadBytes
         while at < flatBytes {
             let end = old.end(at)
-            unsafe put(encoded: old.ground.bytes(at, end - at))
+            put(encoded: old.ground.bytes(at, end - at))
             at = end
         }
     }
 
     /// Converts a paged collection with few members left to the flat form.
-    mutating func flatten(_ large: Members, seed: UInt64) {
+    mutating func flatten(_ large: MemberReader, seed: UInt64) {
         begin(large.kind, seed: seed)
         let form = large.form
         large.eachPlace(0..<large.count) { at in
-            unsafe put(encoded: form.ground.bytes(form.near(at), form.length(at)))
+            put(encoded: form.ground.bytes(form.near(at), form.length(at)))
         }
     }
 }

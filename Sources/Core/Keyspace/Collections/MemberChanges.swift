@@ -26,7 +26,7 @@ extension Keyspace {
         head.created = live?.created ?? head.stamp
         let base = live?.stamp
         let made = unsafe change(
-            command.splice.inserted, head, command.key, over: ref, live,
+            command.splice.inserted.bytes, head, command.key, over: ref, live,
             skipsUnchanged: head.kind == .sortedSet)
         if made.isUnchanged { return Reply(.found, records[made.ref]) }
         guard made.ref != 0 else { return Reply(made.isEmpty ? .missing : .outOfMemory) }
@@ -60,7 +60,7 @@ extension Keyspace {
 
     /// Applies replicated or replayed edits to the collection that they were originally made on.
     mutating func applyEdits(
-        _ incoming: borrowing Incoming, _ edits: UnsafeRawBufferPointer, over ref: Ref,
+        _ incoming: borrowing Incoming, _ edits: RawSpan, over ref: Ref,
         isJournaled: Bool
     ) -> Applied {
         let live = records[ref]
@@ -73,7 +73,7 @@ extension Keyspace {
             note(.updated, live, version: head.version, stamp: head.stamp, journaled: isJournaled)
             return .taken
         }
-        let made = unsafe change(edits, head, incoming.key, over: ref, live)
+        let made = change(edits, head, incoming.key, over: ref, live)
         guard made.ref != 0, made.edited == edits.count else { return .outOfMemory }
         guard !made.isEmpty else { return .changed }
         if head.kind == .hash { scheduleEarliestField(of: made.ref, incoming.key.hash) }
@@ -97,19 +97,19 @@ extension Keyspace {
     }
 
     mutating func change(
-        _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, over ref: Ref,
+        _ edits: RawSpan, _ head: Record.Head, _ key: Key, over ref: Ref,
         _ live: Record?, skipsUnchanged: Bool = false
     ) -> Made {
         let old = live.map { unsafe Members($0.value) } ?? Members(none: head.kind)
         invariant(old.kind == head.kind, "a change of another kind of collection than there is")
-        if old.isPaged { return unsafe changePages(edits, head, key, ref, skipsUnchanged) }
-        members.begin(with: old, seed: memberSeed(key))
+        if old.isPaged { return changePages(edits, head, key, ref, skipsUnchanged) }
+        unsafe members.begin(with: old.reader, seed: memberSeed(key))
         var place = 0
-        while let edit = unsafe MemberEdits.edit(edits, head.kind, at: &place) {
+        while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
             if edit.isRemoval {
-                unsafe members.remove(edit.member.name)
+                members.remove(edit.member.name)
             } else {
-                unsafe members.put(encoded: edit.bytes)
+                members.put(encoded: edit.bytes)
             }
         }
         if members.count == 0 {
@@ -123,26 +123,26 @@ extension Keyspace {
     // MARK: Editing large collections in place
 
     private mutating func changePages(
-        _ edits: UnsafeRawBufferPointer, _ head: Record.Head, _ key: Key, _ first: Ref,
+        _ edits: RawSpan, _ head: Record.Head, _ key: Key, _ first: Ref,
         _ skipsUnchanged: Bool
     ) -> Made {
         var ref = first
         // Members can be removed at the memory limit, too. An edit that needs more pages requests
         // them itself.
-        let removes = unsafe edits.first == UInt8(MemberEdits.remove)
+        let removes = edits.first == UInt8(MemberEdits.remove)
         guard removes || makeRoom(edits.count, in: head.table, sparing: ref)
         else { return Made(ref: 0, edited: 0) }
         var place = 0
         var edited = 0
         var isUnchanged = skipsUnchanged && edits.count > 0
-        while let edit = unsafe MemberEdits.edit(edits, head.kind, at: &place) {
-            var outcome = paged(ref).carryOut(edit)
+        while let edit = MemberEdits.edit(edits, head.kind, at: &place) {
+            var outcome = unsafe paged(ref).carryOut(edit)
             while case .needs(let pages) = outcome {
                 let wider = widen(ref, by: pages, key)
                 // The edits applied so far are kept.
                 guard wider != 0 else { return finish(ref, head, key, edited) }
                 ref = wider
-                outcome = paged(ref).carryOut(edit)
+                outcome = unsafe paged(ref).carryOut(edit)
             }
             if edit.isRemoval || outcome != .done(0, isChanged: false) { isUnchanged = false }
             edited = place
@@ -157,9 +157,12 @@ extension Keyspace {
         unsafe withUnsafeBytes(of: key.hash) { unsafe hashing.hash(0, $0.bytes) }
     }
 
+    /// Valid until the record moves.
+    @unsafe @_lifetime(immortal)
     private func paged(_ ref: Ref) -> PagedMembers {
-        let record = records[ref]
-        return unsafe PagedMembers(Ground(reading: record.value), valueBytes: record.valueCount)
+        let value = unsafe records[ref].value
+        let ground = unsafe Ground(.init(mutating: value.baseAddress), count: value.count)
+        return PagedMembers(ground, valueBytes: ground.count)
     }
 
     /// Adds `pages` pages or more, up to the size limit. The record may move. Returns 0 if it
@@ -168,7 +171,7 @@ extension Keyspace {
         let record = records[ref]
         let isLarge = arena.isLarge(ref)
         // A large block usually grows in place, and then only its used part costs memory.
-        let share = paged(ref).pages.capacity / (isLarge ? 16 : 4)
+        let share = unsafe paged(ref).pages.capacity / (isLarge ? 16 : 4)
         // Every replica must be able to reach the same size limit, whatever its earlier growth
         // steps.
         let pagesLeft = (writtenBytesMax - record.valueCount) / MemberPages.pageBytes
@@ -186,7 +189,7 @@ extension Keyspace {
         if isLarge { return moveLarge(ref, key.hash, valueBytes: bytes) }
         return unsafe storeFilled(head, key.hash, key.bytes, valueBytes: bytes, over: ref) {
             let used = unsafe record.written
-            unsafe Ground($0).put(0, used)
+            unsafe Ground($0, count: bytes).put(0, used.bytes)
         }
     }
 
@@ -194,7 +197,7 @@ extension Keyspace {
     private mutating func finish(
         _ ref: Ref, _ head: Record.Head, _ key: Key, _ edited: Int
     ) -> Made {
-        let paged = paged(ref)
+        let paged = unsafe paged(ref)
         if edited == 0 { return Made(ref: 0, edited: 0) }
         if paged.count == 0 { return Made(ref: ref, isEmpty: true, edited: edited) }
         age(edited + Record.fixedBytes)
@@ -203,13 +206,13 @@ extension Keyspace {
         var new: Ref = 0
         if left.count <= MemberBuffer.flatCountMax / 2, left.bytes <= MemberBuffer.flatBytesMax / 4
         {
-            members.flatten(left, seed: memberSeed(key))
+            unsafe members.flatten(left.reader, seed: memberSeed(key))
             new = unsafe store(head, key.hash, key.bytes, members.value, over: ref)
         } else if paged.isSparse {
             let pages = paged.pages.used - paged.pages.free
             let bytes = MemberPages.valueBytes(pages + pages / 8)
             new = unsafe storeFilled(head, key.hash, key.bytes, valueBytes: bytes, over: ref) {
-                unsafe paged.copy(to: Ground($0), valueBytes: bytes)
+                unsafe paged.copy(to: Ground($0, count: bytes), valueBytes: bytes)
             }
         }
         return Made(ref: new == 0 ? ref : new, edited: edited)
@@ -218,6 +221,6 @@ extension Keyspace {
 
 extension PagedMembers {
     fileprivate func carryOut(_ edit: MemberEdits.Edit) -> Outcome {
-        edit.isRemoval ? unsafe remove(edit.member.name) : unsafe put(edit.bytes)
+        edit.isRemoval ? remove(edit.member.name) : put(edit.bytes)
     }
 }

@@ -1,17 +1,23 @@
 import Safety
 
-/// One member of a hash, a set or a sorted set. Its bytes are valid as long as the collection is
-/// unchanged.
-@safe
-public struct Member {
+/// One member of a hash, a set or a sorted set. Its bytes are lent by the collection.
+public struct Member: ~Escapable {
     /// The field name in a hash, or the member itself in a set.
-    public let name: UnsafeRawBufferPointer
+    public let name: RawSpan
     /// The field's value, in a hash.
-    public let value: UnsafeRawBufferPointer
+    public let value: RawSpan
     /// The member's score, in a sorted set.
     public let score: Double
     /// When a hash's field expires, in milliseconds since 1970; 0 is never.
-    public var endMs: Int64 = 0
+    public let endMs: Int64
+
+    @inline(__always) @_lifetime(copy name, copy value)
+    init(name: RawSpan, value: RawSpan, score: Double, endMs: Int64 = 0) {
+        self.name = name
+        self.value = value
+        self.score = score
+        self.endMs = endMs
+    }
 }
 
 /// The encoding of consecutive members, both in a small collection and in a page of a large one.
@@ -27,16 +33,19 @@ public struct Member {
 /// ```
 ///
 /// A value may begin with 242 and an i64: the time at which its field expires.
-@safe
-struct MemberForm {
+struct MemberForm: ~Escapable {
     let ground: Ground
     let kind: ValueKind
-    /// Whether it is safe to read eight bytes past any member, as it is in a page.
-    var isPadded = false
 
     static let farMark = 255
     static let farBytes = 9
     private static let endMark = 242
+
+    @inline(__always) @_lifetime(copy ground)
+    init(ground: Ground, kind: ValueKind) {
+        self.ground = ground
+        self.kind = kind
+    }
 
     /// The encoded size of a length, in bytes.
     @inline(__always)
@@ -81,40 +90,46 @@ struct MemberForm {
 
     /// Searches the members between two offsets for a name.
     func find(
-        _ name: UnsafeRawBufferPointer, from start: Int, to end: Int
+        _ name: RawSpan, from start: Int, to end: Int
     ) -> (at: Int, end: Int)? {
         // Most commands spend their time here, so each kind gets a loop of its own.
         switch kind {
-        case .hash: unsafe MemberForm(ground: ground, kind: .hash).search(name, start, end)
+        case .hash: MemberForm(ground: ground, kind: .hash).search(name, start, end)
         case .sortedSet:
-            unsafe MemberForm(ground: ground, kind: .sortedSet).search(name, start, end)
-        default: unsafe MemberForm(ground: ground, kind: .set).search(name, start, end)
+            MemberForm(ground: ground, kind: .sortedSet).search(name, start, end)
+        default: MemberForm(ground: ground, kind: .set).search(name, start, end)
         }
     }
 
     @inline(__always)
     private func search(
-        _ name: UnsafeRawBufferPointer, _ start: Int, _ end: Int
+        _ name: RawSpan, _ start: Int, _ end: Int
     ) -> (at: Int, end: Int)? {
         let count = name.count
         // Names of one length often begin alike, so their ends are compared first.
         // An empty name ends with its length, which is 0.
-        let last = count == 0 ? 0 : Int(unsafe name[count - 1])
-        let tail = count < 8 ? 0 : unsafe Ground(reading: name).u64(count - 8)
+        let last = name.last ?? 0
+        let tail = count < 8 ? 0 : name.integer(at: count - 8, as: UInt64.self)
+        guard start < end else { return nil }
+        // This covers each member's first byte, and the check of `behind` covers its name.
+        invariant(start >= 0 && end <= ground.count, "a search outside of its collection")
         var at = start
         while at < end {
-            let first = ground.u8(at)
+            let first = unsafe Int(ground.unchecked(at, as: UInt8.self))
             guard _fastPath(first < 240) else {
                 let (text, next) = (text(near(at)), self.end(at))
-                if text.count == count, unsafe ground.isEqual(text.at, name) { return (at, next) }
+                if text.count == count, ground.isEqual(text.at, name) { return (at, next) }
                 at = next
                 continue
             }
             let behind = at &+ 1 &+ first
+            checkIndex(behind, count: kind == .set ? ground.count &+ 1 : ground.count)
             let next = self.end(behind: behind)
             if first == count,
-                count < 8 ? ground.u8(behind &- 1) == last : ground.u64(behind &- 8) == tail,
-                unsafe ground.isEqual(at &+ 1, name)
+                unsafe count < 8
+                    ? ground.unchecked(behind &- 1, as: UInt8.self) == last
+                    : ground.unchecked(behind &- 8, as: UInt64.self) == tail,
+                ground.isEqual(at &+ 1, name)
             {
                 return (at, next)
             }
@@ -132,7 +147,7 @@ struct MemberForm {
         var at = start
         var index = 0
         while at < end {
-            if isPadded { (at, index) = skip(below: score, from: at, index, to: end) }
+            (at, index) = skip(below: score, from: at, index, to: end)
             guard at < end, comes(at, before: probe) else { break }
             at = self.end(at)
             index &+= 1
@@ -140,17 +155,23 @@ struct MemberForm {
         return (at, index)
     }
 
-    /// Skips the members of a page that have short names and lower scores. ZADD spends its time
+    /// Skips the members that have short names and lower scores. ZADD spends its time
     /// here, so the loop calls nothing.
     @inline(__always)
     private func skip(
         below score: Double, from start: Int, _ index: Int, to end: Int
     ) -> (at: Int, index: Int) {
-        var (at, index) = (start, index)
-        while at < end, ground.u8(at) < 240 {
-            let scoreAt = at &+ 1 &+ ground.u8(at)
-            let bytes = ground.u8(scoreAt)
-            let word = ground.u64(scoreAt &+ 1)
+        // A short name and its score have less than 256 bytes, so the reads stay within the bytes.
+        let end = min(end, ground.count &- 256)
+        invariant(start >= 0, "a search outside of its collection")
+        var at = start
+        var index = index
+        while at < end {
+            let length = unsafe Int(ground.unchecked(at, as: UInt8.self))
+            guard length < 240 else { break }
+            let scoreAt = at &+ 1 &+ length
+            let bytes = unsafe Int(ground.unchecked(scoreAt, as: UInt8.self))
+            let word = unsafe ground.unchecked(scoreAt &+ 1, as: UInt64.self)
             if _fastPath(bytes & 7 != 0) {
                 // A whole number of up to seven bytes, with its sign.
                 let unused = Int64(64 &- 8 &* bytes)
@@ -168,7 +189,7 @@ struct MemberForm {
     func comes(_ at: Int, before probe: MemberTree.Probe) -> Bool {
         let key = MemberForm.orderKey(score(ofMember: at))
         if key != probe.key { return key < probe.key }
-        return unsafe compareNames(name(at), probe.name) < 0
+        return name(at).compare(probe.name) < 0
     }
 
     /// A member's encoded size, whether it is stored inline or in its own pages.
@@ -183,25 +204,26 @@ struct MemberForm {
     }
 
     @inline(__always)
-    func name(_ at: Int) -> UnsafeRawBufferPointer {
+    @_lifetime(copy self)
+    func name(_ at: Int) -> RawSpan {
         let text = text(near(at))
-        return unsafe ground.bytes(text.at, text.count)
+        return ground.bytes(text.at, text.count)
     }
 
+    @_lifetime(copy self)
     func member(_ at: Int) -> Member {
         let name = text(near(at))
         let next = name.at + name.count
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        let bytes = unsafe ground.bytes(name.at, name.count)
+        let bytes = ground.bytes(name.at, name.count)
         switch kind {
         case .hash:
             let value = text(next)
-            return unsafe Member(
+            return Member(
                 name: bytes, value: ground.bytes(value.at, value.count), score: 0,
                 endMs: endMs(next))
         case .sortedSet:
-            return unsafe Member(name: bytes, value: nothing, score: score(next))
-        default: return unsafe Member(name: bytes, value: nothing, score: 0)
+            return Member(name: bytes, value: RawSpan(), score: score(next))
+        default: return Member(name: bytes, value: RawSpan(), score: 0)
         }
     }
 
@@ -228,10 +250,8 @@ struct MemberForm {
 
     /// Writes the expiry that precedes a field's value, and returns the value's offset.
     @inline(__always)
-    static func write(endMs: Int64, _ room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
+    static func write(endMs: Int64, _ ground: Ground, at start: Int) -> Int {
         guard endMs != 0 else { return start }
-        invariant(start + 9 <= room.count, "a field's end was written beyond its room")
-        let ground = unsafe Ground(room.baseAddress.unsafelyUnwrapped)
         ground.put8(start, endMark)
         ground.put64(start + 1, UInt64(bitPattern: endMs))
         return start + 9
@@ -286,12 +306,10 @@ struct MemberForm {
 
     /// Writes a length-prefixed string and returns its end offset.
     static func write(
-        _ text: UnsafeRawBufferPointer, _ room: UnsafeMutableRawBufferPointer, at start: Int
+        _ text: RawSpan, _ ground: Ground, at start: Int
     ) -> Int {
-        let ground = unsafe Ground(room.baseAddress.unsafelyUnwrapped)
         let length = text.count
         let next = start + lengthBytes(length)
-        invariant(next + length <= room.count, "a member was written beyond its room")
         if length < 240 {
             ground.put8(start, length)
         } else if length <= 0xFFFF {
@@ -301,16 +319,14 @@ struct MemberForm {
             ground.put8(start, 241)
             ground.put32(start + 1, length)
         }
-        unsafe ground.put(next, text)
+        ground.put(next, text)
         return next + length
     }
 
     static func write(
-        _ score: Double, _ room: UnsafeMutableRawBufferPointer, at start: Int
+        _ score: Double, _ ground: Ground, at start: Int
     ) -> Int {
-        let ground = unsafe Ground(room.baseAddress.unsafelyUnwrapped)
         let count = scoreBytes(score)
-        invariant(start + 1 + count <= room.count, "a score was written beyond its room")
         ground.put8(start, count)
         if count == 8 {
             ground.put64(start + 1, score.bitPattern)

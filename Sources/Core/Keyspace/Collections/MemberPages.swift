@@ -17,8 +17,7 @@ import Safety
 ///
 /// A long member takes a run of consecutive pages. Run lengths are rounded to size classes, so a
 /// freed run is soon reused: 1 to 8 pages, then four classes per power of two.
-@safe
-struct MemberPages {
+struct MemberPages: ~Escapable {
     static let pageBytes = 2048
     static let headBytes = listsAt + 4 * 68
     static let countAt = 4
@@ -35,6 +34,7 @@ struct MemberPages {
     /// The number of pages that fit into the memory.
     let capacity: Int
 
+    @_lifetime(copy ground)
     init(_ ground: Ground, valueBytes: Int) {
         self.ground = ground
         capacity = (valueBytes - MemberPages.headBytes) / MemberPages.pageBytes

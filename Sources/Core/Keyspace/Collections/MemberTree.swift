@@ -12,8 +12,7 @@ import Safety
 /// those of any member before it; the first child's are ignored. If both equal those of the search
 /// key, the names decide. Inner pages count the members below each child, so rank lookups are as
 /// fast as lookups by name. Within a leaf by hash the members have no order.
-@safe
-struct MemberTree {
+struct MemberTree: ~Escapable {
     static let bodyAt = 12
     /// Eight bytes stay free, so that a score can be read whatever its length.
     static let bodyMax = MemberPages.pageBytes - bodyAt - 8
@@ -29,15 +28,31 @@ struct MemberTree {
     let rootAt: Int
     let hashing: KeyHash
 
-    @inline(__always) var ground: Ground { pages.ground }
+    @inline(__always) @_lifetime(copy pages, copy form)
+    init(pages: MemberPages, form: MemberForm, rootAt: Int, hashing: KeyHash) {
+        self.pages = pages
+        self.form = form
+        self.rootAt = rootAt
+        self.hashing = hashing
+    }
+
+    var ground: Ground {
+        @inline(__always) @_lifetime(copy self) get { pages.ground }
+    }
     @inline(__always) var isOrdered: Bool { rootAt == MemberPages.orderedAt }
 
     /// A search key.
-    @safe
-    struct Probe {
-        var key: UInt64
-        var prefix: UInt64 = 0
-        var name: UnsafeRawBufferPointer
+    struct Probe: ~Escapable {
+        let key: UInt64
+        let prefix: UInt64
+        let name: RawSpan
+
+        @inline(__always) @_lifetime(copy name)
+        init(key: UInt64, prefix: UInt64 = 0, name: RawSpan) {
+            self.key = key
+            self.prefix = prefix
+            self.name = name
+        }
     }
 
     /// The pages from the root to a leaf, and which child was taken in each.
@@ -52,24 +67,26 @@ struct MemberTree {
     // MARK: Search keys
 
     @inline(__always)
-    func hashed(_ name: UnsafeRawBufferPointer) -> Probe {
-        unsafe Probe(key: hash(name), name: name)
+    @_lifetime(copy name)
+    func hashed(_ name: RawSpan) -> Probe {
+        Probe(key: hash(name), name: name)
     }
 
     /// Hashes a name to 52 bits, so that a scan cursor is exact even as a double.
     @inline(__always)
-    func hash(_ name: UnsafeRawBufferPointer) -> UInt64 { unsafe hashing.hash(0, name.bytes) >> 12 }
+    func hash(_ name: RawSpan) -> UInt64 { hashing.hash(0, name) >> 12 }
 
-    static func ordered(_ score: Double, _ name: UnsafeRawBufferPointer) -> Probe {
-        unsafe Probe(key: MemberForm.orderKey(score), prefix: prefix(name), name: name)
+    @_lifetime(copy name)
+    static func ordered(_ score: Double, _ name: RawSpan) -> Probe {
+        Probe(key: MemberForm.orderKey(score), prefix: prefix(name), name: name)
     }
 
     /// The first bytes of a name, as an integer that sorts like the name.
-    private static func prefix(_ name: UnsafeRawBufferPointer) -> UInt64 {
-        if name.count >= 8 { return unsafe name.loadUnaligned(as: UInt64.self).bigEndian }
+    private static func prefix(_ name: RawSpan) -> UInt64 {
+        if name.count >= 8 { return name.integer(at: 0, as: UInt64.self).bigEndian }
         var prefix: UInt64 = 0
         for place in 0..<8 {
-            prefix = prefix << 8 | (place < name.count ? UInt64(unsafe name[place]) : 0)
+            prefix = prefix << 8 | (place < name.count ? UInt64(name[place]) : 0)
         }
         return prefix
     }
@@ -179,13 +196,13 @@ struct MemberTree {
         let first = body(page)
         let key = MemberForm.orderKey(form.score(ofMember: first))
         if key != probe.key { return key > probe.key }
-        return unsafe compareNames(form.name(first), probe.name) > 0
+        return form.name(first).compare(probe.name) > 0
     }
 
     /// A member's offset in a leaf, or -1 if it is absent.
-    func place(of name: UnsafeRawBufferPointer, in leaf: Int) -> Int {
+    func place(of name: RawSpan, in leaf: Int) -> Int {
         let start = body(leaf)
-        return unsafe form.find(name, from: start, to: start + bytes(ofLeaf: leaf))?.at ?? -1
+        return form.find(name, from: start, to: start + bytes(ofLeaf: leaf))?.at ?? -1
     }
 
     /// A member's insertion offset in a leaf of the score tree, and its index in that leaf.
@@ -223,10 +240,9 @@ struct MemberTree {
     func leaf(atHash hash: UInt64) -> (leaf: Int, next: UInt64) {
         var page = root
         var next: UInt64 = 0
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         for level in 0..<levels {
-            let place = unsafe place(
-                of: Probe(key: hash, name: nothing), in: page, levelsBelow: levels - level - 1)
+            let place = place(
+                of: Probe(key: hash, name: RawSpan()), in: page, levelsBelow: levels - level - 1)
             if place + 1 < children(page) { next = ground.u64(child(page, place + 1)) }
             page = self.page(page, place)
         }
@@ -330,7 +346,7 @@ struct MemberTree {
         var most: UInt64 = 0
         var at = start
         while at < end {
-            let hash = unsafe hash(form.name(at))
+            let hash = hash(form.name(at))
             least = min(least, hash)
             most = max(most, hash)
             at = form.end(at)
@@ -345,7 +361,7 @@ struct MemberTree {
         at = start
         while at < end {
             let next = form.end(at)
-            if unsafe hash(form.name(at)) >= middle {
+            if hash(form.name(at)) >= middle {
                 ground.move(at, to: go, next - at)
                 go += next - at
                 moved += 1
@@ -401,7 +417,7 @@ struct MemberTree {
     }
 
     private func separator(_ at: Int) -> (key: UInt64, prefix: UInt64) {
-        let first = unsafe MemberTree.ordered(form.score(ofMember: at), form.name(at))
+        let first = MemberTree.ordered(form.score(ofMember: at), form.name(at))
         return (first.key, first.prefix)
     }
 
@@ -514,7 +530,7 @@ struct MemberTree {
     private func copy(_ page: Int, _ levels: Int, to other: MemberPages, _ last: inout Int) -> Int {
         let new = other.take()
         let target = MemberPages.offset(new)
-        unsafe other.ground.put(
+        other.ground.put(
             target, ground.bytes(MemberPages.offset(page), MemberPages.pageBytes))
         guard levels == 0 else {
             for place in 0..<children(page) {
@@ -535,7 +551,7 @@ struct MemberTree {
             if other.ground.u8(at) == MemberForm.farMark {
                 let bytes = other.ground.u32(at + 5)
                 let run = other.take(bytes: bytes)
-                unsafe other.ground.put(
+                other.ground.put(
                     MemberPages.offset(run),
                     ground.bytes(MemberPages.offset(other.ground.u32(at + 1)), bytes))
                 other.ground.put32(at + 1, run)

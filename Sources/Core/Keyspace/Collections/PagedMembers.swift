@@ -4,8 +4,7 @@ import Safety
 ///
 /// Each change touches a few pages. If there are not enough, nothing changes and the result says
 /// how many are missing. The caller then enlarges the memory, which may move it, and retries.
-@safe
-struct PagedMembers {
+struct PagedMembers: ~Escapable {
     enum Outcome: Equatable {
         /// The change in the member count. `isChanged` is false if nothing changed.
         case done(Int, isChanged: Bool)
@@ -17,11 +16,11 @@ struct PagedMembers {
     let hashed: MemberTree
     let ordered: MemberTree
 
+    @_lifetime(copy ground)
     init(_ ground: Ground, valueBytes: Int) {
         pages = MemberPages(ground, valueBytes: valueBytes)
         form = MemberForm(
-            ground: ground, kind: ValueKind(rawValue: UInt8(ground.u8(0) & 15)) ?? .set,
-            isPadded: true)
+            ground: ground, kind: ValueKind(rawValue: UInt8(ground.u8(0) & 15)) ?? .set)
         let hashing = KeyHash(seed: ground.u64(MemberPages.seedAt))
         hashed = MemberTree(
             pages: pages, form: form, rootAt: MemberPages.hashedAt, hashing: hashing)
@@ -29,7 +28,9 @@ struct PagedMembers {
             pages: pages, form: form, rootAt: MemberPages.orderedAt, hashing: hashing)
     }
 
-    var ground: Ground { pages.ground }
+    var ground: Ground {
+        @inline(__always) @_lifetime(copy self) get { pages.ground }
+    }
     var count: Int { ground.u32(MemberPages.countAt) }
 
     /// Whether the collection would fit into half of its pages.
@@ -44,10 +45,10 @@ struct PagedMembers {
     // MARK: Lookup
 
     /// A member's offset, or nil if it is absent.
-    func find(_ name: UnsafeRawBufferPointer) -> Int? {
+    func find(_ name: RawSpan) -> Int? {
         var way = MemberTree.Way()
-        unsafe hashed.find(hashed.hashed(name), &way)
-        let at = unsafe hashed.place(of: name, in: way.leaf)
+        hashed.find(hashed.hashed(name), &way)
+        let at = hashed.place(of: name, in: way.leaf)
         return at < 0 ? nil : at
     }
 
@@ -61,22 +62,22 @@ struct PagedMembers {
     // MARK: Changing
 
     /// Inserts a member, or replaces the member with the same name.
-    func put(_ member: UnsafeRawBufferPointer) -> Outcome {
+    func put(_ member: RawSpan) -> Outcome {
         let new = unsafe MemberForm(ground: Ground(reading: member), kind: form.kind)
-        let name = unsafe new.name(0)
+        let name = new.name(0)
         let isFar = member.count > MemberTree.memberBytesMax
         let bytes = isFar ? MemberForm.farBytes : member.count
         let isScored = form.kind == .sortedSet
 
         var way = MemberTree.Way()
-        let probe = unsafe hashed.hashed(name)
+        let probe = hashed.hashed(name)
         hashed.find(probe, &way)
-        var at = unsafe hashed.place(of: name, in: way.leaf)
+        var at = hashed.place(of: name, in: way.leaf)
         var old = 0
         var oldScore = 0.0
         if at >= 0 {
             old = form.end(at) - at
-            if unsafe isSame(at, member) { return .done(0, isChanged: false) }
+            if isSame(at, member) { return .done(0, isChanged: false) }
             if isScored { oldScore = form.score(ofMember: at) }
         }
 
@@ -84,9 +85,9 @@ struct PagedMembers {
         if hashed.bytes(ofLeaf: way.leaf) + bytes - old > MemberTree.bodyMax {
             guard hashed.makeRoom(bytes, for: probe, &way)
             else { return .needs(pages: MemberTree.pagesPerSplit) }
-            if at >= 0 { at = unsafe hashed.place(of: name, in: way.leaf) }
+            if at >= 0 { at = hashed.place(of: name, in: way.leaf) }
         }
-        let place = isScored ? unsafe MemberTree.ordered(new.score(ofMember: 0), name) : probe
+        let place = isScored ? MemberTree.ordered(new.score(ofMember: 0), name) : probe
         var orderedWay = MemberTree.Way()
         if isScored {
             guard ordered.makeRoom(bytes, for: place, &orderedWay)
@@ -99,7 +100,7 @@ struct PagedMembers {
 
         let before = at < 0 ? 0 : form.length(at)
         if isScored, at >= 0 {
-            removeOrdered(unsafe MemberTree.ordered(oldScore, name))
+            removeOrdered(MemberTree.ordered(oldScore, name))
             ordered.find(place, &orderedWay)
         }
         if at < 0 {
@@ -109,12 +110,12 @@ struct PagedMembers {
             free(at)
         }
         hashed.resize(way.leaf, at, from: old, to: bytes)
-        unsafe write(member, at: at)
+        write(member, at: at)
         if isScored {
             let at = ordered.place(of: place, in: orderedWay.leaf).at
             ordered.count(1, orderedWay)
             ordered.resize(orderedWay.leaf, at, from: 0, to: bytes)
-            unsafe write(member, at: at)
+            write(member, at: at)
         }
         if new.endMs(ofMember: 0) != 0 { ground.put8(0, ground.u8(0) | Members.endsMark) }
         if hashed.hasEnds { hashed.renewEnds(way) }
@@ -122,13 +123,13 @@ struct PagedMembers {
         return .done(old == 0 ? 1 : 0, isChanged: true)
     }
 
-    func remove(_ name: UnsafeRawBufferPointer) -> Outcome {
+    func remove(_ name: RawSpan) -> Outcome {
         var way = MemberTree.Way()
-        unsafe hashed.find(hashed.hashed(name), &way)
-        let at = unsafe hashed.place(of: name, in: way.leaf)
+        hashed.find(hashed.hashed(name), &way)
+        let at = hashed.place(of: name, in: way.leaf)
         guard at >= 0 else { return .done(0, isChanged: false) }
         if form.kind == .sortedSet {
-            removeOrdered(unsafe MemberTree.ordered(form.score(ofMember: at), name))
+            removeOrdered(MemberTree.ordered(form.score(ofMember: at), name))
         }
         let bytes = form.length(at)
         free(at)
@@ -148,9 +149,9 @@ struct PagedMembers {
         ordered.remove(way, at: at, bytes: form.end(at) - at)
     }
 
-    private func isSame(_ at: Int, _ member: UnsafeRawBufferPointer) -> Bool {
+    private func isSame(_ at: Int, _ member: RawSpan) -> Bool {
         guard form.length(at) == member.count else { return false }
-        return unsafe ground.isEqual(form.near(at), member)
+        return ground.isEqual(form.near(at), member)
     }
 
     /// Frees the separate pages of a long member.
@@ -159,12 +160,12 @@ struct PagedMembers {
         pages.give(ground.u32(at + 1), bytes: ground.u32(at + 5))
     }
 
-    private func write(_ member: UnsafeRawBufferPointer, at: Int) {
+    private func write(_ member: RawSpan, at: Int) {
         guard member.count > MemberTree.memberBytesMax else {
-            return unsafe ground.put(at, member)
+            return ground.put(at, member)
         }
         let run = pages.take(bytes: member.count)
-        unsafe ground.put(MemberPages.offset(run), member)
+        ground.put(MemberPages.offset(run), member)
         ground.put8(at, MemberForm.farMark)
         ground.put32(at + 1, run)
         ground.put32(at + 5, member.count)
@@ -174,7 +175,7 @@ struct PagedMembers {
 
     /// Copies all members into another value of the same length, skipping free pages.
     func copy(to ground: Ground, valueBytes: Int) {
-        unsafe ground.put(0, self.ground.bytes(0, MemberPages.headBytes))
+        ground.put(0, self.ground.bytes(0, MemberPages.headBytes))
         for at in stride(from: MemberPages.usedAt, to: MemberPages.bytesAt, by: 8) {
             ground.put64(at, 0)
         }

@@ -1,3 +1,5 @@
+import Safety
+
 /// A view of a stream's consumer group. Valid as long as its record.
 ///
 /// The record is a sorted set whose scores are all 0, so its members are in the order of their
@@ -103,7 +105,7 @@ public struct ConsumerGroup {
     /// In the order of their names.
     public var consumers: [Consumer] {
         var all: [Consumer] = []
-        members.each(1..<rank([Part.pending])) { unsafe all.append(Self.consumer(Array($0.name))) }
+        unsafe members.each(1..<rank([Part.pending])) { all.append(Self.consumer(Array($0.name))) }
         return all
     }
 
@@ -140,9 +142,9 @@ public struct ConsumerGroup {
         var rest = ranks
         var goesOn = true
         while goesOn, !rest.isEmpty {
-            members.each(rest.prefix(64)) {
+            unsafe members.each(rest.prefix(64)) {
                 guard goesOn else { return }
-                let member = unsafe Array($0.name)
+                let member = Array($0.name)
                 let found =
                     member[0] == Part.pending
                     ? Self.pending(member) : pending(LogID(packed: member.suffix(16)))
@@ -161,7 +163,7 @@ public struct ConsumerGroup {
     // MARK: Searching
 
     private func rank(_ name: [UInt8]) -> Int {
-        unsafe name.withUnsafeBytes { unsafe members.count(before: $0, orAt: false) }
+        unsafe members.count(before: name.bytes, orAt: false)
     }
 
     private func first(withPrefix prefix: [UInt8]) -> [UInt8]? {
@@ -195,17 +197,17 @@ public struct GroupEdits {
 
     public mutating func replace(member old: [UInt8]?, with new: [UInt8]?) {
         if old == new { return }
-        if let new { unsafe add(new) { unsafe $0.put($1, 0) } }
-        if let old { unsafe add(old) { unsafe $0.remove($1) } }
+        if let new { add(new, isRemoval: false) }
+        if let old { add(old, isRemoval: true) }
     }
 
     private mutating func add(
-        _ member: [UInt8], _ edit: (inout MemberEdits, UnsafeRawBufferPointer) -> Void
+        _ member: [UInt8], isRemoval: Bool
     ) {
         let most = MemberEdits.bytesMax(name: member.count)
         unsafe withUnsafeTemporaryAllocation(byteCount: most, alignment: 8) { room in
             var edits = unsafe MemberEdits(in: room)
-            unsafe member.withUnsafeBytes { unsafe edit(&edits, $0) }
+            if isRemoval { edits.remove(member.bytes) } else { edits.put(member.bytes, 0) }
             unsafe bytes.append(contentsOf: edits.bytes)
         }
     }

@@ -36,13 +36,13 @@ extension Shard {
                 let nameCount = unsafe JSONString.decode(name, into: text) ?? 0
                 let field = unsafe UnsafeRawBufferPointer(rebasing: text[..<nameCount])
                 if unsafe JSONKind(of: value) == .null {
-                    unsafe edits.remove(field)
+                    unsafe edits.remove(field.bytes)
                 } else if unsafe JSONKind(of: value) == .string {
                     let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
                     let count = unsafe JSONString.decode(value, into: rest) ?? 0
-                    unsafe edits.put(field, UnsafeRawBufferPointer(rebasing: rest[..<count]))
+                    unsafe edits.put(field.bytes, rest.bytes.extracting(..<count))
                 } else {
-                    unsafe edits.put(field, value)
+                    unsafe edits.put(field.bytes, value.bytes)
                 }
             }
         }

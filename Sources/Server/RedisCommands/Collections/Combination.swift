@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// The sources and options of a union, an intersection or a difference.

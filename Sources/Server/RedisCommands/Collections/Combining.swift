@@ -102,7 +102,7 @@ extension Call {
 
     /// Builds the union of the sets in `scratch.members`. False: there are more members.
     private func unite(_ walk: inout MembersWalk, _ sets: [Members]) -> Bool {
-        return walk.next(of: sets) { unsafe scratch.members.put($1.name) }
+        return walk.next(of: sets) { scratch.members.put($1.name) }
     }
 
     /// Empties `scratch.members` before a command's first step.
@@ -133,7 +133,7 @@ extension Call {
                 walk.isWriting = true
                 out.set(all.count)
             }
-            return walk.next(0..<all.count, of: all) { unsafe out.bulk($0.name) }
+            return walk.next(0..<all.count, of: all) { out.bulk($0.name) }
         }
         if !walk.hasBegun {
             walk.hasBegun = true
@@ -162,7 +162,7 @@ extension Call {
             let isComplete =
                 combination.operation == .union
                 ? unite(&walk, sets)
-                : combine(&walk, combination, sets) { unsafe scratch.members.put($0.unsafeBuffer) }
+                : combine(&walk, combination, sets) { scratch.members.put($0) }
             guard isComplete else { return false }
             walk.isGathered = true
         }
@@ -183,14 +183,14 @@ extension Call {
                 for place in sets.indices where place != least {
                     guard unsafe sets[place].contains(member.name) else { return }
                 }
-                unsafe body(member.name.bytes)
+                body(member.name)
             }
-        case .difference: return combination.subtract(&walk, sets) { unsafe body($0.name.bytes) }
+        case .difference: return combination.subtract(&walk, sets) { body($0.name) }
         case .union:
             // A member of several sets is emitted only for the first set that has it.
             return walk.next(of: sets) { place, member in
                 for other in sets[..<place] where unsafe other.contains(member.name) { return }
-                unsafe body(member.name.bytes)
+                body(member.name)
             }
         }
     }
@@ -282,7 +282,7 @@ extension Call {
                 case .intersection: intersect(&walk, sources, combination.options)
                 case .difference:
                     combination.subtract(&walk, sources) {
-                        unsafe scratch.members.put(
+                        scratch.members.put(
                             $0.name, score: Self.score($0, of: sources[0]))
                     }
                 }
@@ -408,7 +408,7 @@ extension Call {
             if let before = unsafe scratch.members.members.score(of: member.name) {
                 score = Self.joined(before, score, aggregate)
             }
-            unsafe scratch.members.put(member.name, score: score)
+            scratch.members.put(member.name, score: score)
         }
     }
 
@@ -426,7 +426,7 @@ extension Call {
                     score, Self.weighted(Self.score(other, of: sources[place]), weights[place]),
                     aggregate)
             }
-            unsafe scratch.members.put(member.name, score: score)
+            scratch.members.put(member.name, score: score)
         }
     }
 }

@@ -43,10 +43,10 @@ extension Call {
         } while facts.waitsForFieldExpiry
         for place in 2..<words.count {
             guard let record = hashWithExpired() else { return }
-            if let field = unsafe Members(record.value).find(words[place].unsafeBuffer),
+            if let field = unsafe Members(record.value).find(words[place]),
                 field.isExpired(at: store.wallMs)
             {
-                _ = store.expire([field], of: record)
+                _ = unsafe store.expire([field.name.unsafeBuffer], of: record)
             }
         }
     }
@@ -100,7 +100,7 @@ extension Call {
         let fromMs = facts.command == .httl || facts.command == .hpttl ? store.wallMs : 0
         out.array(places.count)
         for place in places {
-            switch unsafe fields.find(words[place].unsafeBuffer)?.endMs {
+            switch unsafe fields.find(words[place])?.endMs {
             case nil: out.integer(FieldReply.missing.rawValue)
             case 0?: out.integer(FieldReply.endless.rawValue)
             case let endMs?: out.integer((endMs - fromMs - 1) / unitMs + 1)
@@ -133,33 +133,34 @@ extension Call {
         _ fields: Members, _ places: Range<Int>, to endMs: Int64?, _ decide: (Int64) -> FieldReply
     ) {
         guard mayOverwrite(words[1]) else { return out.error(RedisError.noPermission) }
-        var chosen: [Member] = []
+        var chosen: [(name: UnsafeRawBufferPointer, value: UnsafeRawBufferPointer)] = unsafe []
         // Detects a field that is named twice. The second time, the field already has its new
         // expiry.
         var addresses = Set<Int>()
         var bytes = 0
         let replies = places.map { place -> FieldReply in
-            guard let field = unsafe fields.find(words[place].unsafeBuffer) else { return .missing }
-            let address = unsafe Int(bitPattern: field.name.baseAddress)
+            guard let field = unsafe fields.find(words[place]) else { return .missing }
+            let address = unsafe Int(bitPattern: field.name.unsafeBuffer.baseAddress)
             if addresses.contains(address) { return endMs.map(decide) ?? .missing }
             let reply = decide(field.endMs)
             guard reply == .changed || reply == .deleted else { return reply }
             addresses.insert(address)
-            chosen.append(field)
-            bytes += unsafe MemberEdits.bytesMax(
+            unsafe chosen.append((field.name.unsafeBuffer, field.value.unsafeBuffer))
+            bytes += MemberEdits.bytesMax(
                 name: field.name.count, value: endMs == nil ? 0 : field.value.count)
             return reply
         }
         guard bytes <= Self.rewrittenBytesMax else {
             return out.error("ERR one command changes the expiry of at most 1 MiB of fields")
         }
-        if !chosen.isEmpty {
+        if unsafe !chosen.isEmpty {
             var edits = unsafe MemberEdits(in: editsRoom(bytes))
-            for field in chosen {
+            for place in unsafe chosen.indices {
+                let field = unsafe chosen[place]
                 if let endMs {
-                    unsafe edits.put(field.name, field.value, endMs: endMs)
+                    unsafe edits.put(field.name.bytes, field.value.bytes, endMs: endMs)
                 } else {
-                    unsafe edits.remove(field.name)
+                    unsafe edits.remove(field.name.bytes)
                 }
             }
             let event: KeyEvent = endMs == nil ? .hdel : endMs == 0 ? .hpersist : .hexpire

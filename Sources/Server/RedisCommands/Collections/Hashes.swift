@@ -9,23 +9,23 @@ extension Call {
         guard let fields = lookMembers(words[1], .hash) else { return }
         switch facts.command {
         case .hget:
-            if let field = unsafe fields.find(words[2].unsafeBuffer) {
-                unsafe out.bulk(field.value)
+            if let field = unsafe fields.find(words[2]) {
+                out.bulk(field.value)
             } else {
                 out.null()
             }
         case .hmget:
             out.array(words.count - 2)
             for place in 2..<words.count {
-                if let field = unsafe fields.find(words[place].unsafeBuffer) {
-                    unsafe out.bulk(field.value)
+                if let field = unsafe fields.find(words[place]) {
+                    out.bulk(field.value)
                 } else {
                     out.null()
                 }
             }
-        case .hexists: out.boolean(unsafe fields.contains(words[2].unsafeBuffer))
+        case .hexists: out.boolean(unsafe fields.contains(words[2]))
         case .hlen: out.integer(fields.count)
-        default: out.integer(unsafe fields.find(words[2].unsafeBuffer)?.value.count ?? 0)
+        default: out.integer(unsafe fields.find(words[2])?.value.count ?? 0)
         }
     }
 
@@ -35,7 +35,7 @@ extension Call {
         let before = fields.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
         for place in stride(from: 2, to: words.count, by: 2) {
-            unsafe edits.put(words[place].unsafeBuffer, words[place + 1].unsafeBuffer)
+            edits.put(words[place], words[place + 1])
         }
         guard let after = edit(words[1], .hash, edits, .hset) else { return }
         if facts.command == .hset { out.integer(after - before) } else { out.ok() }
@@ -43,11 +43,11 @@ extension Call {
 
     func setNewField() {
         guard let fields = lookMembers(words[1], .hash) else { return }
-        if unsafe fields.contains(words[2].unsafeBuffer) {
+        if unsafe fields.contains(words[2]) {
             return replyUnchanged(words[1])
         }
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        unsafe edits.put(words[2].unsafeBuffer, words[3].unsafeBuffer)
+        edits.put(words[2], words[3])
         if edit(words[1], .hash, edits, .hset) != nil {
             out.integer(1)
         }
@@ -58,8 +58,8 @@ extension Call {
         guard let members = lookMembers(words[1], kind) else { return }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        for place in 2..<words.count where unsafe members.contains(words[place].unsafeBuffer) {
-            unsafe edits.remove(words[place].unsafeBuffer)
+        for place in 2..<words.count where unsafe members.contains(words[place]) {
+            edits.remove(words[place])
         }
         guard edits.count > 0 else {
             return replyUnchanged(words[1])
@@ -73,26 +73,27 @@ extension Call {
             let fields = lookMembers(words[1], .hash)
         else { return }
         var value: Int64 = 0
-        let field = unsafe fields.find(words[2].unsafeBuffer)
-        if let field {
-            guard let number = unsafe RESPNumber.integer(field.value.bytes) else {
+        var endMs: Int64 = 0
+        if let field = unsafe fields.find(words[2]) {
+            endMs = field.endMs
+            guard let number = RESPNumber.integer(field.value) else {
                 return out.error("ERR hash value is not an integer")
             }
             value = number
         }
         let (sum, isOver) = value.addingReportingOverflow(step)
         if isOver { return out.error("ERR increment or decrement would overflow") }
-        let isStored = RESPNumber.text(decimal: sum) { setField($0, over: field, .hincrby) }
+        let isStored = RESPNumber.text(decimal: sum) { setField($0, endMs: endMs, .hincrby) }
         if isStored { out.integer(sum) }
     }
 
-    /// Sets a field's value. The field keeps its expiry.
-    private func setField(_ value: RawSpan, over old: Member?, _ event: KeyEvent)
+    /// Sets a field's value and its expiry.
+    private func setField(_ value: RawSpan, endMs: Int64, _ event: KeyEvent)
         -> Bool
     {
         let bytes = MemberEdits.bytesMax(name: words[2].count, value: value.count)
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        unsafe edits.put(words[2].unsafeBuffer, value.unsafeBuffer, endMs: old?.endMs ?? 0)
+        edits.put(words[2], value, endMs: endMs)
         return edit(words[1], .hash, edits, event) != nil
     }
 
@@ -103,9 +104,10 @@ extension Call {
         guard step.isFinite else { return out.error("ERR value is NaN or Infinity") }
         guard let fields = lookMembers(words[1], .hash) else { return }
         var value: RESPNumber.Long = 0
-        let field = unsafe fields.find(words[2].unsafeBuffer)
-        if let field {
-            guard let number = unsafe RESPNumber.long(field.value.bytes) else {
+        var endMs: Int64 = 0
+        if let field = unsafe fields.find(words[2]) {
+            endMs = field.endMs
+            guard let number = RESPNumber.long(field.value) else {
                 return out.error("ERR hash value is not a float")
             }
             value = number
@@ -115,7 +117,7 @@ extension Call {
             return out.error("ERR increment would produce NaN or Infinity")
         }
         RESPNumber.text(value) { digits in
-            if setField(digits, over: field, .hincrbyfloat) {
+            if setField(digits, endMs: endMs, .hincrbyfloat) {
                 out.bulk(digits)
             }
         }

@@ -124,9 +124,9 @@ extension Call {
         var hasFailed = false
         // The cursor can only stop between pages, and one page may refer to 200 long members.
         repeat {
-            next = members.scan(next, count: 1) { member in
+            next = unsafe members.scan(next, count: 1) { member in
                 options.count -= 1
-                work += unsafe Self.workPerMember + member.name.count * workPerByte
+                work += Self.workPerMember + member.name.count * workPerByte
                 if hasFailed || member.isExpired(at: nowMs) { return }
                 if let patternPlace = options.patternPlace {
                     if let refusal = Self.refusalToMatch(member, work: work) {
@@ -134,17 +134,17 @@ extension Call {
                         hasFailed = true
                         return
                     }
-                    guard unsafe Glob.matches(words[patternPlace], member.name.bytes) else {
+                    guard Glob.matches(words[patternPlace], member.name) else {
                         return
                     }
                 }
-                unsafe out.bulk(member.name)
-                if options.hasValues, kind == .hash { unsafe out.bulk(member.value) }
+                out.bulk(member.name)
+                if options.hasValues, kind == .hash { out.bulk(member.value) }
                 if options.hasValues, kind == .sortedSet {
                     RESPNumber.text(member.score) { out.bulk($0) }
                 }
                 found += options.hasValues ? 2 : 1
-                written += unsafe member.value.count
+                written += member.value.count
             }
         } while next != 0 && options.count > 0 && work + written < Self.scanWorkMax && !hasFailed
         if hasFailed { return }
@@ -171,7 +171,7 @@ extension Call {
     }
 
     private static func refusalToMatch(_ member: Member, work: Int) -> StaticString? {
-        if unsafe member.name.count > matchedBytesMax {
+        if member.name.count > matchedBytesMax {
             return "ERR a member is too long for MATCH, at most 64 KiB: scan without it"
         }
         guard work > matchWorkMax else { return nil }
@@ -250,9 +250,9 @@ extension Call {
         let isPair = withMore && out.version == 3
         func write(_ member: Member) {
             if isPair { out.array(2) }
-            unsafe out.bulk(member.name)
+            out.bulk(member.name)
             guard withMore else { return }
-            if kind == .hash { unsafe out.bulk(member.value) } else { out.double(member.score) }
+            if kind == .hash { out.bulk(member.value) } else { out.double(member.score) }
         }
         if count < 0 {
             // The same member may be drawn more than once.
@@ -261,14 +261,14 @@ extension Call {
             }
             out.array(Int(-count) * (withMore && !isPair ? 2 : 1))
             for _ in 0..<Int(-count) {
-                write(members.member(at: Int.random(in: 0..<members.count)))
+                unsafe write(members.member(at: Int.random(in: 0..<members.count)))
             }
             return
         }
         let wanted = Int(min(count, Int64(members.count)))
         out.array(wanted * (withMore && !isPair ? 2 : 1))
         for rank in Self.randomRanks(wanted, of: members.count) {
-            write(members.member(at: rank))
+            unsafe write(members.member(at: rank))
         }
     }
 

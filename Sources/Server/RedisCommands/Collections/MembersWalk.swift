@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// The progress of a command that iterates over the members of collections. There may be millions
@@ -56,7 +57,7 @@ public struct MembersWalk {
     ) -> Bool {
         guard limitsBytes, members.bytes > bytesMax else {
             let (part, isLast) = next(ranks, isReversed: isReversed)
-            members.each(part, isReversed: isReversed, body)
+            unsafe members.each(part, isReversed: isReversed, body)
             return isLast
         }
         steps = min(steps, Self.measuredMembersMax)
@@ -81,10 +82,11 @@ public struct MembersWalk {
     ) -> (count: Int, bytes: Int) {
         var ahead = self
         var (count, bytes) = (0, 0)
-        members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed) {
+        unsafe members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed)
+        {
             guard bytes < bytesMax else { return }
             count += 1
-            bytes += unsafe $0.name.count + $0.value.count
+            bytes += $0.name.count + $0.value.count
             body($0)
         }
         return (count, bytes)
@@ -112,7 +114,7 @@ public struct MembersWalk {
             let number = source
             let members = sources[number]
             let isLast = next(0..<members.count, of: members) { member in
-                bytes += unsafe member.name.count
+                bytes += member.name.count
                 body(number, member)
             }
             guard isLast else { return false }
@@ -141,8 +143,8 @@ extension Call {
         let hasNames = facts.command != .hvals
         let hasValues = facts.command == .hvals || facts.command == .hgetall
         return walk.next(0..<members.count, of: members) { member in
-            if hasNames { unsafe out.bulk(member.name) }
-            if hasValues { unsafe out.bulk(member.value) }
+            if hasNames { out.bulk(member.name) }
+            if hasValues { out.bulk(member.value) }
         }
     }
 }

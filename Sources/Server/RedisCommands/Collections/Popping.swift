@@ -108,8 +108,8 @@ extension Call {
             let rank = facts.command == .bzpopmin ? 0 : members.count - 1
             out.array(3)
             out.bulk(words[place])
-            let member = members.member(at: rank)
-            unsafe out.bulk(member.name)
+            let member = unsafe members.member(at: rank)
+            out.bulk(member.name)
             out.double(member.score)
             let event: KeyEvent = facts.command == .bzpopmin ? .zpopmin : .zpopmax
             remove(rank..<(rank + 1), of: members, words[place], event)

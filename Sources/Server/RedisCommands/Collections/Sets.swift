@@ -9,11 +9,11 @@ extension Call {
         guard let members = lookMembers(words[1], .set) else { return }
         switch facts.command {
         case .scard: out.integer(members.count)
-        case .sismember: out.boolean(unsafe members.contains(words[2].unsafeBuffer))
+        case .sismember: out.boolean(unsafe members.contains(words[2]))
         default:
             out.array(words.count - 2)
             for place in 2..<words.count {
-                out.boolean(unsafe members.contains(words[place].unsafeBuffer))
+                out.boolean(unsafe members.contains(words[place]))
             }
         }
     }
@@ -22,8 +22,8 @@ extension Call {
         guard let members = lookMembers(words[1], .set) else { return }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 2))
-        for place in 2..<words.count where unsafe !members.contains(words[place].unsafeBuffer) {
-            unsafe edits.put(words[place].unsafeBuffer)
+        for place in 2..<words.count where unsafe !members.contains(words[place]) {
+            edits.put(words[place])
         }
         guard edits.count > 0 else {
             return replyUnchanged(words[1])
@@ -56,8 +56,8 @@ extension Call {
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
         for rank in ranks {
             let name = unsafe members.member(at: rank).name
-            unsafe out.bulk(name)
-            unsafe edits.remove(name)
+            out.bulk(name)
+            edits.remove(name)
         }
         edit(words[1], .set, edits, .spop)
     }
@@ -66,7 +66,7 @@ extension Call {
         guard let source = lookMembers(words[1], .set) else { return }
         guard !source.isEmpty else { return out.integer(0) }
         guard let target = lookMembers(words[2], .set) else { return }
-        guard unsafe source.contains(words[3].unsafeBuffer) else { return out.integer(0) }
+        guard unsafe source.contains(words[3]) else { return out.integer(0) }
         if words[1].equals(words[2]) { return out.integer(1) }
         guard mayOverwrite(words[1]), mayOverwrite(words[2]) else {
             return out.error(RedisError.noPermission)
@@ -74,15 +74,15 @@ extension Call {
         guard store.hasJournalRoom(changes: 2, valueBytes: words[3].count * 2) else {
             return refuse(.unwritable)
         }
-        let isThere = unsafe target.contains(words[3].unsafeBuffer)
+        let isThere = unsafe target.contains(words[3])
         // Add the member to the target first, so that it is not lost if memory runs out.
         if !isThere {
             var addition = unsafe MemberEdits(in: editsRoom(from: 3))
-            unsafe addition.put(words[3].unsafeBuffer)
+            addition.put(words[3])
             guard edit(words[2], .set, addition, .sadd) != nil else { return }
         }
         var removal = unsafe MemberEdits(in: editsRoom(from: 3))
-        unsafe removal.remove(words[3].unsafeBuffer)
+        removal.remove(words[3])
         if edit(words[1], .set, removal, .srem) != nil {
             out.integer(1)
         }

@@ -95,8 +95,8 @@ struct SortedSetRange {
             (low, high) = (Int(start), Int(end) + 1)
             if isReversed { (low, high) = (count - high, count - low) }
         case .scores(let min, let max):
-            low = members.count(before: min.score, orAt: min.isLeftOut)
-            high = members.count(before: max.score, orAt: !max.isLeftOut)
+            low = unsafe members.count(before: min.score, orAt: min.isLeftOut)
+            high = unsafe members.count(before: max.score, orAt: !max.isLeftOut)
         case .names(let min, let max):
             low = Self.count(before: min, in: members, isUpper: false)
             high = Self.count(before: max, in: members, isUpper: true)
@@ -123,7 +123,7 @@ struct SortedSetRange {
         case .first: return 0
         case .last: return members.count
         case .name(let name, let isLeftOut):
-            return unsafe members.count(before: name.bytes.unsafeBuffer, orAt: isUpper != isLeftOut)
+            return unsafe members.count(before: name.bytes, orAt: isUpper != isLeftOut)
         }
     }
 }

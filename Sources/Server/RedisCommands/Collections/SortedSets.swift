@@ -15,11 +15,11 @@ extension Call {
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         switch facts.command {
         case .zcard: out.integer(members.count)
-        case .zscore: writeScore(unsafe members.score(of: words[2].unsafeBuffer))
+        case .zscore: writeScore(unsafe members.score(of: words[2]))
         case .zmscore:
             out.array(words.count - 2)
             for place in 2..<words.count {
-                writeScore(unsafe members.score(of: words[place].unsafeBuffer))
+                writeScore(unsafe members.score(of: words[place]))
             }
         case .zrank, .zrevrank:
             guard words.count <= 4 else { return out.wrongArity(facts.command) }
@@ -27,12 +27,12 @@ extension Call {
             if hasScore, !words[3].isOption("withscore") {
                 return out.error(RedisError.syntax)
             }
-            guard let rank = unsafe members.rank(of: words[2].unsafeBuffer) else {
+            guard let rank = unsafe members.rank(of: words[2]) else {
                 return hasScore ? out.nullArray() : out.null()
             }
             if hasScore { out.array(2) }
             out.integer(facts.command == .zrank ? rank : members.count - 1 - rank)
-            if hasScore { writeScore(unsafe members.score(of: words[2].unsafeBuffer)) }
+            if hasScore { writeScore(unsafe members.score(of: words[2])) }
         default: out.integer(range?.ranks(in: members).count ?? 0)
         }
     }
@@ -132,7 +132,7 @@ extension Call {
         }
         beginGathering(&walk, .sortedSet)
         let isComplete = walk.next(ranks, of: members) { member in
-            unsafe scratch.members.put(member.name, score: member.score)
+            scratch.members.put(member.name, score: member.score)
         }
         guard isComplete else { return false }
         walk.isGathered = true
@@ -205,7 +205,7 @@ extension Call {
         }
         return walk.next(ranks, of: members, isReversed: isReversed) { member in
             if isPair { out.array(2) }
-            unsafe out.bulk(member.name)
+            out.bulk(member.name)
             if withScores { out.double(member.score) }
         }
     }
@@ -260,9 +260,9 @@ extension Call {
             return true
         }
         var bytes = 0
-        members.each(ranks) { bytes += unsafe MemberEdits.bytesMax(name: $0.name.count) }
+        unsafe members.each(ranks) { bytes += MemberEdits.bytesMax(name: $0.name.count) }
         var edits = unsafe MemberEdits(in: editsRoom(bytes))
-        members.each(ranks) { unsafe edits.remove($0.name) }
+        unsafe members.each(ranks) { edits.remove($0.name) }
         return edit(key, .sortedSet, edits, event) != nil
     }
 
@@ -322,12 +322,12 @@ extension Call {
     /// ZADD of one member, without options. A paged set is searched only once, by the edit.
     private func addScore(_ score: Double) {
         guard let members = lookMembers(words[1], .sortedSet) else { return }
-        if !members.isPaged, unsafe members.score(of: words[3].unsafeBuffer) == score {
+        if !members.isPaged, unsafe members.score(of: words[3]) == score {
             return replyUnchanged(words[1])
         }
         let before = members.count
         var edits = unsafe MemberEdits(in: editsRoom(from: 3))
-        unsafe edits.put(words[3].unsafeBuffer, score)
+        edits.put(words[3], score)
         guard let count = edit(words[1], .sortedSet, edits, .zadd) else { return }
         out.integer(count == before ? 0 : 1)
     }
@@ -360,8 +360,8 @@ extension Call {
             let name = words[place + 1]
             var score = RESPNumber.double(words[place]) ?? 0
             let before =
-                unsafe (isMany ? scratch.members.members.score(of: name.unsafeBuffer) : nil)
-                ?? members.score(of: name.unsafeBuffer)
+                unsafe (isMany ? scratch.members.members.score(of: name) : nil)
+                ?? members.score(of: name)
             if let before {
                 if options.onlyNew { continue }
                 if options.increases {
@@ -381,8 +381,8 @@ extension Call {
                 result = score
                 added += 1
             }
-            unsafe edits.put(name.unsafeBuffer, score)
-            if isMany { unsafe scratch.members.put(name.unsafeBuffer, score: score) }
+            edits.put(name, score)
+            if isMany { scratch.members.put(name, score: score) }
         }
         if edits.count > 0 {
             let event: KeyEvent = options.increases ? .zincr : .zadd
@@ -416,9 +416,9 @@ extension Call {
         guard ensureRoomToCopy(ranks, of: members) else { return }
         let isPair = words.count == 3 && out.version == 3
         out.array(count * (isPair ? 1 : 2))
-        members.each(ranks, isReversed: isMax) { member in
+        unsafe members.each(ranks, isReversed: isMax) { member in
             if isPair { out.array(2) }
-            unsafe out.bulk(member.name)
+            out.bulk(member.name)
             out.double(member.score)
         }
         let event: KeyEvent = isMax ? .zpopmax : .zpopmin
@@ -438,9 +438,9 @@ extension Call {
             out.array(2)
             out.bulk(words[place])
             out.array(count)
-            members.each(ranks, isReversed: isMax) { member in
+            unsafe members.each(ranks, isReversed: isMax) { member in
                 out.array(2)
-                unsafe out.bulk(member.name)
+                out.bulk(member.name)
                 out.double(member.score)
             }
             let event: KeyEvent = isMax ? .zpopmax : .zpopmin

@@ -136,7 +136,7 @@ extension FunctionLibrary {
         machine.begin(digits, version: 2)
         machine.call(function: [])
         machine.beginSlice()
-        var event = machine.run(text)
+        var event = unsafe machine.run(text)
         for _ in 0..<slicesMax {
             guard case .rests = event else { break }
             machine.beginSlice()

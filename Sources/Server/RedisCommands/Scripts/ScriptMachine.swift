@@ -8,6 +8,8 @@ public import Wire
 
 /// An interpreter with its memory and its stack. It serves only one principal, so scripts of other
 /// principals never see the state that a script leaves behind.
+///
+/// It is safe because it owns the interpreter, and what lends bytes beyond a call is `@unsafe`.
 @safe public final class ScriptMachine {
     /// The memory of one interpreter, with all scripts that it has compiled.
     public static let bytesMax = 64 << 20
@@ -59,6 +61,7 @@ public import Wire
     }
 
     public func begin(_ name: ScriptName, version: UInt8) {
+        invariant(name.digits.count == ScriptName.count, "a script's name is not a SHA-1")
         unsafe name.digits.withUnsafeBytes { name in
             unsafe script_begin(
                 script, name.baseAddress?.assumingMemoryBound(to: CChar.self), Int32(version))
@@ -84,7 +87,8 @@ public import Wire
         sliceEndNs = Clock.kernelMonotonicNs() &+ ns
     }
 
-    /// Runs the script from its beginning.
+    /// Runs the script from its beginning. The caller keeps `text` until the script has ended.
+    @unsafe
     public func run(_ text: [UInt8]) -> Event {
         unsafe text.withUnsafeBytes { text in
             unsafe script_source(script, text.baseAddress, text.count)

@@ -80,7 +80,7 @@ extension Call {
         guard let members = lookMembers(words[1], .sortedSet) else { return }
         out.array(words.count - 2)
         for place in 2..<max(2, words.count) {
-            let score = unsafe members.score(of: words[place].unsafeBuffer)
+            let score = unsafe members.score(of: words[place])
             if facts.command == .geohash {
                 guard let score else {
                     out.null()
@@ -116,8 +116,8 @@ extension Call {
             return out.error(RedisError.syntax)
         }
         guard let members = lookMembers(words[1], .sortedSet) else { return }
-        guard let one = unsafe members.score(of: words[2].unsafeBuffer),
-            let other = unsafe members.score(of: words[3].unsafeBuffer)
+        guard let one = unsafe members.score(of: words[2]),
+            let other = unsafe members.score(of: words[3])
         else { return out.null() }
         let distance = Geohash.point(ofScore: one).distance(to: Geohash.point(ofScore: other))
         out.bulk(Self.decimal(distance / meters, digits: 4))
@@ -142,6 +142,7 @@ extension Call {
         var storesDistance = false
     }
 
+    /// It is safe because it never reads through its pointer.
     @safe private struct FoundPlace {
         var name: UnsafeRawBufferPointer
         var score: Double
@@ -179,7 +180,7 @@ extension Call {
         for place in found.indices {
             let one = found[place]
             let score = search.storesDistance ? one.distanceM / search.unitM : one.score
-            unsafe scratch.members.put(one.name, score: score)
+            unsafe scratch.members.put(one.name.bytes, score: score)
         }
         let event: KeyEvent = facts.command == .geosearchstore ? .geosearchstore : .georadiusstore
         var walk = MembersWalk()
@@ -195,8 +196,8 @@ extension Call {
         else { return 1 }
         var near = 0
         for scores in GeoShape(center: center, extent: extent).scores {
-            near += members.count(before: scores.upperBound, orAt: false)
-            near -= members.count(before: scores.lowerBound, orAt: false)
+            unsafe near += members.count(before: scores.upperBound, orAt: false)
+            unsafe near -= members.count(before: scores.lowerBound, orAt: false)
         }
         let isPlain = search.target == nil && !search.withDistance && !search.withPoint
         let found = search.count > 0 ? min(near, search.count) : near
@@ -206,16 +207,17 @@ extension Call {
     private func placesFound(_ members: Members, _ shape: GeoShape, _ most: Int) -> [FoundPlace] {
         var found: [FoundPlace] = []
         for scores in shape.scores where found.count < most {
-            let first = members.count(before: scores.lowerBound, orAt: false)
-            let last = members.count(before: scores.upperBound, orAt: false)
+            let first = unsafe members.count(before: scores.lowerBound, orAt: false)
+            let last = unsafe members.count(before: scores.upperBound, orAt: false)
             guard first < last else { continue }
-            members.each(first..<last) { member in
+            unsafe members.each(first..<last) { member in
                 guard found.count < most else { return }
                 let point = Geohash.point(ofScore: member.score)
                 guard let distance = shape.distance(to: point) else { return }
                 unsafe found.append(
                     FoundPlace(
-                        name: member.name, score: member.score, point: point, distanceM: distance))
+                        name: member.name.unsafeBuffer, score: member.score, point: point,
+                        distanceM: distance))
             }
         }
         return found
@@ -280,7 +282,7 @@ extension Call {
     ) -> Bool {
         // The options are validated even if the key does not exist.
         if members.isEmpty { return true }
-        guard let score = unsafe members.score(of: name.unsafeBuffer) else {
+        guard let score = unsafe members.score(of: name) else {
             out.error("ERR could not decode requested zset member")
             return false
         }

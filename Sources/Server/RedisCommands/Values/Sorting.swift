@@ -182,9 +182,8 @@ extension Call {
     ) -> [UInt8]? {
         if let field = pattern.field {
             guard kind == .hash else { return nil }
-            return unsafe Members(value).find(field.bytes.unsafeBuffer).map {
-                unsafe Array($0.value)
-            }
+            guard let found = unsafe Members(value).find(field.bytes) else { return nil }
+            return Array(found.value)
         }
         guard kind.isString else { return nil }
         return unsafe Array(kind == .json ? scratch.jsonText(value) : value)
@@ -352,7 +351,7 @@ public struct SortOrder {
         case .set, .sortedSet:
             let members = unsafe Members(value)
             guard members.count <= SortBudget.countMax else { return nil }
-            members.each(0..<members.count) { unsafe add($0.name.bytes) }
+            unsafe members.each(0..<members.count) { add($0.name) }
         default: return nil
         }
         return bytesLeft >= 0 ? all : nil

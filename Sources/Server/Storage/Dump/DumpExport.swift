@@ -3,6 +3,7 @@ public import Journal
 public import Keyspace
 public import Machine
 public import Options
+import Safety
 import Wire
 
 /// Writes records to an RDB file that redis-server can load.
@@ -63,15 +64,15 @@ public final class DumpExport {
             let members = unsafe Members(row.value)
             let kind: RDBWriter.Collection =
                 row.kind == .hash ? .hash : row.kind == .set ? .set : .sortedSet
-            writer.begin(
+            unsafe writer.begin(
                 kind, key, members.count, expiresAtMs: expiresAtMs,
                 earliestEndMs: members.earliestEndMs)
-            members.each(0..<members.count) { member in
+            unsafe members.each(0..<members.count) { member in
                 if row.kind == .hash {
-                    return unsafe writer.field(
+                    return writer.field(
                         Array(member.name), Array(member.value), endMs: member.endMs)
                 }
-                unsafe writer.text(Array(member.name))
+                writer.text(Array(member.name))
                 if row.kind == .sortedSet { writer.score(member.score) }
             }
         case .log: return try unsafe addPart(row.value, key, expiresAtMs)
@@ -138,15 +139,15 @@ public final class DumpExport {
             let all = 0..<members.count
             if record.kind == .sortedSet {
                 var scored: [RDBScored] = []
-                members.each(all) { unsafe scored.append(RDBScored(Array($0.name), $0.score)) }
+                unsafe members.each(all) { scored.append(RDBScored(Array($0.name), $0.score)) }
                 return .sortedSet(scored)
             }
             var parts: [[UInt8]] = []
             var endsMs: [Int64] = []
-            members.each(all) { member in
-                if members.hasEnds { endsMs.append(member.endMs) }
-                unsafe parts.append(Array(member.name))
-                if record.kind == .hash { unsafe parts.append(Array(member.value)) }
+            unsafe members.each(all) { member in
+                if unsafe members.hasEnds { endsMs.append(member.endMs) }
+                parts.append(Array(member.name))
+                if record.kind == .hash { parts.append(Array(member.value)) }
             }
             return record.kind == .hash ? .hash(parts, endsMs: endsMs) : .set(parts)
         }

@@ -2,6 +2,7 @@ import Glibc
 public import Journal
 public import Keyspace
 public import Machine
+import Safety
 
 /// Imports an RDB file into a directory, from which a node can then start.
 ///
@@ -196,8 +197,8 @@ public struct DumpImport {
         case .string(let bytes): return (.bytes, bytes)
         case .list(let elements): return (.list, list(of: elements))
         case .set(let members):
-            let bytes = unsafe collection(.set) { put in
-                for member in members { unsafe member.withUnsafeBytes { unsafe put($0, 0) } }
+            let bytes = collection(.set) { put in
+                for member in members { put(member.bytes, 0) }
             }
             return (.set, bytes)
         case .hash(let parts, let endsMs):
@@ -205,17 +206,15 @@ public struct DumpImport {
             fields.begin(.hash, seed: Randomness.word())
             for place in 0..<parts.count / 2 {
                 let endMs = endsMs.isEmpty ? 0 : endsMs[place]
-                unsafe parts[2 * place].withUnsafeBytes { name in
-                    unsafe parts[2 * place + 1].withUnsafeBytes {
-                        _ = unsafe fields.put(name, value: $0, endMs: endMs)
-                    }
-                }
+                let name = parts[2 * place]
+                let value = parts[2 * place + 1]
+                fields.put(name.bytes, value: value.bytes, endMs: endMs)
             }
             return (.hash, unsafe Array(fields.value))
         case .sortedSet(let members):
-            let bytes = unsafe collection(.sortedSet) { put in
+            let bytes = collection(.sortedSet) { put in
                 for one in members {
-                    unsafe one.member.withUnsafeBytes { unsafe put($0, one.score) }
+                    put(one.member.bytes, one.score)
                 }
             }
             return (.sortedSet, bytes)
@@ -225,12 +224,12 @@ public struct DumpImport {
     /// Encodes a set or a sorted set as the value of a record.
     private static func collection(
         _ kind: ValueKind,
-        _ fill: ((UnsafeRawBufferPointer, Double) -> Void) -> Void
+        _ fill: ((RawSpan, Double) -> Void) -> Void
     ) -> [UInt8] {
         var members = MemberBuffer()
         members.begin(kind, seed: Randomness.word())
-        unsafe fill { name, score in
-            unsafe members.put(name, score: score)
+        fill { name, score in
+            members.put(name, score: score)
         }
         return unsafe Array(members.value)
     }

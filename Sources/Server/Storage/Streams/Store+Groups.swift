@@ -1,5 +1,6 @@
 public import Journal
 public import Keyspace
+import Safety
 
 /// The consumer groups of a log are its side records.
 extension Keyspace {
@@ -8,7 +9,7 @@ extension Keyspace {
         guard let directory = side(named: ConsumerGroup.directoryName, of: log) else { return [] }
         let members = unsafe Members(directory.value)
         var names: [[UInt8]] = []
-        members.each(0..<members.count) { unsafe names.append(Array($0.name)) }
+        unsafe members.each(0..<members.count) { names.append(Array($0.name)) }
         return names.compactMap { name in
             side(named: ConsumerGroup.sideName(name), of: log).map { (name, $0) }
         }

@@ -21,18 +21,20 @@ enum MembersText {
         let isText = isText(members)
         var count = bracesCount + max(0, members.count - 1)
         var looseBytes = 0
-        members.each(0..<members.count) { member in
+        unsafe members.each(0..<members.count) { member in
             switch members.kind {
             case .hash:
-                if unsafe !UTF8Text.isValid(member.name) { looseBytes += unsafe member.name.count }
+                if unsafe !UTF8Text.isValid(member.name.unsafeBuffer) {
+                    looseBytes += member.name.count
+                }
                 if looseBytes > looseBytesMax { return }
-                count += unsafe LooseText.byteCount(member.name) + 1
-                count += unsafe stringCount(member.value, isText)
+                count += unsafe LooseText.byteCount(member.name.unsafeBuffer) + 1
+                count += stringCount(member.value, isText)
             case .sortedSet:
                 count += memberName.utf8CodeUnitCount + scoreName.utf8CodeUnitCount + 1
-                count += unsafe stringCount(member.name, isText)
+                count += stringCount(member.name, isText)
                 unsafe withScore(member.score) { count += $0.count }
-            default: count += unsafe stringCount(member.name, isText)
+            default: count += stringCount(member.name, isText)
             }
         }
         return (looseBytes > looseBytesMax ? Int.max / 2 : count, !isText)
@@ -45,21 +47,21 @@ enum MembersText {
         let isObject = members.kind == .hash
         writer.write(byte: UInt8(ascii: isObject ? "{" : "["))
         var isFirst = true
-        members.each(0..<members.count) { member in
+        unsafe members.each(0..<members.count) { member in
             if !isFirst { writer.write(byte: UInt8(ascii: ",")) }
             isFirst = false
             switch members.kind {
             case .hash:
-                unsafe LooseText.write(member.name, into: &writer)
+                unsafe LooseText.write(member.name.unsafeBuffer, into: &writer)
                 writer.write(byte: UInt8(ascii: ":"))
-                unsafe writeString(member.value, isText, into: &writer)
+                writeString(member.value, isText, into: &writer)
             case .sortedSet:
                 writer.write(memberName)
-                unsafe writeString(member.name, isText, into: &writer)
+                writeString(member.name, isText, into: &writer)
                 writer.write(scoreName)
                 unsafe withScore(member.score) { unsafe writer.write($0) }
                 writer.write(byte: UInt8(ascii: "}"))
-            default: unsafe writeString(member.name, isText, into: &writer)
+            default: writeString(member.name, isText, into: &writer)
             }
         }
         writer.write(byte: UInt8(ascii: isObject ? "}" : "]"))
@@ -75,13 +77,13 @@ enum MembersText {
     ) {
         writer.write(byte: UInt8(ascii: "{"))
         var place = 0
-        while let edit = unsafe MemberEdits.edit(edits, kind, at: &place) {
-            unsafe LooseText.write(edit.member.name, into: &writer)
+        while let edit = unsafe MemberEdits.edit(edits.bytes, kind, at: &place) {
+            unsafe LooseText.write(edit.member.name.unsafeBuffer, into: &writer)
             writer.write(byte: UInt8(ascii: ":"))
             if edit.isRemoval {
                 writer.write(removed)
             } else if kind == .hash {
-                unsafe LooseText.write(edit.member.value, into: &writer)
+                unsafe LooseText.write(edit.member.value.unsafeBuffer, into: &writer)
             } else if kind == .sortedSet {
                 unsafe withScore(edit.member.score) { unsafe writer.write($0) }
             } else {
@@ -95,12 +97,12 @@ enum MembersText {
     static func changesCount(_ edits: UnsafeRawBufferPointer, _ kind: ValueKind) -> Int {
         var count = bracesCount
         var place = 0
-        while let edit = unsafe MemberEdits.edit(edits, kind, at: &place) {
-            unsafe count += LooseText.byteCount(edit.member.name) + 1
+        while let edit = unsafe MemberEdits.edit(edits.bytes, kind, at: &place) {
+            unsafe count += LooseText.byteCount(edit.member.name.unsafeBuffer) + 1
             if edit.isRemoval {
                 count += removed.utf8CodeUnitCount
             } else if kind == .hash {
-                unsafe count += LooseText.byteCount(edit.member.value)
+                unsafe count += LooseText.byteCount(edit.member.value.unsafeBuffer)
             } else if kind == .sortedSet {
                 unsafe withScore(edit.member.score) { count += $0.count }
             } else {
@@ -116,31 +118,32 @@ enum MembersText {
 
     private static func isText(_ members: Members) -> Bool {
         var isText = true
-        members.each(0..<members.count) { member in
+        unsafe members.each(0..<members.count) { member in
             guard isText else { return }
-            isText = unsafe UTF8Text.isValid(members.kind == .hash ? member.value : member.name)
+            let shown = members.kind == .hash ? member.value : member.name
+            isText = unsafe UTF8Text.isValid(shown.unsafeBuffer)
         }
         return isText
     }
 
-    private static func stringCount(_ bytes: UnsafeRawBufferPointer, _ isText: Bool) -> Int {
+    private static func stringCount(_ bytes: RawSpan, _ isText: Bool) -> Int {
         isText
-            ? unsafe JSONString.encodedCount(bytes)
+            ? unsafe JSONString.encodedCount(bytes.unsafeBuffer)
             : Base64.encodedCount(bytes.count, .standard) + 2
     }
 
     private static func writeString(
-        _ bytes: UnsafeRawBufferPointer, _ isText: Bool, into writer: inout ByteWriter
+        _ bytes: RawSpan, _ isText: Bool, into writer: inout ByteWriter
     ) {
-        let count = unsafe stringCount(bytes, isText)
+        let count = stringCount(bytes, isText)
         let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
         if isText {
-            _ = unsafe JSONString.encode(bytes, into: room)
+            _ = unsafe JSONString.encode(bytes.unsafeBuffer, into: room)
         } else {
             unsafe room[0] = 0x22
             unsafe room[count - 1] = 0x22
             _ = unsafe Base64.encode(
-                bytes, .standard,
+                bytes.unsafeBuffer, .standard,
                 into: UnsafeMutableRawBufferPointer(rebasing: room[1..<(count - 1)]))
         }
     }

@@ -79,7 +79,7 @@ extension Shard {
     ) -> ScriptMachine.Event {
         let (machine, table) = (run.machine, run.context.table)
         machine.beginSlice(ns: ScriptLimits.directNs)
-        var event = machine.run(run.text.bytes)
+        var event = unsafe machine.run(run.text.bytes)
         while event == .calls {
             switch verdict(run) {
             case .answer(let reply): event = machine.run(reply: reply)

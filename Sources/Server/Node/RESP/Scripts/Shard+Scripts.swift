@@ -243,7 +243,7 @@ extension Shard {
             run = begun
             transaction.script = run
             run.machine.beginSlice()
-            event = run.machine.run(run.text.bytes)
+            event = unsafe run.machine.run(run.text.bytes)
         }
         while true {
             switch event {

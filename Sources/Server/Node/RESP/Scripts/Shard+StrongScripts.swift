@@ -34,7 +34,7 @@ extension Shard {
         var keys: Set<[UInt8]> = []
         for place in entry.facts.keys(words) { keys.insert(Array(words[place])) }
         run.machine.beginSlice()
-        var event = run.machine.run(run.text.bytes)
+        var event = unsafe run.machine.run(run.text.bytes)
         while steps < Self.strongStepsMax || event == .ended {
             steps += 1
             switch event {
