@@ -1,5 +1,6 @@
 import Machine
 import Keyspace
+import Safety
 import Testing
 
 @testable import RedisCommands
@@ -10,17 +11,18 @@ import Testing
     /// Connections that hear of a channel, and by which pattern.
     private func heard(_ channels: borrowing Channels, _ channel: String) -> [String] {
         var found: [String] = []
-        func add(_ first: UInt32, _ word: String) {
+        func add(_ first: Channels.SubscriptionID, _ word: String) {
             var next = first
-            while next != Channels.none {
-                let connection = channels.connection(of: next)
-                if connection != Channels.none { found.append("\(connection)\(word)") }
+            while next != .null {
+                if let connection = channels.connection(of: next) {
+                    found.append("\(connection)\(word)")
+                }
                 next = channels.subscription(after: next)
             }
         }
-        Array(channel.utf8).withUnsafeBytes { bytes in
+        channel.withBytes { bytes in
             add(channels.firstSubscription(of: bytes), "")
-            var patterns: [UInt32] = []
+            var patterns: [Channels.NameID] = []
             channels.findPatterns(for: bytes, into: &patterns)
             for number in patterns {
                 let pattern = String(decoding: channels.pattern(number), as: UTF8.self)
@@ -31,9 +33,10 @@ import Testing
     }
 
     private func subscribe(
-        _ channels: inout Channels, _ subscriber: UInt32, _ name: String, isPattern: Bool = false
+        _ channels: inout Channels, _ subscriber: Channels.SubscriberID, _ name: String,
+        isPattern: Bool = false
     ) -> Int? {
-        Array(name.utf8).withUnsafeBytes { bytes in
+        name.withBytes { bytes in
             let cost = channels.cost(of: subscriber, bytes, kind: isPattern ? .pattern : .channel)
             if cost != nil {
                 channels.subscribe(subscriber, to: bytes, kind: isPattern ? .pattern : .channel)
@@ -43,9 +46,10 @@ import Testing
     }
 
     private func unsubscribe(
-        _ channels: inout Channels, _ subscriber: UInt32, _ name: String, isPattern: Bool = false
+        _ channels: inout Channels, _ subscriber: Channels.SubscriberID, _ name: String,
+        isPattern: Bool = false
     ) -> Int {
-        Array(name.utf8).withUnsafeBytes {
+        name.withBytes {
             channels.unsubscribe(subscriber, from: $0, kind: isPattern ? .pattern : .channel)
         }
     }

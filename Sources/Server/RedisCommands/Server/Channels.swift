@@ -1,5 +1,4 @@
-import Glibc
-import Safety
+public import Safety
 public import Keyspace
 import Machine
 public import Pools
@@ -7,11 +6,13 @@ public import Pools
 /// The channels and patterns that a shard's connections are subscribed to.
 ///
 /// Subscribing, unsubscribing and publishing take time only for the subscriptions they touch, not
-/// for all that exist. Everything is plain data linked by numbers: each name has a list of its
+/// for all that exist. Everything is linked by IDs: each name has a list of its
 /// subscriptions, each subscriber has a list of its own, and a hash table finds the subscription of
 /// a subscriber to a name. Patterns are found by the text before their first wildcard.
-@safe public struct Channels: ~Copyable {
-    @inlinable public static var none: UInt32 { .max }
+public struct Channels: ~Copyable {
+    public typealias NameID = SlotID<Name>
+    public typealias SubscriptionID = SlotID<Subscription>
+    public typealias SubscriberID = SlotID<Subscriber>
 
     /// The client memory of a subscription, besides the bytes of its name. Each subscriber pays for
     /// the name, because any of them may be the last.
@@ -24,8 +25,9 @@ public import Pools
         case sharded
     }
 
-    @safe private struct Name: BitwiseCopyable {
-        let bytes: UnsafeRawBufferPointer
+    /// A channel or a pattern.
+    public struct Name {
+        let text: [UInt8]
         let hash: UInt64
         let kind: Kind
         var isPattern: Bool { kind == .pattern }
@@ -33,39 +35,41 @@ public import Pools
         /// text.
         let fixedCount: UInt8
         let fixedHash: UInt64
-        var next = Channels.none
-        var first = Channels.none
-        var last = Channels.none
+        var next = NameID.null
+        var first = SubscriptionID.null
+        var last = SubscriptionID.null
         var count = 0
         /// Links to the patterns in the same bucket by `fixedHash`.
-        var laterPattern = Channels.none
-        var earlierPattern = Channels.none
+        var laterPattern = NameID.null
+        var earlierPattern = NameID.null
         /// The user whose share pays for comparing this pattern.
         var payer: Principal? = nil
+
+        func hasText(_ other: RawSpan) -> Bool { text.bytes.equals(other) }
     }
 
-    private struct Subscription: BitwiseCopyable {
-        let name: UInt32
-        let subscriber: UInt32
-        var next = Channels.none
-        var earlierOfName = Channels.none
-        var laterOfName = Channels.none
-        var earlierOfSubscriber = Channels.none
-        var laterOfSubscriber = Channels.none
+    public struct Subscription {
+        let name: NameID
+        let subscriber: SubscriberID
+        var next = SubscriptionID.null
+        var earlierOfName = SubscriptionID.null
+        var laterOfName = SubscriptionID.null
+        var earlierOfSubscriber = SubscriptionID.null
+        var laterOfSubscriber = SubscriptionID.null
     }
 
     /// A connection that subscribes to channels, or one that subscribes to patterns. A connection
     /// that does both is two subscribers.
-    private struct Subscriber: BitwiseCopyable {
-        /// `none` once the connection is closed and its subscriptions are still to be removed.
-        var connection: UInt32
-        var first = Channels.none
-        var last = Channels.none
+    public struct Subscriber {
+        /// nil once the connection is closed and its subscriptions are still to be removed.
+        var connection: UInt32?
+        var first = SubscriptionID.null
+        var last = SubscriptionID.null
     }
 
     /// A session's subscription state. A session has one for channels and one for patterns.
     public struct Own {
-        public var subscriber = Channels.none
+        public var subscriber = SubscriberID.null
         public var count = 0
         /// How many of the patterns are not of the form `prefix*`. Only those must be matched
         /// against a channel's name.
@@ -82,14 +86,14 @@ public import Pools
     private var names = Slab<Name>(countMax: Int(Int32.max))
     private var subscriptions = Slab<Subscription>(countMax: Int(Int32.max))
     private var subscribers = Slab<Subscriber>(countMax: Int(Int32.max))
-    private var nameHeads = [UInt32](repeating: none, count: 64)
-    private var subscriptionHeads = [UInt32](repeating: none, count: 64)
-    private var patternHeads = [UInt32](repeating: none, count: 64)
+    private var nameHeads = [NameID](repeating: .null, count: 64)
+    private var subscriptionHeads = [SubscriptionID](repeating: .null, count: 64)
+    private var patternHeads = [NameID](repeating: .null, count: 64)
     /// The number of patterns for each length of the text before the first wildcard.
     private var fixedCounts = [Int](repeating: 0, count: fixedMax + 1)
     public private(set) var patternCount = 0
     /// Subscribers whose connections are closed.
-    @usableFromInline var leaving: [UInt32] = []
+    @usableFromInline var leaving: [SubscriberID] = []
     /// The work of comparing a channel with all patterns of users: a unit takes up to about ten
     /// microseconds. One user gets 2,048 units.
     private var comparing = Pool(.patterns, capacity: 4096 * 32 / 31)
@@ -100,40 +104,31 @@ public import Pools
         self.namesOfNode = namesOfNode
     }
 
-    deinit {
-        for bucket in nameHeads {
-            var number = bucket
-            while number != Self.none {
-                unsafe names.place(number).pointee.bytes.deallocate()
-                number = unsafe names.place(number).pointee.next
-            }
-        }
-    }
-
     public var isEmpty: Bool { names.count == 0 }
     public var nameCount: Int { names.count }
 
     // MARK: Subscribers
 
     /// Adds a connection that has no subscription yet.
-    public mutating func addSubscriber(_ connection: UInt32) -> UInt32 {
-        let number = subscribers.take(Subscriber(connection: connection))
-        invariant(number != nil, "more subscribers than connections")
-        return number ?? Self.none
+    public mutating func addSubscriber(_ connection: UInt32) -> SubscriberID {
+        guard let id = subscribers.insert(Subscriber(connection: connection)) else {
+            invariantBroken("more subscribers than connections")
+        }
+        return id
     }
 
     /// The name of a subscriber's oldest subscription.
-    public func firstName(of subscriber: UInt32) -> [UInt8]? {
-        guard subscriber != Self.none else { return nil }
-        let first = unsafe subscribers.place(subscriber).pointee.first
-        guard first != Self.none else { return nil }
-        return unsafe Array(names.place(subscriptions.place(first).pointee.name).pointee.bytes)
+    public func firstName(of subscriber: SubscriberID) -> [UInt8]? {
+        guard subscriber != .null else { return nil }
+        let first = subscribers[subscriber].first
+        guard first != .null else { return nil }
+        return names[subscriptions[first].name].text
     }
 
     /// Ends all delivery to a subscriber. `takeApart` removes its subscriptions later.
-    public mutating func leave(_ subscriber: UInt32) {
-        guard subscriber != Self.none else { return }
-        unsafe subscribers.place(subscriber).pointee.connection = Self.none
+    public mutating func leave(_ subscriber: SubscriberID) {
+        guard subscriber != .null else { return }
+        subscribers[subscriber].connection = nil
         leaving.append(subscriber)
     }
 
@@ -143,9 +138,9 @@ public import Pools
     public mutating func takeApart(most: Int) {
         var left = most
         while left > 0, let subscriber = leaving.last {
-            let first = unsafe subscribers.place(subscriber).pointee.first
-            if first == Self.none {
-                subscribers.give(subscriber)
+            let first = subscribers[subscriber].first
+            if first == .null {
+                subscribers.remove(subscriber)
                 leaving.removeLast()
             } else {
                 end(first)
@@ -158,23 +153,23 @@ public import Pools
 
     /// The client memory that a new subscription needs; nil: the subscription already exists.
     public func cost(
-        of subscriber: UInt32, _ bytes: UnsafeRawBufferPointer, kind: Kind
+        of subscriber: SubscriberID, _ bytes: RawSpan, kind: Kind
     ) -> Int? {
-        let name = unsafe find(bytes, kind: kind)
+        let name = find(bytes, kind: kind)
         let exists =
-            name != Self.none && subscriber != Self.none && find(subscriber, name) != Self.none
+            name != .null && subscriber != .null && find(subscriber, name) != .null
         return exists ? nil : Self.subscriptionBytes + bytes.count
     }
 
     /// Adds a pattern that must be compared, unless it exists, at the cost of a user's share. A
     /// subscription to it must follow. False: the share is used up.
-    public mutating func add(pattern: UnsafeRawBufferPointer, for user: Principal) -> Bool {
-        guard unsafe find(pattern, kind: .pattern) == Self.none else { return true }
+    public mutating func add(pattern: RawSpan, for user: Principal) -> Bool {
+        guard find(pattern, kind: .pattern) == .null else { return true }
         guard comparing.take(Self.units(pattern.count), for: .user(user.rawValue)) else {
             return false
         }
-        let number = unsafe add(pattern, kind: .pattern)
-        unsafe names.place(number).pointee.payer = user
+        let id = add(pattern, kind: .pattern)
+        names[id].payer = user
         return true
     }
 
@@ -182,152 +177,146 @@ public import Pools
 
     /// Adds a subscription, which must not exist yet.
     public mutating func subscribe(
-        _ subscriber: UInt32, to bytes: UnsafeRawBufferPointer, kind: Kind
+        _ subscriber: SubscriberID, to bytes: RawSpan, kind: Kind
     ) {
-        var name = unsafe find(bytes, kind: kind)
-        if name == Self.none { name = unsafe add(bytes, kind: kind) }
+        var name = find(bytes, kind: kind)
+        if name == .null { name = add(bytes, kind: kind) }
         if subscriptions.count >= subscriptionHeads.count { growSubscriptions() }
         let bucket = Self.bucket(Self.hash(subscriber, name), subscriptionHeads.count)
-        let listener = unsafe subscribers.place(subscriber)
-        let topic = unsafe names.place(name)
         guard
-            let number = unsafe subscriptions.take(
+            let id = subscriptions.insert(
                 Subscription(
                     name: name, subscriber: subscriber, next: subscriptionHeads[bucket],
-                    earlierOfName: topic.pointee.last, earlierOfSubscriber: listener.pointee.last))
-        else { return invariant(false, "more subscriptions than memory has room for") }
-        subscriptionHeads[bucket] = number
-        if unsafe topic.pointee.last == Self.none {
-            unsafe topic.pointee.first = number
+                    earlierOfName: names[name].last,
+                    earlierOfSubscriber: subscribers[subscriber].last))
+        else { invariantBroken("more subscriptions than memory has room for") }
+        subscriptionHeads[bucket] = id
+        if names[name].last == .null {
+            names[name].first = id
         } else {
-            unsafe subscriptions.place(topic.pointee.last).pointee.laterOfName = number
+            subscriptions[names[name].last].laterOfName = id
         }
-        unsafe topic.pointee.last = number
-        unsafe topic.pointee.count += 1
-        if unsafe listener.pointee.last == Self.none {
-            unsafe listener.pointee.first = number
+        names[name].last = id
+        names[name].count += 1
+        if subscribers[subscriber].last == .null {
+            subscribers[subscriber].first = id
         } else {
-            unsafe subscriptions.place(listener.pointee.last).pointee.laterOfSubscriber = number
+            subscriptions[subscribers[subscriber].last].laterOfSubscriber = id
         }
-        unsafe listener.pointee.last = number
+        subscribers[subscriber].last = id
     }
 
     /// Removes a subscription, if it exists. Returns how much client memory that freed.
     public mutating func unsubscribe(
-        _ subscriber: UInt32, from bytes: UnsafeRawBufferPointer, kind: Kind
+        _ subscriber: SubscriberID, from bytes: RawSpan, kind: Kind
     ) -> Int {
-        let name = unsafe find(bytes, kind: kind)
-        guard subscriber != Self.none, name != Self.none else { return 0 }
-        let number = find(subscriber, name)
-        guard number != Self.none else { return 0 }
-        end(number)
+        let name = find(bytes, kind: kind)
+        guard subscriber != .null, name != .null else { return 0 }
+        let id = find(subscriber, name)
+        guard id != .null else { return 0 }
+        end(id)
         return Self.subscriptionBytes + bytes.count
     }
 
-    private mutating func end(_ number: UInt32) {
-        let ended = unsafe subscriptions.place(number).pointee
-        let listener = unsafe subscribers.place(ended.subscriber)
-        if ended.earlierOfSubscriber == Self.none {
-            unsafe listener.pointee.first = ended.laterOfSubscriber
+    private mutating func end(_ id: SubscriptionID) {
+        let ended = subscriptions[id]
+        if ended.earlierOfSubscriber == .null {
+            subscribers[ended.subscriber].first = ended.laterOfSubscriber
         } else {
-            unsafe subscriptions.place(ended.earlierOfSubscriber).pointee.laterOfSubscriber =
+            subscriptions[ended.earlierOfSubscriber].laterOfSubscriber =
                 ended.laterOfSubscriber
         }
-        if ended.laterOfSubscriber == Self.none {
-            unsafe listener.pointee.last = ended.earlierOfSubscriber
+        if ended.laterOfSubscriber == .null {
+            subscribers[ended.subscriber].last = ended.earlierOfSubscriber
         } else {
-            unsafe subscriptions.place(ended.laterOfSubscriber).pointee.earlierOfSubscriber =
+            subscriptions[ended.laterOfSubscriber].earlierOfSubscriber =
                 ended.earlierOfSubscriber
         }
-        let topic = unsafe names.place(ended.name)
-        if ended.earlierOfName == Self.none {
-            unsafe topic.pointee.first = ended.laterOfName
+        if ended.earlierOfName == .null {
+            names[ended.name].first = ended.laterOfName
         } else {
-            unsafe subscriptions.place(ended.earlierOfName).pointee.laterOfName = ended.laterOfName
+            subscriptions[ended.earlierOfName].laterOfName = ended.laterOfName
         }
-        if ended.laterOfName == Self.none {
-            unsafe topic.pointee.last = ended.earlierOfName
+        if ended.laterOfName == .null {
+            names[ended.name].last = ended.earlierOfName
         } else {
-            unsafe subscriptions.place(ended.laterOfName).pointee.earlierOfName =
+            subscriptions[ended.laterOfName].earlierOfName =
                 ended.earlierOfName
         }
         let bucket = Self.bucket(Self.hash(ended.subscriber, ended.name), subscriptionHeads.count)
-        if subscriptionHeads[bucket] == number {
+        if subscriptionHeads[bucket] == id {
             subscriptionHeads[bucket] = ended.next
         } else {
             var at = subscriptionHeads[bucket]
-            while unsafe subscriptions.place(at).pointee.next != number {
-                at = unsafe subscriptions.place(at).pointee.next
+            while subscriptions[at].next != id {
+                at = subscriptions[at].next
             }
-            unsafe subscriptions.place(at).pointee.next = ended.next
+            subscriptions[at].next = ended.next
         }
-        subscriptions.give(number)
-        unsafe topic.pointee.count -= 1
-        if unsafe topic.pointee.count == 0 { remove(ended.name) }
+        subscriptions.remove(id)
+        names[ended.name].count -= 1
+        if names[ended.name].count == 0 { remove(ended.name) }
     }
 
     // MARK: Publishing
 
-    /// The first subscription to a channel; `none` if the channel has no subscribers.
+    /// The first subscription to a channel; `null` if the channel has no subscribers.
     public func firstSubscription(
-        of channel: UnsafeRawBufferPointer, kind: Kind = .channel
-    ) -> UInt32 {
-        let name = unsafe find(channel, kind: kind)
-        return name == Self.none ? name : unsafe names.place(name).pointee.first
+        of channel: RawSpan, kind: Kind = .channel
+    ) -> SubscriptionID {
+        let name = find(channel, kind: kind)
+        return name == .null ? .null : names[name].first
     }
 
-    public func firstSubscription(ofPattern number: UInt32) -> UInt32 {
-        unsafe names.place(number).pointee.first
+    public func firstSubscription(ofPattern id: NameID) -> SubscriptionID {
+        names[id].first
     }
 
-    public func subscription(after number: UInt32) -> UInt32 {
-        unsafe subscriptions.place(number).pointee.laterOfName
+    public func subscription(after id: SubscriptionID) -> SubscriptionID {
+        subscriptions[id].laterOfName
     }
 
-    /// The connection of a subscription; `none` if the connection is closed.
-    public func connection(of subscription: UInt32) -> UInt32 {
-        unsafe subscribers.place(subscriptions.place(subscription).pointee.subscriber).pointee
-            .connection
+    /// The connection of a subscription; nil if the connection is closed.
+    public func connection(of subscription: SubscriptionID) -> UInt32? {
+        subscribers[subscriptions[subscription].subscriber].connection
     }
 
-    /// A pattern's bytes. Valid until its last subscription ends.
-    public func pattern(_ number: UInt32) -> UnsafeRawBufferPointer {
-        unsafe names.place(number).pointee.bytes
+    public func pattern(_ id: NameID) -> [UInt8] {
+        names[id].text
     }
 
-    /// Adds to `found` the numbers of all patterns that may match a channel: the channel's name
+    /// Adds to `found` the IDs of all patterns that may match a channel: the channel's name
     /// starts with their text before the first wildcard.
-    public func findPatterns(for channel: UnsafeRawBufferPointer, into found: inout [UInt32]) {
+    public func findPatterns(for channel: RawSpan, into found: inout [NameID]) {
         guard patternCount > 0 else { return }
         var beginning = PrefixHash(hashing, 0)
         for length in 0...min(channel.count, Self.fixedMax) {
-            if length > 0 { unsafe beginning.add(channel[length - 1]) }
+            if length > 0 { beginning.add(channel[length - 1]) }
             guard fixedCounts[length] > 0 else { continue }
             let hash = beginning.value
-            var number = patternHeads[Self.bucket(hash, patternHeads.count)]
-            while number != Self.none {
-                let name = unsafe names.place(number)
-                if unsafe name.pointee.fixedHash == hash, unsafe name.pointee.fixedCount == length {
-                    found.append(number)
+            var id = patternHeads[Self.bucket(hash, patternHeads.count)]
+            while id != .null {
+                if names[id].fixedHash == hash, names[id].fixedCount == length {
+                    found.append(id)
                 }
-                number = unsafe name.pointee.laterPattern
+                id = names[id].laterPattern
             }
         }
     }
 
-    public func listenerCount(of channel: UnsafeRawBufferPointer, kind: Kind = .channel) -> Int {
-        let name = unsafe find(channel, kind: kind)
-        return name == Self.none ? 0 : unsafe names.place(name).pointee.count
+    public func listenerCount(of channel: RawSpan, kind: Kind = .channel) -> Int {
+        let name = find(channel, kind: kind)
+        return name == .null ? 0 : names[name].count
     }
 
     /// Visits the channels that have subscribers.
-    public func forEachChannel(kind: Kind = .channel, _ body: (UnsafeRawBufferPointer) -> Void) {
+    public func forEachChannel(kind: Kind = .channel, _ body: (RawSpan) -> Void) {
         for head in nameHeads {
-            var number = head
-            while number != Self.none {
-                let name = unsafe names.place(number)
-                if unsafe name.pointee.kind == kind { unsafe body(name.pointee.bytes) }
-                number = unsafe name.pointee.next
+            var id = head
+            while id != .null {
+                let text = names[id].text
+                if names[id].kind == kind { body(text.bytes) }
+                id = names[id].next
             }
         }
     }
@@ -338,50 +327,48 @@ public import Pools
         Int(truncatingIfNeeded: hash ^ hash >> 32) & (count - 1)
     }
 
-    private static func hash(_ subscriber: UInt32, _ name: UInt32) -> UInt64 {
-        (UInt64(subscriber) << 32 | UInt64(name)) &* 0x9E37_79B9_7F4A_7C15
+    private static func hash(_ subscriber: SubscriberID, _ name: NameID) -> UInt64 {
+        (UInt64(subscriber.rawValue) << 32 | UInt64(name.rawValue)) &* 0x9E37_79B9_7F4A_7C15
     }
 
-    private func hash(_ bytes: UnsafeRawBufferPointer, kind: Kind) -> UInt64 {
-        unsafe hashing.hash(kind.rawValue, bytes.bytes)
+    private func hash(_ bytes: RawSpan, kind: Kind) -> UInt64 {
+        hashing.hash(kind.rawValue, bytes.bytes)
     }
 
-    private func find(_ bytes: UnsafeRawBufferPointer, kind: Kind) -> UInt32 {
-        if names.count == 0 { return Self.none }
-        let hash = unsafe hash(bytes, kind: kind)
-        var number = nameHeads[Self.bucket(hash, nameHeads.count)]
-        while number != Self.none {
-            let name = unsafe names.place(number)
-            if unsafe name.pointee.hash == hash, unsafe name.pointee.kind == kind,
-                unsafe Self.isEqual(name.pointee.bytes, bytes)
+    private func find(_ bytes: RawSpan, kind: Kind) -> NameID {
+        if names.count == 0 { return .null }
+        let hash = hash(bytes, kind: kind)
+        var id = nameHeads[Self.bucket(hash, nameHeads.count)]
+        while id != .null {
+            if names[id].hash == hash, names[id].kind == kind,
+                names[id].hasText(bytes)
             {
-                return number
+                return id
             }
-            number = unsafe name.pointee.next
+            id = names[id].next
         }
-        return Self.none
+        return .null
     }
 
-    private func find(_ subscriber: UInt32, _ name: UInt32) -> UInt32 {
+    private func find(_ subscriber: SubscriberID, _ name: NameID) -> SubscriptionID {
         let hash = Self.hash(subscriber, name)
-        var number = subscriptionHeads[Self.bucket(hash, subscriptionHeads.count)]
-        while number != Self.none {
-            let place = unsafe subscriptions.place(number)
-            if unsafe place.pointee.subscriber == subscriber, unsafe place.pointee.name == name {
-                return number
+        var id = subscriptionHeads[Self.bucket(hash, subscriptionHeads.count)]
+        while id != .null {
+            if subscriptions[id].subscriber == subscriber, subscriptions[id].name == name {
+                return id
             }
-            number = unsafe place.pointee.next
+            id = subscriptions[id].next
         }
-        return Self.none
+        return .null
     }
 
     /// Whether a pattern has the form `prefix*`. Such patterns are found by hash, so those that do
     /// not match a message cost no time.
-    public static func isBeginning(_ pattern: UnsafeRawBufferPointer) -> Bool {
-        guard unsafe pattern.last == UInt8(ascii: "*"), pattern.count <= fixedMax + 1 else {
+    public static func isBeginning(_ pattern: RawSpan) -> Bool {
+        guard pattern.last == UInt8(ascii: "*"), pattern.count <= fixedMax + 1 else {
             return false
         }
-        return unsafe !pattern.dropLast().contains(where: isSpecial)
+        return !pattern.extracting(droppingLast: 1).contains(where: isSpecial)
     }
 
     private static func isSpecial(_ byte: UInt8) -> Bool {
@@ -391,123 +378,108 @@ public import Pools
         }
     }
 
-    private static func isEqual(
-        _ one: UnsafeRawBufferPointer, _ other: UnsafeRawBufferPointer
-    ) -> Bool {
-        guard one.count == other.count else { return false }
-        guard let left = one.baseAddress, let right = other.baseAddress else { return true }
-        return unsafe memcmp(left, right, one.count) == 0
-    }
-
-    private mutating func add(_ bytes: UnsafeRawBufferPointer, kind: Kind) -> UInt32 {
+    private mutating func add(_ bytes: RawSpan, kind: Kind) -> NameID {
         if names.count >= nameHeads.count { growNames() }
-        let copy = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes.count, alignment: 1)
-        unsafe copy.copyMemory(from: bytes)
-        let hash = unsafe hash(bytes, kind: kind)
+        let hash = hash(bytes, kind: kind)
         var fixedCount = 0
         var beginning = PrefixHash(hashing, 0)
         let isPattern = kind == .pattern
         while isPattern, fixedCount < min(bytes.count, Self.fixedMax) {
-            let byte = unsafe bytes[fixedCount]
+            let byte = bytes[fixedCount]
             if Self.isSpecial(byte) { break }
             beginning.add(byte)
             fixedCount += 1
         }
         let bucket = Self.bucket(hash, nameHeads.count)
         guard
-            let number = unsafe names.take(
+            let id = names.insert(
                 Name(
-                    bytes: UnsafeRawBufferPointer(copy), hash: hash, kind: kind,
+                    text: Array(bytes), hash: hash, kind: kind,
                     fixedCount: UInt8(fixedCount), fixedHash: beginning.value,
                     next: nameHeads[bucket]))
         else {
-            invariant(false, "more names than memory has room for")
-            return Self.none
+            invariantBroken("more names than memory has room for")
         }
-        nameHeads[bucket] = number
+        nameHeads[bucket] = id
         namesOfNode.add(1, to: hash, kind: kind)
         if isPattern {
             patternCount += 1
             fixedCounts[fixedCount] += 1
-            link(pattern: number)
+            link(pattern: id)
         }
-        return number
+        return id
     }
 
     /// Removes a name that has no subscribers left.
-    private mutating func remove(_ number: UInt32) {
-        let name = unsafe names.place(number).pointee
+    private mutating func remove(_ id: NameID) {
+        let name = names[id]
         namesOfNode.add(-1, to: name.hash, kind: name.kind)
         let bucket = Self.bucket(name.hash, nameHeads.count)
-        if nameHeads[bucket] == number {
+        if nameHeads[bucket] == id {
             nameHeads[bucket] = name.next
         } else {
             var at = nameHeads[bucket]
-            while unsafe names.place(at).pointee.next != number {
-                at = unsafe names.place(at).pointee.next
+            while names[at].next != id {
+                at = names[at].next
             }
-            unsafe names.place(at).pointee.next = name.next
+            names[at].next = name.next
         }
         if name.isPattern {
             if let payer = name.payer {
-                unsafe comparing.give(Self.units(name.bytes.count), from: .user(payer.rawValue))
+                comparing.give(Self.units(name.text.count), from: .user(payer.rawValue))
             }
             patternCount -= 1
             fixedCounts[Int(name.fixedCount)] -= 1
-            if name.earlierPattern == Self.none {
+            if name.earlierPattern == .null {
                 patternHeads[Self.bucket(name.fixedHash, patternHeads.count)] = name.laterPattern
             } else {
-                unsafe names.place(name.earlierPattern).pointee.laterPattern = name.laterPattern
+                names[name.earlierPattern].laterPattern = name.laterPattern
             }
-            if name.laterPattern != Self.none {
-                unsafe names.place(name.laterPattern).pointee.earlierPattern = name.earlierPattern
+            if name.laterPattern != .null {
+                names[name.laterPattern].earlierPattern = name.earlierPattern
             }
         }
-        unsafe name.bytes.deallocate()
-        names.give(number)
+        names.remove(id)
     }
 
-    private mutating func link(pattern number: UInt32) {
-        let name = unsafe names.place(number)
-        let bucket = unsafe Self.bucket(name.pointee.fixedHash, patternHeads.count)
+    private mutating func link(pattern id: NameID) {
+        let bucket = Self.bucket(names[id].fixedHash, patternHeads.count)
         let head = patternHeads[bucket]
-        unsafe name.pointee.earlierPattern = Self.none
-        unsafe name.pointee.laterPattern = head
-        if head != Self.none { unsafe names.place(head).pointee.earlierPattern = number }
-        patternHeads[bucket] = number
+        names[id].earlierPattern = .null
+        names[id].laterPattern = head
+        if head != .null { names[head].earlierPattern = id }
+        patternHeads[bucket] = id
     }
 
     private mutating func growNames() {
         let old = nameHeads
-        nameHeads = Array(repeating: Self.none, count: old.count * 2)
-        patternHeads = Array(repeating: Self.none, count: old.count * 2)
+        nameHeads = Array(repeating: .null, count: old.count * 2)
+        patternHeads = Array(repeating: .null, count: old.count * 2)
         for head in old {
-            var number = head
-            while number != Self.none {
-                let name = unsafe names.place(number)
-                let next = unsafe name.pointee.next
-                let bucket = unsafe Self.bucket(name.pointee.hash, nameHeads.count)
-                unsafe name.pointee.next = nameHeads[bucket]
-                nameHeads[bucket] = number
-                if unsafe name.pointee.isPattern { link(pattern: number) }
-                number = next
+            var id = head
+            while id != .null {
+                let next = names[id].next
+                let bucket = Self.bucket(names[id].hash, nameHeads.count)
+                names[id].next = nameHeads[bucket]
+                nameHeads[bucket] = id
+                if names[id].isPattern { link(pattern: id) }
+                id = next
             }
         }
     }
 
     private mutating func growSubscriptions() {
         let old = subscriptionHeads
-        subscriptionHeads = Array(repeating: Self.none, count: old.count * 2)
+        subscriptionHeads = Array(repeating: .null, count: old.count * 2)
         for head in old {
-            var number = head
-            while number != Self.none {
-                let place = unsafe subscriptions.place(number)
-                let next = unsafe place.pointee.next
-                let hash = unsafe Self.hash(place.pointee.subscriber, place.pointee.name)
+            var id = head
+            while id != .null {
+                let next = subscriptions[id].next
+                let hash = Self.hash(subscriptions[id].subscriber, subscriptions[id].name)
                 let bucket = Self.bucket(hash, subscriptionHeads.count)
-                unsafe place.pointee.next = subscriptionHeads[bucket]
-                subscriptionHeads[bucket] = number
-                number = next
+                subscriptions[id].next = subscriptionHeads[bucket]
+                subscriptionHeads[bucket] = id
+                id = next
             }
         }
     }

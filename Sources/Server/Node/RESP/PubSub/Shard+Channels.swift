@@ -88,7 +88,7 @@ extension Shard {
                 return resp.out.error(
                     "ERR Too many patterns for one user: those of the form prefix* do not count")
             }
-            if own.subscriber == Channels.none {
+            if own.subscriber == .null {
                 own.subscriber = resp.channels.addSubscriber(line.number)
             }
             unsafe resp.channels.subscribe(own.subscriber, to: name, kind: kind)
@@ -244,10 +244,10 @@ extension Shard {
         defer { chargeNobody(since: start) }
         var delivered = 0
         var next = unsafe resp.channels.firstSubscription(of: channel, kind: .sharded)
-        while next != Channels.none {
+        while next != .null {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
-            guard index != Channels.none else { continue }
+            guard let index else { continue }
             push(to: transport.line(index)) { out in
                 out.push(3)
                 out.bulk("smessage")
@@ -281,14 +281,12 @@ extension Shard {
         defer { chargeNobody(since: start) }
         var delivered = 0
         var next = unsafe resp.channels.firstSubscription(of: channel)
-        while next != Channels.none {
+        while next != .null {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
-            guard index != Channels.none, case let reader = asker(on: transport.line(index)),
-                mayRead(&self, reader)
-            else {
-                continue
-            }
+            guard let index else { continue }
+            let reader = asker(on: transport.line(index))
+            guard mayRead(&self, reader) else { continue }
             visit(transport.line(index), false)
             push(to: transport.line(index)) { out in
                 out.push(3)
@@ -300,20 +298,18 @@ extension Shard {
         }
         guard resp.channels.patternCount > 0 else { return delivered }
         turn.isClockDue = true
-        var patterns: [UInt32] = []
+        var patterns: [Channels.NameID] = []
         unsafe resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
             let pattern = unsafe resp.channels.pattern(number)
             guard unsafe Glob.matches(pattern.bytes, channel.bytes) else { continue }
             next = resp.channels.firstSubscription(ofPattern: number)
-            while next != Channels.none {
+            while next != .null {
                 let index = resp.channels.connection(of: next)
                 next = resp.channels.subscription(after: next)
-                guard index != Channels.none, case let reader = asker(on: transport.line(index)),
-                    mayRead(&self, reader)
-                else {
-                    continue
-                }
+                guard let index else { continue }
+                let reader = asker(on: transport.line(index))
+                guard mayRead(&self, reader) else { continue }
                 visit(transport.line(index), true)
                 push(to: transport.line(index)) { out in
                     out.push(4)
