@@ -275,7 +275,8 @@ extension Shard {
 
     /// Does what must come before a step. False: the step has to wait for a later turn.
     private mutating func prepareStep(_ long: LongCommand) -> Bool {
-        let (head, words) = unsafe (long.head, long.words)
+        let head = long.head
+        let words = long.words
         // Expired fields of a hash are removed first. None are removed while the command iterates
         // over it.
         if long.seen == 0, head.facts.hasOneKey, head.facts.waitsForFieldExpiry,
@@ -308,7 +309,8 @@ extension Shard {
     private mutating func runStep(_ long: LongCommand) -> (
         isDone: Bool, isCounted: Bool
     ) {
-        let (head, words) = unsafe (long.head, long.words)
+        let head = long.head
+        let words = long.words
         var isDone: Bool
         var isCounted = false
         switch long.work {
@@ -359,7 +361,8 @@ extension Shard {
     /// Then the command starts again with the current data.
     private mutating func hasChanged(_ long: LongCommand) -> Bool {
         if long.seen == lastChanges(long) { return false }
-        let (head, words) = unsafe (long.head, long.words)
+        let head = long.head
+        let words = long.words
         var hashes = Set<UInt64>()
         long.presentKeys = head.facts.keys(words).filter { place in
             let key = unsafe Key(
@@ -373,7 +376,8 @@ extension Shard {
     }
 
     private mutating func lastChanges(_ long: LongCommand) -> UInt64 {
-        let (table, words) = unsafe (long.head.context.table, long.words)
+        let table = long.head.context.table
+        let words = long.words
         var changes: UInt64 = 1
         for place in long.presentKeys {
             let key = unsafe Key(table, words[place].unsafeBuffer, store.keyspace.hashing)

@@ -97,6 +97,12 @@ struct RESPSession: ~Copyable {
         self.context.client = id
     }
 
+    /// Leaves MULTI, and forgets its commands and the watched keys.
+    mutating func discardTransaction() {
+        queue = nil
+        unwatch()
+    }
+
     /// Forgets the watched keys.
     mutating func unwatch() {
         watched = []

@@ -102,7 +102,7 @@ extension Shard {
     private mutating func refuseWrite(
         _ session: RESPSessionID, _ block: WriteBlock
     ) -> HookVerdict {
-        if sessions[session].queue.take() != nil { sessions[session].unwatch() }
+        if sessions[session].queue != nil { sessions[session].discardTransaction() }
         Self.reportRefusal(block)
         let code =
             switch block {
@@ -165,7 +165,8 @@ extension Shard {
         }
         countCommand(facts)
         let ticket = awaitAnswer(line, [], pauses: true)
-        let (index, id) = (line.number, sessions[session].id)
+        let index = line.number
+        let id = sessions[session].id
         afterReceipts(
             count: Int(count), of: sessions[session].writtenGroups,
             timeoutMs: timeoutMs == 0 ? Self.waitMsMax : min(timeoutMs, Self.waitMsMax)

@@ -143,7 +143,8 @@ extension Shard {
             }
             return sendCommand(line, facts, words, context, to: target)
         }
-        let (asker, start) = (sessions[session].context.asker, Clock.ticks())
+        let asker = sessions[session].context.asker
+        let start = Clock.ticks()
         defer { charge(asker, since: start, for: facts.command) }
         return runAnywhere(line, session, facts, words)
     }
@@ -299,7 +300,9 @@ extension Shard {
         var last = words.count - 1
         switch facts.command {
         case .subscribe, .psubscribe, .ssubscribe, .keys, .scan: first = 1
-        case .publish, .spublish: (first, last) = (1, 1)
+        case .publish, .spublish:
+            first = 1
+            last = 1
         case .pubsub: first = 2
         case .config where words[1].isOption("get"): first = 2
         case .client where words[1].isOption("tracking"): first = 2
@@ -312,15 +315,14 @@ extension Shard {
 
     /// Refuses an EXEC with arguments. As in Redis, this still ends the transaction.
     private mutating func refuseExec(_ session: RESPSessionID) {
-        sessions[session].queue = nil
-        sessions[session].unwatch()
+        sessions[session].discardTransaction()
         resp.out.error(
             "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
         )
     }
 
     mutating func breakQueue(_ session: RESPSessionID) {
-        if sessions[session].queue != nil { sessions[session].queue?.isBroken = true }
+        sessions[session].queue?.isBroken = true
     }
 
     /// True: the error is written. Commands that log in or give something back still run, and EXEC

@@ -24,7 +24,8 @@ extension Shard {
         {
             return
         }
-        let (start, ticks) = (out.count, Clock.ticks())
+        let start = out.count
+        let ticks = Clock.ticks()
         limitReply(facts, context, &out)
         store.commandClient = context.client
         if context.step == .whole {
@@ -41,7 +42,10 @@ extension Shard {
             default: executeWhole(facts, words, context, into: &out)
             }
             if isTogether { store.endAtomicWrites() }
-            if scratch.hasWorkedLong { (scratch.hasWorkedLong, turn.isClockDue) = (false, true) }
+            if scratch.hasWorkedLong {
+                scratch.hasWorkedLong = false
+                turn.isClockDue = true
+            }
             if startNs != 0 { noteDuration(facts, words, since: startNs) }
         } else {
             turn.isClockDue = true

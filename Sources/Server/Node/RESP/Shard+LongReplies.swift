@@ -113,9 +113,8 @@ extension Shard {
         if !isTooLong { replyMemory.callForRoom() }
         out.dropReply(from: start)
         let mayHaveWritten = facts.flags.contains(.write) || facts.command.mayWriteByScript
-        out.error(
-            mayHaveWritten
-                ? Self.replyDropped : isTooLong ? Self.replyTooLong : RedisError.outOfRoom)
+        if mayHaveWritten { return out.error(Self.replyDropped) }
+        out.error(isTooLong ? Self.replyTooLong : RedisError.outOfRoom)
     }
 
     /// The values that the output refers to, from position `start` on.

@@ -154,7 +154,8 @@ extension Shard {
     /// command runs. A single command gains nothing from this.
     private mutating func prefetchRecords(_ bytes: UnsafeRawBufferPointer, _ table: TableNumber) {
         let hashes = unsafe http.aheadHashes
-        var (at, count) = (0, 0)
+        var at = 0
+        var count = 0
         while count < Self.prefetchedMax,
             let (key, end) = unsafe RESPLookahead.key(bytes.bytes, at: at)
         {
@@ -162,7 +163,8 @@ extension Shard {
             let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
             store.keyspace.prepare(hash)
             unsafe hashes[count] = hash
-            (at, count) = (end, count &+ 1)
+            at = end
+            count &+= 1
         }
         for place in 0..<count { unsafe store.keyspace.fetch(hashes[place]) }
     }

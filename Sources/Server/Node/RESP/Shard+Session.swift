@@ -36,7 +36,7 @@ extension Shard {
             ACLCommand.run(
                 words, user: sessions[session].user, mayAdminister: mayAdminister(session),
                 lookup: resp.lookup, into: &resp.out)
-        default: invariant(false, "not a command about the session")
+        default: invariantBroken("not a command about the session")
         }
     }
 
@@ -58,8 +58,7 @@ extension Shard {
         stopTracking(line, session)
         stopMonitoring(line, session)
         dropSubscriptions(session)
-        sessions[session].queue = nil
-        sessions[session].unwatch()
+        sessions[session].discardTransaction()
         sessions[session].name = []
         sessions[session].user = []
         sessions[session].apiKey = 0
@@ -304,5 +303,3 @@ extension Shard {
 
 /// The longest name that a client may give itself.
 private let nameBytesMax = 1024
-
-/// What the server reports about itself.

@@ -122,8 +122,7 @@ extension Shard {
         let logUse = hasStrong ? .none : strongLogUse(of: queue, watched)
         guard hasStrong || logUse != .none else { return nil }
         guard mail.pending.hasFreeForRequest else { return waitForSlot() }
-        sessions[session].queue = nil
-        sessions[session].unwatch()
+        sessions[session].discardTransaction()
         countCommand(facts)
         if logUse == .unsupported { return refuseCommand(Self.notInLogTransaction) }
         if hasStrong, hasOthers {
@@ -139,7 +138,8 @@ extension Shard {
     private mutating func awaitAgreement(
         _ line: Line, _ session: RESPSessionID
     ) -> HookVerdict {
-        let (index, wait) = (line.number, ClusterWait.agreement(session: sessions[session].id))
+        let index = line.number
+        let wait = ClusterWait.agreement(session: sessions[session].id)
         let isWaiting = afterAgreement { shard, isAgreed in
             guard let line = shard.endWait(of: index, wait), let session = line.resp
             else { return }

@@ -99,7 +99,8 @@ extension Shard {
     /// the input meanwhile.
     private mutating func checkFlush(of table: TableNumber, _ line: Line) -> HookVerdict {
         guard let session = line.resp else { return .isAnswered }
-        let (index, wait) = (line.number, ClusterWait.agreement(session: sessions[session].id))
+        let index = line.number
+        let wait = ClusterWait.agreement(session: sessions[session].id)
         awaitCluster(line, wait)
         runLater(on: number) { shard in
             shard.runOnAllShards(LogSearch(walk: PrefixWalk(table))) { shard, found in

@@ -104,7 +104,8 @@ import Wire
             queue.remove(number)
             if one.lockSet.isAll { shardQueue.removeAll { $0 == number } }
             for key in one.lockSet.keys.all where keys[key | 1]?.first == number {
-                if keys[key | 1]?.removeFirst() == false { keys[key | 1] = nil }
+                let hasOthers = keys[key | 1]?.removeFirst() ?? false
+                if !hasOthers { keys[key | 1] = nil }
             }
             addCandidates(one.lockSet)
             return one
@@ -300,7 +301,8 @@ extension Shard {
         guard !transactions.isReleasing else { return }
         transactions.isReleasing = true
         defer { transactions.isReleasing = false }
-        var (count, endNs) = (Int32(0), UInt64(0))
+        var count = Int32(0)
+        var endNs = UInt64(0)
         while let next = transactions.locks.next() {
             guard let message = next.message else {
                 transactions.locks.lock(next.lockSet, for: next.transaction)
@@ -337,7 +339,8 @@ extension Shard {
     private mutating func permitted(
         _ lockSet: KeyLocks.LockSet, for transaction: UInt64, _ user: Asker
     ) -> KeyLocks.LockSet {
-        var (lockSet, unlocked) = (lockSet, KeyHashes())
+        var lockSet = lockSet
+        var unlocked = KeyHashes()
         for hash in lockSet.keys.all {
             guard let record = store.keyspace.record(withHash: hash, at: turn.wallMs),
                 record.owner != user.principal

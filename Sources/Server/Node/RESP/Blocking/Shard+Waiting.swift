@@ -201,7 +201,8 @@ extension Shard {
         let state = respState
         let start = resp.out.count
         let revealedBefore = store.revealedWrite
-        let (version, mayWait) = (resp.out.version, scratch.mayWait)
+        let version = resp.out.version
+        let mayWait = scratch.mayWait
         let commandClient = store.commandClient
         store.revealedWrite = 0
         scratch.mayWait = true
@@ -211,7 +212,8 @@ extension Shard {
             execute(entry.facts, words, entry.context, into: &state.value.out)
         }
         let isServed = scratch.waits == nil
-        (scratch.waits, scratch.retriedWords) = (nil, nil)
+        scratch.waits = nil
+        scratch.retriedWords = nil
         if isServed {
             let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
             unsafe postReply(
@@ -410,12 +412,12 @@ extension Shard {
 
     private mutating func tryAgain(_ ticket: UInt64) {
         guard let parked = resp.parked[ticket] else { return }
-        switch parked.queue.writes
-            ? requestLeases(leases(of: parked.queue), isPlain: false) : (.here, nil)
-        {
-        case (.here, _): break
-        case (.waits, let group): return asLeader(group) { shard, _ in shard.tryAgain(ticket) }
-        case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
+        if parked.queue.writes {
+            switch requestLeases(leases(of: parked.queue), isPlain: false) {
+            case (.here, _): break
+            case (.waits, let group): return asLeader(group) { shard, _ in shard.tryAgain(ticket) }
+            case (.refused, _): return peers.leaseWaiters.woken.append(ticket)
+            }
         }
         guard mail.pending.hasFreeForRequest else {
             return resp.called.append(ticket)
@@ -423,7 +425,8 @@ extension Shard {
         resp.parked[ticket] = nil
         countWaiting(-1)
         resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
-        guard !begin(again: parked, ticket) else { return }
+        let hasBegun = begin(again: parked, ticket)
+        if hasBegun { return }
         leaveLines(ticket, parked.shards)
         answerWaiting(
             ticket,

@@ -191,7 +191,8 @@ struct ParkedCommand {
 extension Array {
     /// The first index whose element passes the test, or `count`. All later elements must pass too.
     fileprivate func firstPlace(where passes: (Element) -> Bool) -> Int {
-        var (low, high) = (0, count)
+        var low = 0
+        var high = count
         while low < high {
             let middle = (low + high) / 2
             if passes(self[middle]) { high = middle } else { low = middle + 1 }

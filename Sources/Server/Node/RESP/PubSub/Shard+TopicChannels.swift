@@ -125,12 +125,14 @@ extension Shard {
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
         unsafe (start + message.key).withUnsafeBytes { channel in
             let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])
-            var (waiting, hasPattern) = (0, false)
+            var waiting = 0
+            var hasPattern = false
             func countWaiting(_ line: Line, isPattern: Bool) {
                 guard line.flags.intersection([.paced, .sendInFlight]) == .paced,
                     line.blockCount >= ShardSettings.streamBlocksMax
                 else { return }
-                (waiting, hasPattern) = (waiting + 1, hasPattern || isPattern)
+                waiting += 1
+                if isPattern { hasPattern = true }
             }
             unsafe message.value.withUnsafeBytes { value in
                 _ = unsafe deliver(channel, value, visit: countWaiting) {

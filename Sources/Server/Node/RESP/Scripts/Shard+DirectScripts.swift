@@ -77,7 +77,8 @@ extension Shard {
     private mutating func runLocalCommands(
         of run: ScriptRun, _ facts: CommandFacts, _ words: RESPWords, needsAll: Bool
     ) -> ScriptMachine.Event {
-        let (machine, table) = (run.machine, run.context.table)
+        let machine = run.machine
+        let table = run.context.table
         machine.beginSlice(ns: ScriptLimits.directNs)
         var event = unsafe machine.run(run.text.bytes)
         while event == .calls {

@@ -221,7 +221,8 @@ extension Shard {
         let run: ScriptRun
         var event: ScriptMachine.Event
         if let begun = transaction.script, let unhandled = begun.unhandled.take() {
-            (run, event) = (begun, unhandled)
+            run = begun
+            event = unhandled
         } else if let begun = transaction.script {
             run = begun
             if let facts = run.calls, !run.isSent {

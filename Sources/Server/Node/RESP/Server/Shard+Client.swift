@@ -137,6 +137,4 @@ extension Shard {
         return text
     }
 
-    // MARK: Subcommands
-
 }

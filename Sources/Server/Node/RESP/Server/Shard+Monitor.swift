@@ -30,15 +30,12 @@ extension Shard {
         }
         if hooks.contains(.narrowMemory), writesMore(session, facts), isOverMemoryMax() {
             if facts.command == .exec {
-                sessions[session].queue = nil
-                sessions[session].unwatch()
+                sessions[session].discardTransaction()
                 resp.out.error(
                     "EXECABORT Transaction discarded because of: OOM command not allowed when used memory > 'maxmemory'."
                 )
             } else {
-                if sessions[session].queue != nil {
-                    sessions[session].queue?.isBroken = true
-                }
+                breakQueue(session)
                 resp.out.error(
                     RedisError.refusal(.outOfMemory, isInCluster: store.isInCluster))
             }
@@ -196,7 +193,8 @@ extension Shard {
             }
         }
         if facts.command == .monitor || facts.command == .reset || facts.command == .quit { return }
-        let (context, address) = (sessions[session].context, sessions[session].address)
+        let context = sessions[session].context
+        let address = sessions[session].address
         showToMonitors(facts, words, context, from: "\(address)")
     }
 

@@ -41,7 +41,7 @@ extension Shard {
             out.integer(0)
         case .bgsave, .lastsave, .bgrewriteaof: saveCommand(facts, words, into: &out)
         case .replicaof, .slaveof: replicaOf(words, into: &out)
-        default: invariant(false, "not a command about the server")
+        default: invariantBroken("not a command about the server")
         }
     }
 

@@ -82,7 +82,8 @@ final class GuestLink {
     var hasWritten = false
 
     init(on node: Origin, _ settings: GuestSettings, serial: UInt64) {
-        (self.node, self.settings) = (node, settings)
+        self.node = node
+        self.settings = settings
         watchMark = .max - serial
     }
 }
@@ -159,10 +160,10 @@ struct PassedStreamRead {
 
     mutating func write(into request: PassedRequest) {
         asked = keys.filter { Self.isOpen(words[$0 + keys.count]) }
-        (request.bytes, request.count) = ([], 0)
-        let (name, range) = (
-            Array("xrevrange".utf8), ["+", "-", "count", "1"].map { Array($0.utf8) }
-        )
+        request.bytes = []
+        request.count = 0
+        let name = Array("xrevrange".utf8)
+        let range = ["+", "-", "count", "1"].map { Array($0.utf8) }
         for command in asked.map({ [name, words[$0]] + range }) + [words] {
             request.begin(words: command.count)
             for word in command { request.add(word: word) }

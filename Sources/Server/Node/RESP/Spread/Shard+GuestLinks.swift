@@ -28,7 +28,8 @@ extension Shard {
     }
 
     func settings(of session: RESPSessionID) -> GuestSettings {
-        let (context, options) = (sessions[session].context, sessions[session].tracking?.options)
+        let context = sessions[session].context
+        let options = sessions[session].tracking?.options
         var tracking = GuestSettings.Tracking.off
         if let options, options.mode != .broadcast {
             tracking = options.hasNoLoop ? .withoutOwnWrites : .on
@@ -60,7 +61,8 @@ extension Shard {
     }
 
     private mutating func answer(_ ticket: UInt64, passed reply: [UInt8], isNeeded: Bool) {
-        var (text, parts) = (reply, [LongText.Part]())
+        var text = reply
+        var parts = [LongText.Part]()
         if reply.count > ReplyMemory.inlineBytesMax {
             // The client may be slow to read it.
             replyMemory.payer = payer(of: ticket)
@@ -73,7 +75,8 @@ extension Shard {
                 writer in
                 unsafe reply.dropFirst().withUnsafeBytes { unsafe writer.write($0) }
             }
-            (text, parts) = ([reply[0]], [LongText.Part(at: 1, part: LongPart(rest))])
+            text = [reply[0]]
+            parts = [LongText.Part(at: 1, part: LongPart(rest))]
         }
         unsafe text.withUnsafeBytes {
             unsafe postReply($0, parts, telling: 0, to: number, ticket: ticket)
@@ -203,8 +206,12 @@ extension Shard {
         if kind == .notRun { sent.isBounced = true }
         if kind == .answer { sent.request.streamRead?.take(reply, before: sent.before) }
         if sent.before == 0 { sent.answer = reply }
-        (sent.before, sent.left) = (sent.before - 1, sent.left - 1)
-        guard sent.left == 0 else { return guest.sent[guest.sent.startIndex] = sent }
+        sent.before -= 1
+        sent.left -= 1
+        guard sent.left == 0 else {
+            guest.sent[guest.sent.startIndex] = sent
+            return
+        }
         guest.sent.removeFirst()
         if guest.sent.isEmpty { guest.sent = [] }
         if sent.isBounced {
@@ -255,9 +262,9 @@ extension Shard {
             return request.finish(&self, RESPText.nullArray(version: guest.settings.version))
         }
         guard verdict == .again else { return request.finish(&self, RESPText.error(Self.noAnswer)) }
-        (request.retry, request.lastBounceMs, request.settings) = (
-            retry, turn.nowMs, guest.settings
-        )
+        request.retry = retry
+        request.lastBounceMs = turn.nowMs
+        request.settings = guest.settings
         passing.bounced.append(request)
     }
 

@@ -77,7 +77,8 @@ extension Shard {
             }
             return clusterNodes.map { node in
                 var master = Master(node.nodeID, node.address, slots: [])
-                (master.isMe, master.isAlive) = (node.isMe, node.isAlive)
+                master.isMe = node.isMe
+                master.isAlive = node.isAlive
                 for group in 0..<Slot.groups
                 where mapView.firstReplica(of: group) ?? mapView.map.groups[group].primary
                     == node.origin
@@ -99,12 +100,15 @@ struct Master {
     var isAlive = true
 
     init(_ nodeID: String, _ address: String, slots: [ClosedRange<Int>]) {
-        (id, self.address, self.slots) = (Shard.clusterID(nodeID), ClusterAddress(address), slots)
+        id = Shard.clusterID(nodeID)
+        self.address = ClusterAddress(address)
+        self.slots = slots
     }
 
     /// Its line in CLUSTER NODES.
     func line(epoch: UInt64) -> String {
-        let flags = isMe ? "myself,master" : isAlive ? "master" : "master,fail"
+        var flags = isAlive ? "master" : "master,fail"
+        if isMe { flags = "myself,master" }
         let ranges = slots.map { " \($0.lowerBound)-\($0.upperBound)" }.joined()
         return "\(id) \(address.host):\(address.port)@\(address.port) \(flags) - 0 0 \(epoch) "
             + "\(isAlive ? "connected" : "disconnected")\(ranges)\n"

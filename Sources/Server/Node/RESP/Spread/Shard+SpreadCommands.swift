@@ -56,7 +56,7 @@ extension Shard {
     mutating func refuse(_ session: RESPSessionID, _ reply: [UInt8])
         -> HookVerdict
     {
-        if sessions[session].queue.take() != nil { sessions[session].unwatch() }
+        if sessions[session].queue != nil { sessions[session].discardTransaction() }
         unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0.bytes) }
         return .isAnswered
     }
@@ -78,7 +78,8 @@ extension Shard {
         if let moved = redirection(slot, session, facts) {
             return refuse(session, moved)
         }
-        let (group, me) = (slot.group, store.outbox.origin)
+        let group = slot.group
+        let me = store.outbox.origin
         guard let node = replica(of: group) else {
             return refuse(session, RESPText.error(Self.replicasDown))
         }
@@ -100,7 +101,9 @@ extension Shard {
             return .isAnswered
         }
         let request = PassedRequest()
-        (request.group, request.writes, request.blocks) = (group, writes, blocks)
+        request.group = group
+        request.writes = writes
+        request.blocks = blocks
         if blocks, facts.command == .xread { request.streamRead = PassedStreamRead(words) }
         let bytes = sessions[session].queue?.bytes ?? words.packedBytes
         let factor = request.streamRead == nil ? 1 : PassedStreamRead.memoryFactor
@@ -166,8 +169,7 @@ extension Shard {
             for (number, entry) in queue.entries.enumerated() {
                 queue.withWords(number) { add(entry.facts, $0, to: request) }
             }
-            sessions[session].queue = nil
-            sessions[session].unwatch()
+            sessions[session].discardTransaction()
         }
         add(facts, words, to: request)
         return nil
@@ -191,7 +193,8 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID, _ passing: PassedCommands,
         _ facts: CommandFacts, _ words: RESPWords
     ) -> HookVerdict? {
-        let (settings, step) = (settings(of: session), Int(facts.keyStep))
+        let settings = settings(of: session)
+        let step = Int(facts.keyStep)
         guard (words.count - 1) % step == 0 else {
             resp.out.wrongArity(facts.command)
             return .isAnswered
@@ -218,13 +221,15 @@ extension Shard {
             return refuseCommand(RedisError.outOfRoom)
         }
         guard let answer = awaitPassedReply(line, pauses: false) else { return .isAnswered }
-        let (command, places) = (facts.command, parts.map(\.places))
+        let command = facts.command
+        let places = parts.map(\.places)
         let collect = collector(of: parts.count, for: payer(of: line)) { shard, replies in
             answer(&shard, Self.joined(replies, of: command, at: places))
         }
         for (number, part) in parts.enumerated() {
             let request = PassedRequest()
-            (request.group, request.held) = (part.group, whole.held)
+            request.group = part.group
+            request.held = whole.held
             request.writes = facts.flags.contains(.write)
             request.begin(words: 1 + step * part.places.count)
             unsafe request.add(word: words[0].unsafeBuffer)
@@ -270,7 +275,8 @@ extension Shard {
     )
         -> (inout Shard, Int, [UInt8]) -> Void
     {
-        var (replies, left) = ([[UInt8]](repeating: [], count: count), count)
+        var replies = [[UInt8]](repeating: [], count: count)
+        var left = count
         let held = HeldBytes(countedIn: clientMemory, for: payer)
         return { shard, number, reply in
             let isShort = reply.count <= RESPTransaction.replyHeadBytes

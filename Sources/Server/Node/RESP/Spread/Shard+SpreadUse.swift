@@ -99,7 +99,9 @@ extension Shard {
     {
         guard var queue = sessions[session].queue, !queue.isBroken else { return .none }
         assignContexts(&queue, session)
-        var (slots, hasOthers, changesSession) = ([TableSlot](), false, false)
+        var slots = [TableSlot]()
+        var hasOthers = false
+        var changesSession = false
         for one in sessions[session].watched {
             guard store.isSpread(one.table) else {
                 hasOthers = true

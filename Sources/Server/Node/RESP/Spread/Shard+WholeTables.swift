@@ -85,7 +85,8 @@ extension Shard {
         _ node: Origin, _ words: [[UInt8]], _ survey: Survey, _ primaries: [Origin],
         then finish: @escaping ReplyTaker
     ) {
-        let (request, passing) = (PassedRequest(), survey.passing)
+        let request = PassedRequest()
+        let passing = survey.passing
         let groups = GroupSet { primaries[$0] == node }
         request.finish = finish
         request.writes = survey.command == .flushdb || survey.command == .flushall
@@ -195,7 +196,8 @@ extension Shard {
             }
             answer(&shard, facts.command == .dbsize ? RESPText.integer(tally.count) : RESPText.ok)
         }
-        let (walk, node) = (PrefixWalk(context.table), Credential(asker: .admin))
+        let walk = PrefixWalk(context.table)
+        let node = Credential(asker: .admin)
         if facts.command == .dbsize {
             let job = PrefixCount(walk: walk, credential: node, groups: groups)
             runOnAllShards(job, then: finish)

@@ -217,7 +217,8 @@ extension Shard {
         _ key: UnsafeRawBufferPointer, _ table: TableNumber,
         _ transaction: RESPTransaction
     ) {
-        let (user, number) = (transaction.asker, transaction.scanned.command)
+        let user = transaction.asker
+        let number = transaction.scanned.command
         if user.isOrdinaryUser, unsafe !mayLock(key, table, user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if number < transaction.queue.entries.count {
@@ -419,9 +420,8 @@ extension Shard {
         // The transaction may have ended on return.
         let first = transaction.queue.entries.first
         let command = transaction.kind == .single ? first?.facts.command : nil
-        let (asker, start) = (
-            first?.context.asker ?? transaction.asker, Clock.ticks()
-        )
+        let asker = first?.context.asker ?? transaction.asker
+        let start = Clock.ticks()
         defer { charge(asker, since: start, for: command ?? .exec) }
         if transaction.weighing != nil {
             guard weigh(transaction), admit(transaction) else { return }
@@ -559,9 +559,9 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ context: RESPContext, _ words: RESPWords, _ target: Int
     ) -> Bool {
         let mayBeLong = entry.facts.flags.contains(.walks) || entry.facts.command == .keys
-        let isCostly = entry.facts.flags.contains(.costly)
-        let window =
-            mayBeLong ? Self.longWindowMax : isCostly ? Self.costlyWindowMax : Self.windowMax
+        var window = Self.windowMax
+        if entry.facts.flags.contains(.costly) { window = Self.costlyWindowMax }
+        if mayBeLong { window = Self.longWindowMax }
         guard transaction.pending < window,
             let ticket = takePlace(transaction, number)
         else { return false }
@@ -684,7 +684,8 @@ extension Shard {
         for (shard, _) in transaction.lockSets {
             askRelease(transaction.id, of: shard)
         }
-        let (ticket, isMuted) = (transaction.ticket, transaction.isMuted)
+        let ticket = transaction.ticket
+        let isMuted = transaction.isMuted
         if !isParked, let line = line(of: ticket) {
             countErrors(of: transaction, reply, line)
         }

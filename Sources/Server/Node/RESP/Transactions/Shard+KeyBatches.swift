@@ -48,7 +48,8 @@ extension Shard {
         let part = words.part(
             batches.word..<min(words.count, batches.word + Self.partWords))
         if !batches.isSent {
-            var (stepContext, one) = (context, entry)
+            var stepContext = context
+            var one = entry
             if batches.checks {
                 stepContext.step = .allow
             } else if isSetting, let facts = resp.facts(of: .mset) {

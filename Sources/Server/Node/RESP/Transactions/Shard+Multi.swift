@@ -24,8 +24,7 @@ extension Shard {
                 resp.out.error("ERR DISCARD without MULTI")
                 return true
             }
-            sessions[session].queue = nil
-            sessions[session].unwatch()
+            sessions[session].discardTransaction()
             resp.out.ok()
         case .unwatch:
             sessions[session].unwatch()
@@ -168,8 +167,7 @@ extension Shard {
         }
         let watched = sessions[session].watched
         let watchedBytes = sessions[session].watchedBytes
-        sessions[session].queue = nil
-        sessions[session].unwatch()
+        sessions[session].discardTransaction()
         if queue.isBroken {
             resp.out.error(
                 "EXECABORT Transaction discarded because of previous errors.")

@@ -89,13 +89,12 @@ extension Shard {
         var parts: [RESPTransaction.Part] = []
         for place in facts.keys(words) {
             let shard = store.shard(of: words[place], in: context.table)
-            var part = parts.firstIndex { $0.shard == shard }
-            if part == nil {
-                part = parts.count
-                parts.append(RESPTransaction.Part(shard: shard, words: [0]))
+            let places = Array(place..<(place + Int(facts.keyStep)))
+            if let part = parts.firstIndex(where: { $0.shard == shard }) {
+                parts[part].words += places
+            } else {
+                parts.append(RESPTransaction.Part(shard: shard, words: [0] + places))
             }
-            unsafe parts[part.unsafelyUnwrapped].words += Array(
-                place..<(place + Int(facts.keyStep)))
         }
         transaction.parts = parts
     }

@@ -136,7 +136,9 @@ extension Shard {
         _ transaction: RESPTransaction, _ number: Int,
         _ context: RESPContext, _ words: RESPWords
     ) -> Bool {
-        let (source, target, member) = (Array(words[1]), Array(words[2]), Array(words[3]))
+        let source = Array(words[1])
+        let target = Array(words[2])
+        let member = Array(words[3])
         let shards = [
             store.shard(of: words[1], in: context.table),
             store.shard(of: words[2], in: context.table),

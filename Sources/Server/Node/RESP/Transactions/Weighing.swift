@@ -83,7 +83,8 @@ extension Shard {
         _ entry: CommandQueue.Entry, _ words: RESPWords, _ weighing: inout Weighing,
         of queue: CommandQueue
     ) -> Bool {
-        let (facts, hashing) = (entry.facts, store.keyspace.hashing)
+        let facts = entry.facts
+        let hashing = store.keyspace.hashing
         // Equal keys of two tables share an entry, so that COPY and MOVE between them are covered.
         func hash(_ place: Int) -> UInt64 { hashing.hash(0, words[place]) }
         let sent = ValueSize(bytes: words.packedBytes, count: words.count - 1)
@@ -162,7 +163,7 @@ extension Shard {
         }
         for shard in shards {
             guard let ticket = takePlace(transaction, RESPTransaction.partSlot) else {
-                return invariant(false, "a reply slot that was free is gone")
+                invariantBroken("a reply slot that was free is gone")
             }
             transaction.pending += 1
             post(entry.facts, words, context, to: shard, ticket: ticket)
@@ -258,9 +259,8 @@ extension Shard {
 
     /// Called when any transaction ends or restarts. After a long one, its user's next may begin.
     mutating func endWriter(_ transaction: RESPTransaction) {
-        let (isWriter, user) = (
-            transaction.isWriter, transaction.asker.principal
-        )
+        let isWriter = transaction.isWriter
+        let user = transaction.asker.principal
         transaction.isWriter = false
         if isWriter { transactions.activeWriters -= 1 }
         guard transaction.isLong else { return }
