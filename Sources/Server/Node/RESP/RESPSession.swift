@@ -254,7 +254,7 @@ struct RESPSession: ~Copyable {
     }
 
     /// Passes the words of a queued command to `body`. They are valid only during the call.
-    func withWords<Answer>(_ number: Int, _ body: (RESPWords) -> Answer) -> Answer {
+    func withWords<Result>(_ number: Int, _ body: (RESPWords) -> Result) -> Result {
         switch entries[number].place {
         case .adopted(let index):
             let command = adopted[index]

@@ -425,7 +425,7 @@ extension Shard {
         resp.parked[ticket] = nil
         countWaiting(-1)
         resp.waiting.remove(asker: Self.ownClock, ticket: ticket)
-        let hasBegun = begin(again: parked, ticket)
+        let hasBegun = beginTransaction(again: parked, ticket)
         if hasBegun { return }
         leaveLines(ticket, parked.shards)
         answerWaiting(

@@ -210,7 +210,9 @@ extension Shard {
         if unsafe Self.isTopicChannel(words[1].unsafeBuffer) {
             return publishToTopic(words, context, into: &out)
         }
-        out.integer(unsafe deliver(words[1].unsafeBuffer, words[2].unsafeBuffer) { _, _ in true })
+        out.integer(
+            unsafe deliverToSubscribers(words[1].unsafeBuffer, words[2].unsafeBuffer) { _, _ in true
+            })
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if number == 0 {
             unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false)
@@ -225,7 +227,8 @@ extension Shard {
         guard unsafe isSharded || !Self.isTopicChannel(channel) else { return }
         _ =
             unsafe isSharded
-            ? deliverSharded(channel, message) : deliver(channel, message) { _, _ in true }
+            ? deliverSharded(channel, message)
+            : deliverToSubscribers(channel, message) { _, _ in true }
     }
 
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
@@ -266,12 +269,12 @@ extension Shard {
         let owner = context.asker.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
-        _ = unsafe deliver(words[1].unsafeBuffer, words[2].unsafeBuffer) {
+        _ = unsafe deliverToSubscribers(words[1].unsafeBuffer, words[2].unsafeBuffer) {
             rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
         }
     }
 
-    mutating func deliver(
+    mutating func deliverToSubscribers(
         _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
         visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Asker) -> Bool

@@ -87,7 +87,7 @@ extension Shard {
         guard let table else { return out.error(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            _ = unsafe deliver(words[1].unsafeBuffer, key) { shard, reader in
+            _ = unsafe deliverToSubscribers(words[1].unsafeBuffer, key) { shard, reader in
                 if unsafe shard.store.reading(table, reader).covers(key.bytes, of: asker.author) {
                     count += 1
                 }
@@ -135,7 +135,7 @@ extension Shard {
                 if isPattern { hasPattern = true }
             }
             unsafe message.value.withUnsafeBytes { value in
-                _ = unsafe deliver(channel, value, visit: countWaiting) {
+                _ = unsafe deliverToSubscribers(channel, value, visit: countWaiting) {
                     unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
                 }
             }

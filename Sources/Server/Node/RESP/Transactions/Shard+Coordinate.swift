@@ -39,7 +39,7 @@ extension Shard {
             resp.out.error(RedisError.outOfRoom)
             return true
         }
-        return begin(line, .single, queue, watched: [])
+        return beginTransaction(line, .single, queue, watched: [])
     }
 
     /// A queue of one command; nil: client memory is full.
@@ -60,7 +60,7 @@ extension Shard {
     }
 
     /// Starts a transaction. False: the node is too busy now, and nothing was started.
-    mutating func begin(
+    mutating func beginTransaction(
         _ line: Line, _ kind: RESPTransaction.Kind, _ queue: CommandQueue,
         watched: [WatchedKey]
     ) -> Bool {
@@ -119,7 +119,7 @@ extension Shard {
     }
 
     /// Retries a blocked command. False: the journal has no room for the transaction's end record.
-    mutating func begin(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
+    mutating func beginTransaction(again parked: ParkedCommand, _ ticket: UInt64) -> Bool {
         let others = nodeState.shardCount - 1
         let reservedBytes = parked.queue.writes ? TransactionEnd.bytes(others: others) : 0
         guard reservedBytes == 0 || store.reserveJournal(reservedBytes) else { return false }

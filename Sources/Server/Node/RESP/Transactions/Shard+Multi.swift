@@ -122,7 +122,7 @@ extension Shard {
             guard let facts else { return true }
             var queue = CommandQueue()
             queue.append(facts, context, words)
-            return begin(line, .watch, queue, watched: [])
+            return beginTransaction(line, .watch, queue, watched: [])
         }
         var watched: [WatchedKey] = []
         for place in 1..<words.count {
@@ -189,7 +189,7 @@ extension Shard {
             for one in watched where shard(of: one) != number { isLocal = false }
         }
         guard isLocal else {
-            if begin(line, .exec, queue, watched: watched) { return true }
+            if beginTransaction(line, .exec, queue, watched: watched) { return true }
             // The node is too busy. EXEC is tried again next turn.
             sessions[session].queue = queue
             sessions[session].watched = watched
