@@ -82,6 +82,8 @@ import Wire
     }
 
     mutating func wait(_ waiting: Waiting) {
+        // No release would ever wake such a request.
+        invariant(!waiting.lockSet.isEmpty, "a request waits for no key")
         let number = queue.append(waiting)
         if waiting.lockSet.isAll { shardQueue.append(number) }
         for key in waiting.lockSet.keys.all {
@@ -158,6 +160,7 @@ import Wire
         }
 
         mutating func remove(_ number: Int) {
+            invariant(self[number] != nil, "a request leaves the queue for locks twice")
             all[number - base] = nil
             while removedCount < all.count, all[removedCount] == nil { removedCount += 1 }
             guard removedCount == all.count || removedCount > 1024 && removedCount * 2 > all.count

@@ -244,6 +244,10 @@ extension Shard {
             let ticket = takePlace(transaction, RESPTransaction.grantSlot)
         else { return }
         let (shard, lockSet) = transaction.lockSets[lockedCount]
+        // All transactions lock the shards in one order, which rules out a deadlock.
+        invariant(
+            lockedCount == 0 || transaction.lockSets[lockedCount - 1].shard < shard,
+            "a transaction locks shards out of order")
         requestLocks(
             lockSet, for: transaction.id, of: shard, ticket: ticket,
             user: transaction.asker)
@@ -435,6 +439,9 @@ extension Shard {
             guard transaction.pending == 0 else { return }
             guard handleStamps(transaction) else { return }
         }
+        invariant(
+            transaction.lockedCount == transaction.lockSets.count,
+            "a transaction runs without all its locks")
         transaction.isSending = true
         let count = transaction.queue.entries.count
         if transaction.next < count, isAbandoned(transaction) {

@@ -31,6 +31,7 @@ extension Shard {
 
     /// Ends a transaction begun by `beginWriting`. The caller releases its locks.
     mutating func endWriting(_ transaction: UInt64, hasWritten: Bool) {
+        invariant(transactions.longWriters > 0, "a long writer ends that was not counted")
         transactions.longWriters -= 1
         store.releaseJournalRoom(for: transaction)
         guard hasWritten else { return }

@@ -262,9 +262,13 @@ extension Shard {
         let isWriter = transaction.isWriter
         let user = transaction.asker.principal
         transaction.isWriter = false
-        if isWriter { transactions.activeWriters -= 1 }
+        if isWriter {
+            invariant(transactions.activeWriters > 0, "a writer ends that was not counted")
+            transactions.activeWriters -= 1
+        }
         guard transaction.isLong else { return }
         if isWriter {
+            invariant(transactions.longWriters > 0, "a long writer ends that was not counted")
             transactions.longWriters -= 1
             resp.longUsers.remove(user)
         }
