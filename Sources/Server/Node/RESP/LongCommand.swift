@@ -14,7 +14,7 @@ import Wire
 /// The shard that owns the key runs the command in slices, between other requests, and sends one
 /// reply at the end. The key is locked meanwhile, as in a transaction, so other requests for the
 /// key wait. KEYS locks nothing.
-@safe final class LongCommand {
+final class LongCommand {
     enum Work {
         case list(ListWalk)
         case members(MembersWalk)
@@ -29,7 +29,7 @@ import Wire
 
     let head: Message.Command
     /// The command's words, packed, in memory of its own.
-    let memory: UnsafeMutableRawPointer
+    private let memory: OwnedBytes
     /// Set if the words also carry records of other shards.
     let lent: LentRecords?
     let asker: Int
@@ -58,8 +58,9 @@ import Wire
     /// When the client's shard was last asked whether the client is still there.
     var askedMs: UInt64 = 0
 
-    init(
-        _ head: Message.Command, _ memory: UnsafeMutableRawPointer, asker: Int, lock: UInt64,
+    /// `memory` must hold packed words.
+@unsafe init(
+_ head: Message.Command, _ memory: OwnedBytes, asker: Int, lock: UInt64,
         _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
     ) {
         out = RESPWriter(capacity: 4096, countedIn: clientMemory)
@@ -67,18 +68,18 @@ import Wire
         var whole = head
         whole.context.step = .whole
         self.head = whole
-        lent = head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory)) : nil
-        unsafe self.memory = unsafe memory
+        lent = head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
+        self.memory = memory
         self.asker = asker
         self.lock = lock
         self.work = work
     }
 
-    deinit { unsafe memory.deallocate() }
+    
 
-    @unsafe var words: RESPWords {
-        @_lifetime(immortal) get {
-            let message = unsafe RESPWords(packed: memory)
+    var words: RESPWords {
+        @_lifetime(borrow self) borrowing get {
+            let message = unsafe RESPWords(packed: memory.start)
             return lent == nil ? message : LentRecords.command(in: message)
         }
     }
@@ -152,13 +153,7 @@ extension Shard {
     mutating func beginLong(
         _ head: Message.Command, _ words: RESPWords, from shard: Int
     ) {
-        var memory = unsafe head.memory
-        if unsafe memory == nil {
-            let copy = UnsafeMutableRawPointer.allocate(
-                byteCount: words.packedBytes, alignment: 8)
-            unsafe words.pack(to: copy)
-            unsafe memory = unsafe copy
-        }
+        let memory = head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
         var lock: UInt64 = 0
         if head.context.ownsLocks {
             blockFollowers(of: head.context.transaction)
@@ -170,7 +165,7 @@ extension Shard {
             }
         }
         let long = unsafe LongCommand(
-            head, memory.unsafelyUnwrapped, asker: shard, lock: lock, head.facts.longWork,
+            head, memory, asker: shard, lock: lock, head.facts.longWork,
             nowMs: turn.nowMs, countedIn: clientMemory)
         resp.longCommands.append(long)
     }

@@ -10,6 +10,8 @@ import Wire
 extension Message {
     /// A RESP command, sent to the shard that owns its keys. The packed words follow in the same
     /// message, or are in memory of their own if they are long.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
     @safe struct Command: MessageHead {
         static var kind: Kind { .command }
         let kind = Self.kind
@@ -18,11 +20,13 @@ extension Message {
         var context: RESPContext
         var facts: CommandFacts
         var packedBytes: UInt32
-        /// Memory for a long command, which the receiver frees.
-        var memory: UnsafeMutableRawPointer?
+        /// The words of a long command, retained for the receiver.
+var memory: Unmanaged<OwnedBytes>?
     }
 
     /// The complete reply to a command, as the client receives it.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
     @safe struct CommandReply: MessageHead {
         static var kind: Kind { .commandReply }
         let kind = Self.kind
@@ -34,9 +38,8 @@ extension Message {
         /// The write that this reply reveals did not reach the journal. The client gets an error
         /// instead.
         var isWithheld = false
-        /// A retained reference to a `LongReply`, which the receiver releases. nil: the reply's
-        /// bytes follow in the same message.
-        var long: UnsafeMutableRawPointer?
+        /// Retained for the receiver. nil: the reply's bytes follow in the same message.
+var long: Unmanaged<LongReply>?
     }
 }
 
@@ -99,11 +102,10 @@ extension Shard {
     ) {
         let packed = words.packedBytes
         let isInline = packed <= ReplyMemory.inlineBytesMax
-        var memory: UnsafeMutableRawPointer? = nil
+        var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
             clientMemory.hold(packed, for: Payer(context.asker))
-            unsafe memory = .allocate(byteCount: packed, alignment: 8)
-            unsafe words.pack(to: memory.unsafelyUnwrapped)
+            memory = .passRetained(OwnedBytes(packing: words))
         }
         let head = unsafe Message.Command(
             ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
@@ -130,7 +132,7 @@ extension Shard {
         var head = message.head(as: Message.Command.self)
         replyMemory.payer = Payer(head.context.asker)
         let packed =
-            unsafe head.memory.map { UnsafeRawPointer($0) }
+            unsafe head.memory.map { UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
         let words = unsafe RESPWords(packed: packed)
         if head.context.ownsLocks {
@@ -216,7 +218,7 @@ extension Shard {
     private mutating func freeWords(_ head: Message.Command) {
         guard let memory = unsafe head.memory else { return }
         turn.isClockDue = true
-        unsafe memory.deallocate()
+        memory.release()
         clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
     }
 
@@ -275,7 +277,7 @@ extension Shard {
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
             head.count = UInt32(bytes.count)
         } else {
-            unsafe head.long = LongReply(LongText(Array(bytes), parts)).retained
+            unsafe head.long = .passRetained(LongReply(LongText(Array(bytes), parts)))
         }
         return head
     }
@@ -287,7 +289,7 @@ extension Shard {
 
     mutating func receiveReply(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.CommandReply.self)
-        let long = unsafe head.long.map { unsafe LongReply.taken($0) }
+        let long = head.long?.takeRetainedValue()
         if head.isWithheld {
             let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
             return unsafe deliverReply(
@@ -356,5 +358,12 @@ extension Shard {
             heldBy: transaction.heldReplies, isNeeded: last > 0)
         if all == nil { replyMemory.callForRoom() }
         transactionReplied(transaction, slot, all ?? RESPTransaction.outOfRoom)
+    }
+}
+
+extension OwnedBytes {
+    convenience init(packing words: RESPWords) {
+        unsafe self.init(uninitializedCount: words.packedBytes)
+        unsafe words.pack(to: start)
     }
 }

@@ -8,6 +8,8 @@ import Synchronization
 import Wire
 
 /// The state that a shard needs to serve RESP. Its buffers are reused for every command.
+///
+/// It is safe because `scratch`, its only pointer, is never freed.
 @safe struct RESPState: ~Copyable {
     /// Makes the type address-only, so that reading a field never copies the others.
     private let pinned = Atomic(false)

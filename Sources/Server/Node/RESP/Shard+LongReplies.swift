@@ -10,12 +10,7 @@ final class LongReply {
 
     init(_ text: LongText) { self.text = text }
 
-    /// A retained reference to this reply. `taken` releases it.
-    var retained: UnsafeMutableRawPointer { unsafe Unmanaged.passRetained(self).toOpaque() }
-
-    static func taken(_ reference: UnsafeMutableRawPointer) -> LongReply {
-        unsafe Unmanaged<LongReply>.fromOpaque(reference).takeRetainedValue()
-    }
+    
 }
 
 /// The replies to the commands of a MULTI, until they are sent.

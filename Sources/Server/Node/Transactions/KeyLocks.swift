@@ -6,7 +6,7 @@ import Wire
 
 /// The locked keys of this shard, and the requests that wait for them. Locks are taken by
 /// transactions, and by commands that run over several turns. See docs/reference/transactions.md.
-@safe struct KeyLocks: ~Copyable {
+struct KeyLocks: ~Copyable {
     /// The scope of a lock or of a request: some keys, or the whole shard.
     struct LockSet {
         var keys: KeyHashes
@@ -35,7 +35,7 @@ import Wire
     }
 
     /// A request for a lock that waits, or a message that waits to be carried out.
-    @safe struct Waiting {
+    struct Waiting {
         let lockSet: LockSet
         let transaction: UInt64
         /// The shard that asked for the lock, or sent the message.
@@ -199,7 +199,9 @@ import Wire
 }
 
 extension Message {
-    /// Requests a lock on keys, given by their hashes. The receiver frees the memory of `keys`.
+    /// Requests a lock on keys, given by their hashes.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
     @safe struct Lock: MessageHead {
         static var kind: Kind { .lock }
         let kind = Self.kind
@@ -207,9 +209,16 @@ extension Message {
         var ticket: UInt64
         var user: Asker
         var isAll: Bool
-        var keyCount: UInt32
-        var keys: UnsafeMutablePointer<UInt64>?
-    }
+        /// Retained for the receiver.
+var keys: Unmanaged<KeysToLock>
+}
+
+/// They may be too many for a mailbox.
+final class KeysToLock: Sendable {
+let hashes: [UInt64]
+
+init(_ hashes: [UInt64]) { self.hashes = hashes }
+}
 
     struct Release: MessageHead {
         static var kind: Kind { .release }
@@ -238,15 +247,10 @@ extension Shard {
         if target == number {
             return takeLocks(lockSet, for: transaction, asker: number, ticket: ticket, user)
         }
-        var keys: UnsafeMutablePointer<UInt64>? = nil
-        if !lockSet.keys.isEmpty {
-            let copy = UnsafeMutablePointer<UInt64>.allocate(capacity: lockSet.keys.count)
-            for (place, hash) in lockSet.keys.all.enumerated() { unsafe copy[place] = hash }
-            unsafe keys = unsafe copy
-        }
+        let keys = Message.KeysToLock(lockSet.keys.all)
         let lock = unsafe Message.Lock(
             transaction: transaction, ticket: ticket, user: user, isAll: lockSet.isAll,
-            keyCount: UInt32(lockSet.keys.count), keys: keys)
+            keys: .passRetained(keys))
         postMessage(lock, to: target)
     }
 
@@ -260,9 +264,7 @@ extension Shard {
 
     mutating func receiveLockRequest(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Lock.self)
-        let keys = unsafe Array(
-            UnsafeBufferPointer(start: head.keys, count: Int(head.keyCount)))
-        unsafe head.keys?.deallocate()
+        let keys = head.keys.takeRetainedValue().hashes
         takeLocks(
             KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, asker: shard,
             ticket: head.ticket, head.user)

@@ -52,15 +52,17 @@ struct InvalidatedKeys {
 
 extension Message {
     /// Tells every other shard which keys have changed, while any client uses tracking.
+    ///
+    /// It is safe because each use of its unmanaged reference needs an `unsafe` mark.
     @safe struct Invalidated: MessageHead {
         static var kind: Kind { .invalidated }
         let kind = Self.kind
-        /// An `InvalidatedBox`, retained for its receiver.
-        var keys: UnsafeMutableRawPointer
+        /// Retained for the receiver.
+var keys: Unmanaged<InvalidatedBox>
     }
 }
 
-private final class InvalidatedBox {
+final class InvalidatedBox {
     let keys: InvalidatedKeys
     /// Counts redirected keys as client memory, because each tracking client has its own list of
     /// them.
@@ -160,13 +162,13 @@ extension Shard {
     }
 
     private mutating func post(_ box: InvalidatedBox, to shard: Int) {
-        let message = unsafe Message.Invalidated(keys: Unmanaged.passRetained(box).toOpaque())
+        let message = unsafe Message.Invalidated(keys: .passRetained(box))
         postMessage(message, to: shard)
     }
 
     mutating func receiveInvalidated(_ message: MessageView) {
         let box = unsafe message.head(as: Message.Invalidated.self).keys
-        let keys = unsafe Unmanaged<InvalidatedBox>.fromOpaque(box).takeRetainedValue().keys
+        let keys = box.takeRetainedValue().keys
         if keys.receiver == nil { sendInvalidation(keys) } else { deliverRedirected(keys) }
     }
 

@@ -6,7 +6,7 @@ import Synchronization
 import Wire
 
 /// One execution of a script, either direct (without locks) or as a command of a transaction.
-@safe final class ScriptRun {
+final class ScriptRun {
     let machine: ScriptMachine
     let text: ScriptText
     let mayWrite: Bool

@@ -22,7 +22,7 @@ struct CommandHooks: OptionSet {
 }
 
 /// The state that all shards share for Redis' server administration commands.
-@safe final class RedisAdminState: Sendable {
+final class RedisAdminState: Sendable {
     private let cares = Atomic<UInt32>(0)
     let monitors = Atomic<Int>(0)
     /// CLIENT PAUSE: its end time on the turn clock, and whether reads are paused, too.
