@@ -1,6 +1,5 @@
 import Buffers
 import Cluster
-import Glibc
 import Cluster
 import Keyspace
 import Machine
@@ -119,50 +118,11 @@ struct RESPSession: ~Copyable {
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
 }
 
-/// A command that arrives in several pieces. It is on the heap because only long commands need it.
-@safe final class ArrivingCommand {
-    var bytes: UnsafeMutablePointer<UInt8>
-    var count = 0
-    var capacity: Int
-    /// The value of `count` when the client's sending speed was last checked.
-    var countBefore = 0
-    var parser = RESPRequestParser()
-    var arguments = RESPArguments()
-    /// Set if there was no memory for the command. Its bytes are then only counted.
-    var skipper: RESPSkipper? = nil
-    var payer = Payer.backend
 
-    init(capacity: Int) {
-        self.capacity = capacity
-        unsafe bytes = Self.resized(nil, to: capacity)
-    }
-
-    deinit { unsafe free(bytes) }
-
-    /// The command's words, once it is complete.
-    @unsafe var words: RESPWords {
-        @_lifetime(immortal) get { unsafe arguments.words(of: bytes) }
-    }
-
-    func grow(to capacity: Int) {
-        unsafe bytes = Self.resized(bytes, to: capacity)
-        self.capacity = capacity
-    }
-
-    /// Uses `realloc`, which remaps the pages of a large block. Copying megabytes would block the
-    /// shard.
-    private static func resized(
-        _ bytes: UnsafeMutablePointer<UInt8>?, to capacity: Int
-    ) -> UnsafeMutablePointer<UInt8> {
-        let block = unsafe realloc(bytes, capacity)
-        invariant(unsafe block != nil, "no memory for a command of \(capacity) bytes")
-        return unsafe block.unsafelyUnwrapped.assumingMemoryBound(to: UInt8.self)
-    }
-}
 
 /// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer
 /// that it arrived in.
-@safe struct CommandQueue {
+struct CommandQueue {
     struct Entry {
         var facts: CommandFacts
         var context: RESPContext
@@ -235,7 +195,8 @@ struct RESPSession: ~Copyable {
 
     /// Adds a long command. It stays in its own buffer, because copying megabytes would block the
     /// shard. False: client memory is full.
-    mutating func adopt(
+    /// The command must be complete, and must not change while its words are lent.
+@unsafe mutating func adopt(
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }
@@ -250,7 +211,7 @@ struct RESPSession: ~Copyable {
     /// The client memory for an adopted command: its bytes, plus a position and a lock hash for
     /// each word.
     static func bytes(adopting command: ArrivingCommand) -> Int {
-        command.capacity + 16 * command.arguments.count
+        command.capacity + 16 * command.wordCount
     }
 
     /// Passes the words of a queued command to `body`. They are valid only during the call.

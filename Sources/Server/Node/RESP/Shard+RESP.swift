@@ -103,22 +103,23 @@ extension Shard {
     /// is incomplete.
     mutating func takeCommands(
         _ line: Line, _ session: RESPSessionID,
-        _ bytes: UnsafePointer<UInt8>, count: Int
+        _ bytes: RawSpan
     ) -> Int {
+let count = bytes.count
         if sessions[session].arriving != nil {
-            return unsafe continueArriving(line, session, bytes, count)
+            return unsafe continueArriving(line, session, bytes)
         }
         var used = 0
         working: while used < count {
-            let rest = unsafe UnsafeRawBufferPointer(start: bytes + used, count: count - used)
+            let rest = bytes.extracting(droppingFirst: used)
             var parser = RESPRequestParser()
             switch unsafe parser.parse(
-                rest.bytes, sessions[session].limits, into: &resp.arguments)
+                rest, sessions[session].limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
                 sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
-                used += unsafe continueArriving(line, session, bytes + used, rest.count)
+                used += unsafe continueArriving(line, session, rest)
                 break working
             case .violation(let violation):
                 violation.write(into: &resp.out)
@@ -128,7 +129,7 @@ extension Shard {
                 break working
             case .command(let size):
                 let words = unsafe resp.arguments.words(
-                    of: rest.baseAddress.unsafelyUnwrapped)
+                    of: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, nodeState.shardCount == 1 {
                     unsafe prefetchRecords(rest, sessions[session].context.table)
                 }
@@ -157,7 +158,7 @@ extension Shard {
         var at = 0
         var count = 0
         while count < Self.prefetchedMax,
-            let (key, end) = unsafe RESPLookahead.key(bytes.bytes, at: at)
+            let (key, end) = unsafe RESPLookahead.key(bytes, at: at)
         {
             let name = unsafe UnsafeRawBufferPointer(rebasing: bytes[key])
             let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
@@ -188,27 +189,23 @@ extension Shard {
     @inline(never)
     private mutating func continueArriving(
         _ line: Line, _ session: RESPSessionID,
-        _ bytes: UnsafePointer<UInt8>, _ count: Int
+        _ bytes: RawSpan
     ) -> Int {
-        let arriving = unsafe sessions[session].arriving.unsafelyUnwrapped
-        if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes, count) }
+let count = bytes.count
+        guard let arriving = sessions[session].arriving else { invariantBroken("no command is arriving") }
+        if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes) }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
             if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: line) }
             guard reserveBody(more, for: arriving.payer) else {
                 refuseArriving(line, session, arriving)
-                return unsafe skipArriving(line, session, bytes, count)
+                return unsafe skipArriving(line, session, bytes)
             }
             arriving.grow(to: capacity)
         }
-        unsafe (arriving.bytes + arriving.count).update(from: bytes, count: count)
-        arriving.count += count
-        let here = unsafe UnsafeRawBufferPointer(
-            start: arriving.bytes, count: arriving.count)
-        let step = unsafe arriving.parser.parse(
-            here.bytes, sessions[session].limits, into: &arriving.arguments)
-        switch step {
+        arriving.append(bytes)
+switch arriving.parse(sessions[session].limits) {
         case .needMore(let missing):
             exemptFromShare(line, bytes: count, missing: missing)
             return count
@@ -226,13 +223,12 @@ extension Shard {
             resp.mustSend = false
             beginNextCommand(line)
             flushReplies(line)
-            let left = here.count - size
+            let left = arriving.count - size
             let awaitsTopic = !isDone && sessions[session].publishWaitsSinceMs != nil
             let awaitsLog = !isDone && line.flags.contains(.writesStrongLog)
             if line.flags.contains(.awaitsCluster) || awaitsTopic || awaitsLog {
                 // The command's last byte stays in the input, so that the retry completes it again.
-                arriving.count = size - 1
-                arriving.parser = RESPRequestParser()
+                arriving.rewind(to: size - 1)
                 return count - left - 1
             }
             dropArrivingCommand(line)
@@ -256,25 +252,23 @@ extension Shard {
         breakQueue(session)
         countWrittenError(line, of: nil)
         var skipper = RESPSkipper()
-        let here = unsafe UnsafeRawBufferPointer(start: arriving.bytes, count: arriving.count)
-        if unsafe skipper.skip(here) != .needMore { line.flags.insert(.closeAfterReply) }
+        let step = arriving.skipStored(with: &skipper)
+if step != .needMore { line.flags.insert(.closeAfterReply) }
         dropArrivingCommand(line)
-        let rest = ArrivingCommand(capacity: Self.gatherFrom * 4)
-        rest.skipper = skipper
-        sessions[session].arriving = rest
+        sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4, skipper: skipper)
         flushReplies(line)
     }
 
     /// Discards the rest of a refused command. Returns how many bytes belonged to it.
     private mutating func skipArriving(
         _ line: Line, _ session: RESPSessionID,
-        _ bytes: UnsafePointer<UInt8>, _ count: Int
+        _ bytes: RawSpan
     ) -> Int {
+let count = bytes.count
         guard line.state == .open, let arriving = sessions[session].arriving else {
             return count
         }
-        arriving.count += count
-        switch unsafe arriving.skipper?.skip(UnsafeRawBufferPointer(start: bytes, count: count)) {
+        switch arriving.skip(bytes) {
         case .needMore:
             exemptFromShare(line, bytes: count, missing: arriving.skipper?.missingBytes ?? 0)
         case .malformed, nil: line.flags.insert(.closeAfterReply)

@@ -1,0 +1,85 @@
+import Glibc
+import Pools
+import Safety
+import Wire
+
+/// A command that arrives in several pieces. It is on the heap because only long commands need it.
+///
+/// It is safe because it owns its buffer, checks each write, and lends it only by the unsafe `words`.
+@safe final class ArrivingCommand {
+    private var buffer: UnsafeMutableRawPointer
+    private(set) var capacity: Int
+    private var storedCount = 0
+    private var skippedCount = 0
+    private var parser = RESPRequestParser()
+    private var arguments = RESPArguments()
+    /// Set if there was no memory for the command. Its bytes are then only counted.
+    private(set) var skipper: RESPSkipper?
+    /// The value of `count` when the client's sending speed was last checked.
+    var countBefore = 0
+    var payer = Payer.backend
+
+    init(capacity: Int, skipper: RESPSkipper? = nil) {
+        self.capacity = capacity
+        self.skipper = skipper
+        buffer = Self.resized(nil, to: capacity)
+    }
+
+    deinit { free(buffer) }
+
+    /// How many bytes have arrived.
+    var count: Int { storedCount + skippedCount }
+
+    var wordCount: Int { arguments.count }
+
+    /// The words of a complete command. They are valid until it grows or is parsed again.
+    @unsafe var words: RESPWords {
+        @_lifetime(borrow self) borrowing get { arguments.words(of: buffer) }
+    }
+
+    func grow(to capacity: Int) {
+        invariant(capacity > self.capacity, "the buffer of a command shrinks")
+        buffer = Self.resized(buffer, to: capacity)
+        self.capacity = capacity
+    }
+
+    func append(_ bytes: RawSpan) {
+        invariant(bytes.count <= capacity - storedCount, "a command overflows its buffer")
+        let room = UnsafeMutableRawBufferPointer(start: buffer + storedCount, count: bytes.count)
+        room.copyMemory(from: bytes.unsafeBuffer)
+        storedCount += bytes.count
+    }
+
+    func parse(_ limits: RESPLimits) -> RESPRequestParser.Step {
+        parser.parse(stored.bytes, limits, into: &arguments)
+    }
+
+    /// Keeps only the first bytes. The next `parse` starts at the beginning.
+    func rewind(to count: Int) {
+        checkIndex(count, count: storedCount)
+        storedCount = count
+        parser = RESPRequestParser()
+    }
+
+    /// Moves a skipper past the stored bytes.
+    func skipStored(with skipper: inout RESPSkipper) -> RESPSkipper.Step { skipper.skip(stored) }
+
+    /// Discards more bytes. nil: the command was not refused.
+    func skip(_ bytes: RawSpan) -> RESPSkipper.Step? {
+        skippedCount += bytes.count
+        return skipper?.skip(bytes)
+    }
+
+    private var stored: UnsafeRawBufferPointer { .init(start: buffer, count: storedCount) }
+
+    /// Uses `realloc`, which remaps the pages of a large block. Copying megabytes would block the
+    /// shard.
+    private static func resized(
+        _ buffer: UnsafeMutableRawPointer?, to capacity: Int
+    ) -> UnsafeMutableRawPointer {
+        guard let block = realloc(buffer, capacity) else {
+            invariantBroken("no memory for a command of \(capacity) bytes")
+        }
+        return block
+    }
+}
