@@ -24,7 +24,7 @@ import Testing
             let lockSet = KeyLocks.LockSet(keys: keys, isAll: keys.isEmpty)
             guard locks.blocks(lockSet) else { return begin(number, lockSet) }
             waiting.insert(number)
-            let one = unsafe KeyLocks.Waiting(
+            let one = KeyLocks.Waiting(
                 lockSet: lockSet, transaction: number, asker: 0, ticket: number, message: nil)
             locks.wait(one)
         }
@@ -83,7 +83,7 @@ import Testing
                 model.locks.lock(lockSet, for: 0)
                 continue
             }
-            let one = unsafe KeyLocks.Waiting(
+            let one = KeyLocks.Waiting(
                 lockSet: lockSet, transaction: number, asker: 0, ticket: number, message: nil)
             model.locks.wait(one)
         }

@@ -190,7 +190,7 @@ extension Shard {
                 ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
             unsafe channel.withUnsafeBytes { channel in
                 unsafe message.withUnsafeBytes {
-                    unsafe deliverPublished(channel, $0, isSharded: isSharded)
+                    unsafe deliverPublished(channel.bytes, $0.bytes, isSharded: isSharded)
                 }
             }
         }

@@ -22,10 +22,10 @@ import Wire
     init(capacity: Int, skipper: RESPSkipper? = nil) {
         self.capacity = capacity
         self.skipper = skipper
-        buffer = Self.resized(nil, to: capacity)
+        unsafe buffer = Self.resized(nil, to: capacity)
     }
 
-    deinit { free(buffer) }
+    deinit { unsafe free(buffer) }
 
     /// How many bytes have arrived.
     var count: Int { storedCount + skippedCount }
@@ -34,24 +34,25 @@ import Wire
 
     /// The words of a complete command. They are valid until it grows or is parsed again.
     @unsafe var words: RESPWords {
-        @_lifetime(borrow self) borrowing get { arguments.words(of: buffer) }
+        @_lifetime(borrow self) borrowing get { unsafe arguments.words(of: buffer) }
     }
 
     func grow(to capacity: Int) {
         invariant(capacity > self.capacity, "the buffer of a command shrinks")
-        buffer = Self.resized(buffer, to: capacity)
+        unsafe buffer = Self.resized(buffer, to: capacity)
         self.capacity = capacity
     }
 
     func append(_ bytes: RawSpan) {
         invariant(bytes.count <= capacity - storedCount, "a command overflows its buffer")
-        let room = UnsafeMutableRawBufferPointer(start: buffer + storedCount, count: bytes.count)
-        room.copyMemory(from: bytes.unsafeBuffer)
+        let room = unsafe UnsafeMutableRawBufferPointer(
+            start: buffer + storedCount, count: bytes.count)
+        unsafe room.copyMemory(from: bytes.unsafeBuffer)
         storedCount += bytes.count
     }
 
     func parse(_ limits: RESPLimits) -> RESPRequestParser.Step {
-        parser.parse(stored.bytes, limits, into: &arguments)
+        unsafe parser.parse(stored.bytes, limits, into: &arguments)
     }
 
     /// Keeps only the first bytes. The next `parse` starts at the beginning.
@@ -62,24 +63,26 @@ import Wire
     }
 
     /// Moves a skipper past the stored bytes.
-    func skipStored(with skipper: inout RESPSkipper) -> RESPSkipper.Step { skipper.skip(stored) }
+    func skipStored(with skipper: inout RESPSkipper) -> RESPSkipper.Step {
+        unsafe skipper.skip(stored)
+    }
 
     /// Discards more bytes. nil: the command was not refused.
     func skip(_ bytes: RawSpan) -> RESPSkipper.Step? {
         skippedCount += bytes.count
-        return skipper?.skip(bytes)
+        return unsafe skipper?.skip(bytes.unsafeBuffer)
     }
 
-    private var stored: UnsafeRawBufferPointer { .init(start: buffer, count: storedCount) }
+    private var stored: UnsafeRawBufferPointer { unsafe .init(start: buffer, count: storedCount) }
 
     /// Uses `realloc`, which remaps the pages of a large block. Copying megabytes would block the
     /// shard.
     private static func resized(
         _ buffer: UnsafeMutableRawPointer?, to capacity: Int
     ) -> UnsafeMutableRawPointer {
-        guard let block = realloc(buffer, capacity) else {
+        guard let block = unsafe realloc(buffer, capacity) else {
             invariantBroken("no memory for a command of \(capacity) bytes")
         }
-        return block
+        return unsafe block
     }
 }

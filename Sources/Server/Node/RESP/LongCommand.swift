@@ -59,8 +59,8 @@ final class LongCommand {
     var askedMs: UInt64 = 0
 
     /// `memory` must hold packed words.
-@unsafe init(
-_ head: Message.Command, _ memory: OwnedBytes, asker: Int, lock: UInt64,
+    @unsafe init(
+        _ head: Message.Command, _ memory: OwnedBytes, asker: Int, lock: UInt64,
         _ work: Work, nowMs: UInt64, countedIn clientMemory: ClientMemory
     ) {
         out = RESPWriter(capacity: 4096, countedIn: clientMemory)
@@ -68,14 +68,13 @@ _ head: Message.Command, _ memory: OwnedBytes, asker: Int, lock: UInt64,
         var whole = head
         whole.context.step = .whole
         self.head = whole
-        lent = head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
+        lent =
+            head.context.step == .borrow ? unsafe LentRecords(RESPWords(packed: memory.start)) : nil
         self.memory = memory
         self.asker = asker
         self.lock = lock
         self.work = work
     }
-
-    
 
     var words: RESPWords {
         @_lifetime(borrow self) borrowing get {
@@ -153,7 +152,7 @@ extension Shard {
     mutating func beginLong(
         _ head: Message.Command, _ words: RESPWords, from shard: Int
     ) {
-        let memory = head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
+        let memory = unsafe head.memory?.takeRetainedValue() ?? OwnedBytes(packing: words)
         var lock: UInt64 = 0
         if head.context.ownsLocks {
             blockFollowers(of: head.context.transaction)
@@ -257,7 +256,7 @@ extension Shard {
             }
             if head.ticket != 0 {
                 unsafe postReply(
-                    long.out.written, Self.parts(long.out),
+                    long.out.written.bytes, Self.parts(long.out),
                     telling: store.revealedWrite, last: last,
                     to: long.asker, ticket: head.ticket)
             }

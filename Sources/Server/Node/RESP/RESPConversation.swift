@@ -6,7 +6,8 @@ enum RESPConversation: Conversation {
         _ line: Line, _ bytes: UnsafePointer<UInt8>, count: Int, in shard: inout Shard
     ) -> Int {
         guard let session = line.resp else { return 0 }
-        return unsafe shard.takeCommands(line, session, UnsafeRawBufferPointer(start: bytes, count: count).bytes)
+        return unsafe shard.takeCommands(
+            line, session, UnsafeRawBufferPointer(start: bytes, count: count).bytes)
     }
 
     static func rest(_ line: Line, in shard: inout Shard) {

@@ -21,7 +21,7 @@ extension Message {
         var facts: CommandFacts
         var packedBytes: UInt32
         /// The words of a long command, retained for the receiver.
-var memory: Unmanaged<OwnedBytes>?
+        var memory: Unmanaged<OwnedBytes>?
     }
 
     /// The complete reply to a command, as the client receives it.
@@ -39,7 +39,7 @@ var memory: Unmanaged<OwnedBytes>?
         /// instead.
         var isWithheld = false
         /// Retained for the receiver. nil: the reply's bytes follow in the same message.
-var long: Unmanaged<LongReply>?
+        var long: Unmanaged<LongReply>?
     }
 }
 
@@ -105,7 +105,7 @@ extension Shard {
         var memory: Unmanaged<OwnedBytes>? = nil
         if !isInline {
             clientMemory.hold(packed, for: Payer(context.asker))
-            memory = .passRetained(OwnedBytes(packing: words))
+            unsafe memory = .passRetained(OwnedBytes(packing: words))
         }
         let head = unsafe Message.Command(
             ticket: ticket, context: context, facts: facts, packedBytes: UInt32(packed),
@@ -132,7 +132,7 @@ extension Shard {
         var head = message.head(as: Message.Command.self)
         replyMemory.payer = Payer(head.context.asker)
         let packed =
-            unsafe head.memory.map { UnsafeRawPointer($0.takeUnretainedValue().start) }
+            unsafe head.memory.map { unsafe UnsafeRawPointer($0.takeUnretainedValue().start) }
             ?? message.bytes.unsafeBuffer.baseAddress! + MemoryLayout<Message.Command>.stride
         let words = unsafe RESPWords(packed: packed)
         if head.context.ownsLocks {
@@ -198,9 +198,9 @@ extension Shard {
         let last = store.journalRange.last
         store.noteUncommitted(store.journalRange)
         store.journalRange = range
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
+        let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
         if head.ticket != 0 {
-            unsafe postReply(
+            postReply(
                 reply, Self.parts(resp.out, from: start),
                 telling: store.revealedWrite,
                 last: last, to: shard, ticket: head.ticket)
@@ -218,7 +218,7 @@ extension Shard {
     private mutating func freeWords(_ head: Message.Command) {
         guard let memory = unsafe head.memory else { return }
         turn.isClockDue = true
-        memory.release()
+        unsafe memory.release()
         clientMemory.give(Int(head.packedBytes), from: Payer(head.context.asker))
     }
 
@@ -228,41 +228,39 @@ extension Shard {
     ) {
         if head.ticket != 0 {
             let refusal = RESPText.error(why)
-            unsafe refusal.withUnsafeBytes {
-                unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
-            }
+            postReply(refusal.bytes, telling: 0, to: shard, ticket: head.ticket)
         }
         freeWords(head)
     }
 
     /// Sends a reply to the shard that waits for it: now, or once the write it reveals is durable.
     mutating func postReply(
-        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part] = [],
+        _ bytes: RawSpan, _ parts: [LongText.Part] = [],
         telling position: CommitPosition, last: CommitPosition = 0, to target: Int,
         ticket: UInt64
     ) {
         if store.commitPoint.waitsForDisk, store.commitPoint.mustDelay(position) {
-            return unsafe delayReply(
+            return delayReply(
                 bytes, parts, telling: position, last: last, to: target, ticket: ticket)
         }
         if target == number {
-            return unsafe deliverReply(ticket, bytes, parts, last, from: number)
+            return deliverReply(ticket, bytes, parts, last, from: number)
         }
-        let head = unsafe Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
         postMessage(head, to: target, revealsWrite: position > 0, bodyCount: Int(head.count)) {
-            if head.count > 0 { unsafe $0.write(bytes) }
+            if head.count > 0 { $0.write(bytes) }
         }
     }
 
     /// Holds a reply back until the write that it reveals, at `position`, is durable.
     mutating func delayReply(
-        _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part] = [],
+        _ bytes: RawSpan, _ parts: [LongText.Part] = [],
         telling position: CommitPosition, last: CommitPosition = 0, to target: Int,
         ticket: UInt64
     ) {
-        let head = unsafe Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
+        let head = Self.head(ofReply: bytes, parts, last: last, ticket: ticket)
         let message = KeptMessage(head, bodyCount: Int(head.count)) {
-            if head.count > 0 { unsafe $0.write(bytes) }
+            if head.count > 0 { $0.write(bytes) }
         }
         store.commitPoint.hold(message.storage, until: position, for: target)
     }
@@ -270,7 +268,7 @@ extension Shard {
     /// A long reply is copied, and its message has no body.
     @inline(always)
     private static func head(
-        ofReply bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part], last: CommitPosition,
+        ofReply bytes: RawSpan, _ parts: [LongText.Part], last: CommitPosition,
         ticket: UInt64
     ) -> Message.CommandReply {
         var head = unsafe Message.CommandReply(ticket: ticket, count: 0, last: last, long: nil)
@@ -289,72 +287,70 @@ extension Shard {
 
     mutating func receiveReply(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.CommandReply.self)
-        let long = head.long?.takeRetainedValue()
+        let long = unsafe head.long?.takeRetainedValue()
         if head.isWithheld {
             let refusal: StaticString = "-MISCONF The node cannot write to its disk\r\n"
-            return unsafe deliverReply(
+            return deliverReply(
                 head.ticket,
-                UnsafeRawBufferPointer(
-                    start: refusal.utf8Start, count: refusal.utf8CodeUnitCount),
+                refusal.bytes,
                 [], head.last, from: shard)
         }
         if let long {
-            return unsafe long.text.text.withUnsafeBytes {
-                unsafe deliverReply(head.ticket, $0, long.text.parts, head.last, from: shard)
-            }
+            let text = long.text.text
+            return deliverReply(head.ticket, text.bytes, long.text.parts, head.last, from: shard)
         }
         var body = message.body(after: head)
-        unsafe deliverReply(
+        deliverReply(
             head.ticket,
-            body.take(head.count).unsafeBuffer, [],
+            body.take(head.count), [],
             head.last, from: shard)
     }
 
     private mutating func deliverReply(
-        _ ticket: UInt64, _ bytes: UnsafeRawBufferPointer, _ parts: [LongText.Part],
+        _ ticket: UInt64, _ bytes: RawSpan, _ parts: [LongText.Part],
         _ last: CommitPosition, from shard: Int
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
         if case .transaction(let id, let slot) = mail.pending.recipient(place) {
             mail.pending.give(place)
-            return unsafe deliverToTransaction(id, slot: Int(slot), bytes, parts, last, from: shard)
+            return deliverToTransaction(id, slot: Int(slot), bytes, parts, last, from: shard)
         }
         // Replies that have only waited for the disk name no command, and are counted already.
-        if unsafe bytes.first == UInt8(ascii: "-"),
+        if bytes.first == UInt8(ascii: "-"),
             let command = mail.pending[place].command,
             let line = line(of: ticket)
         {
-            countError(unsafe Array(bytes), of: command, line)
+            countError(Array(bytes), of: command, line)
         }
         let isMuted = mail.pending[place].isMuted
         if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
-            return unsafe deliver(ticket, whole: bytes.bytes)
+            return deliver(ticket, whole: bytes)
         }
         deliver(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals) {
-                unsafe shard.logRefusal(line, ticket, reply: bytes)
+                shard.logRefusal(line, ticket, reply: bytes)
             }
             if isMuted { return }
-            if unsafe !shard.append(line, bytes.bytes, parts) { shard.close(line) }
+            if !shard.append(line, bytes, parts) { shard.close(line) }
         }
     }
 
     @inline(never)
     private mutating func deliverToTransaction(
-        _ id: SlotID<RESPTransaction>, slot: Int, _ bytes: UnsafeRawBufferPointer,
+        _ id: SlotID<RESPTransaction>, slot: Int, _ bytes: RawSpan,
         _ parts: [LongText.Part], _ last: CommitPosition, from shard: Int
     ) {
         let transaction = resp.coordinated[id]
         if last > 0 { transaction.note(last, of: shard) }
         if parts.isEmpty, bytes.count <= ReplyMemory.inlineBytesMax {
-            let reply = unsafe keep(bytes, of: transaction, isNeeded: last > 0)
+            let reply = keep(bytes, of: transaction, isNeeded: last > 0)
             return transactionReplied(transaction, slot, reply)
         }
         if transaction.passesOn(slot) {
-            transaction.longReplies[slot] = unsafe LongText(Array(bytes), parts)
+            transaction.longReplies[slot] = LongText(Array(bytes), parts)
             return transactionReplied(transaction, slot, [])
         }
-        let all = unsafe LongText(Array(bytes), parts).flattened(
+        let all = LongText(Array(bytes), parts).flattened(
             heldBy: transaction.heldReplies, isNeeded: last > 0)
         if all == nil { replyMemory.callForRoom() }
         transactionReplied(transaction, slot, all ?? RESPTransaction.outOfRoom)

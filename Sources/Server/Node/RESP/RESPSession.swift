@@ -118,8 +118,6 @@ struct RESPSession: ~Copyable {
     var subscriptionCount: Int { channels.count + patterns.count + shardedChannels.count }
 }
 
-
-
 /// The commands of a transaction. Short ones are packed into blocks; a long one keeps the buffer
 /// that it arrived in.
 struct CommandQueue {
@@ -196,7 +194,7 @@ struct CommandQueue {
     /// Adds a long command. It stays in its own buffer, because copying megabytes would block the
     /// shard. False: client memory is full.
     /// The command must be complete, and must not change while its words are lent.
-@unsafe mutating func adopt(
+    @unsafe mutating func adopt(
         _ facts: CommandFacts, _ context: RESPContext, _ command: ArrivingCommand
     ) -> Bool {
         if let held, !held.grow(by: Self.bytes(adopting: command)) { return false }

@@ -286,7 +286,7 @@ extension Shard {
                 resp.out.error("ERR a blocking command takes at most 1024 keys")
                 return false
             }
-            if unsafe mayLock(words[place].unsafeBuffer, context.table, context.asker) { continue }
+            if mayLock(words[place], context.table, context.asker) { continue }
             resp.out.error(RedisError.noPermission)
             return false
         }
@@ -401,8 +401,8 @@ extension Shard {
             // A client that may kill the script gets BUSY, as in Redis. Other clients are served.
             resp.out.error(Self.busyScript)
         case .publish
-        where unsafe !sessions[session].context.hasWaited
-            && Self.isTopicChannel(words[1].unsafeBuffer):
+        where !sessions[session].context.hasWaited
+            && Self.isTopicChannel(words[1]):
             return publishInTurn(line, session, facts, words)
         case .save:
             // The connection's earlier writes may still be on their way to other shards.

@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -10,7 +11,6 @@ final class LongReply {
 
     init(_ text: LongText) { self.text = text }
 
-    
 }
 
 /// The replies to the commands of a MULTI, until they are sent.
@@ -40,7 +40,8 @@ extension Shard {
             if let long = replies.long[number] {
                 piece.append(long)
             } else {
-                unsafe replies.short[number].withUnsafeBytes { unsafe piece.append($0.bytes) }
+                let reply = replies.short[number]
+                piece.append(reply.bytes)
                 replies.short[number] = []
             }
             guard piece.text.count >= TransactionReplies.pieceBytes else { continue }

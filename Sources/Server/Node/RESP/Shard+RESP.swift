@@ -32,8 +32,8 @@ extension Shard {
         let fd = transport.fd(of: line)
         let peer = SocketAddress.peer(of: fd)
         let name: StaticString = "default"
-        let table = unsafe store.table(
-            UnsafeRawBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount).bytes,
+        let table = store.table(
+            name.bytes,
             adding: true)
         let id = resp.nextID
         resp.nextID += UInt64(nodeState.shardCount)
@@ -105,21 +105,21 @@ extension Shard {
         _ line: Line, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
-let count = bytes.count
+        let count = bytes.count
         if sessions[session].arriving != nil {
-            return unsafe continueArriving(line, session, bytes)
+            return continueArriving(line, session, bytes)
         }
         var used = 0
         working: while used < count {
             let rest = bytes.extracting(droppingFirst: used)
             var parser = RESPRequestParser()
-            switch unsafe parser.parse(
+            switch parser.parse(
                 rest, sessions[session].limits, into: &resp.arguments)
             {
             case .needMore(let missing):
                 guard max(rest.count, missing) >= Self.gatherFrom else { break working }
                 sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4)
-                used += unsafe continueArriving(line, session, rest)
+                used += continueArriving(line, session, rest)
                 break working
             case .violation(let violation):
                 violation.write(into: &resp.out)
@@ -131,7 +131,7 @@ let count = bytes.count
                 let words = unsafe resp.arguments.words(
                     of: rest.unsafeBuffer.baseAddress.unsafelyUnwrapped)
                 if used == 0, size < count, nodeState.shardCount == 1 {
-                    unsafe prefetchRecords(rest, sessions[session].context.table)
+                    prefetchRecords(rest, sessions[session].context.table)
                 }
                 if words.count > 0, !command(line, session, words) {
                     if !sessions[session].isPaused { makeRunnable(line) }
@@ -153,15 +153,15 @@ let count = bytes.count
 
     /// Makes the processor fetch the records of a pipeline's commands in parallel, before the first
     /// command runs. A single command gains nothing from this.
-    private mutating func prefetchRecords(_ bytes: UnsafeRawBufferPointer, _ table: TableNumber) {
+    private mutating func prefetchRecords(_ bytes: RawSpan, _ table: TableNumber) {
         let hashes = unsafe http.aheadHashes
         var at = 0
         var count = 0
         while count < Self.prefetchedMax,
-            let (key, end) = unsafe RESPLookahead.key(bytes, at: at)
+            let (key, end) = RESPLookahead.key(bytes, at: at)
         {
-            let name = unsafe UnsafeRawBufferPointer(rebasing: bytes[key])
-            let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
+            let name = bytes.extracting(key)
+            let hash = store.keyspace.hashing.hash(table, name)
             store.keyspace.prepare(hash)
             unsafe hashes[count] = hash
             at = end
@@ -191,21 +191,23 @@ let count = bytes.count
         _ line: Line, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
-let count = bytes.count
-        guard let arriving = sessions[session].arriving else { invariantBroken("no command is arriving") }
-        if arriving.skipper != nil { return unsafe skipArriving(line, session, bytes) }
+        let count = bytes.count
+        guard let arriving = sessions[session].arriving else {
+            invariantBroken("no command is arriving")
+        }
+        if arriving.skipper != nil { return skipArriving(line, session, bytes) }
         if arriving.count + count > arriving.capacity {
             let capacity = max(arriving.count + count, 2 * arriving.capacity)
             let more = capacity - arriving.capacity
             if arriving.capacity == Self.gatherFrom * 4 { arriving.payer = payer(of: line) }
             guard reserveBody(more, for: arriving.payer) else {
                 refuseArriving(line, session, arriving)
-                return unsafe skipArriving(line, session, bytes)
+                return skipArriving(line, session, bytes)
             }
             arriving.grow(to: capacity)
         }
         arriving.append(bytes)
-switch arriving.parse(sessions[session].limits) {
+        switch arriving.parse(sessions[session].limits) {
         case .needMore(let missing):
             exemptFromShare(line, bytes: count, missing: missing)
             return count
@@ -253,9 +255,10 @@ switch arriving.parse(sessions[session].limits) {
         countWrittenError(line, of: nil)
         var skipper = RESPSkipper()
         let step = arriving.skipStored(with: &skipper)
-if step != .needMore { line.flags.insert(.closeAfterReply) }
+        if step != .needMore { line.flags.insert(.closeAfterReply) }
         dropArrivingCommand(line)
-        sessions[session].arriving = ArrivingCommand(capacity: Self.gatherFrom * 4, skipper: skipper)
+        sessions[session].arriving = ArrivingCommand(
+            capacity: Self.gatherFrom * 4, skipper: skipper)
         flushReplies(line)
     }
 
@@ -264,7 +267,7 @@ if step != .needMore { line.flags.insert(.closeAfterReply) }
         _ line: Line, _ session: RESPSessionID,
         _ bytes: RawSpan
     ) -> Int {
-let count = bytes.count
+        let count = bytes.count
         guard line.state == .open, let arriving = sessions[session].arriving else {
             return count
         }
@@ -372,7 +375,7 @@ let count = bytes.count
             }
             let ticket = awaitAnswer(line, [])
             unsafe delayReply(
-                resp.out.written, Self.parts(resp.out), telling: revealed,
+                resp.out.written.bytes, Self.parts(resp.out), telling: revealed,
                 to: number, ticket: ticket)
         } else if line.flags.contains(.defersReplies),
             !mail.pending.hasFree

@@ -25,31 +25,31 @@ extension Shard {
         }
         beginNote(note, line)
         let isTaken = command(line, session, words)
-        unsafe write(note, line, reply: resp.out.written)
+        unsafe write(note, line, reply: resp.out.written.bytes)
         endNote(line)
         return isTaken
     }
 
     /// A ticket without a note belongs to replies that only waited for the disk.
     @inline(never)
-    mutating func logRefusal(_ line: Line, _ ticket: UInt64, reply: UnsafeRawBufferPointer) {
+    mutating func logRefusal(_ line: Line, _ ticket: UInt64, reply: RawSpan) {
         guard let all = metrics.notes.byLine[line.number],
             let note = all.first(where: { $0.ticket == ticket })
                 ?? (metrics.notes.isOpen ? all.last : nil)
         else { return }
-        unsafe write(note, line, reply: reply)
+        write(note, line, reply: reply)
     }
 
     mutating func logRefusal(
         _ line: Line, _ session: RESPSessionID, ofUnparsed error: StaticString
     ) {
         let note = RequestNote(principal: principalName(sessions[session].context.asker))
-        unsafe Array("-\(error)".utf8).withUnsafeBytes { unsafe write(note, line, reply: $0) }
+        "-\(error)".withBytes { write(note, line, reply: $0) }
     }
 
-    private mutating func write(_ note: RequestNote, _ line: Line, reply: UnsafeRawBufferPointer) {
-        guard unsafe reply.first == UInt8(ascii: "-"),
-            let (code, reason) = unsafe RESPText.refusal(Array(reply.prefix(1024))),
+    private mutating func write(_ note: RequestNote, _ line: Line, reply: RawSpan) {
+        guard reply.first == UInt8(ascii: "-"),
+            let (code, reason) = RESPText.refusal(Array(reply.extracting(first: 1024))),
             ["NOPERM", "DENIED", "OOM"].contains(code)
         else { return }
         logRefusal(note, line, status: code, reason: RequestNote.shown(reason))

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -14,21 +15,21 @@ extension Shard {
     /// The table that SELECT's argument means. Selecting gives no rights: each command checks the
     /// table's rules. A missing table is created if a write over HTTP could create it.
     mutating func table(
-        selectedBy word: UnsafeRawBufferPointer, _ context: RESPContext, mayCreate: Bool = true
+        selectedBy word: RawSpan, _ context: RESPContext, mayCreate: Bool = true
     ) -> Selection {
-        guard unsafe RESPDatabases.isName(word.bytes) else {
-            guard let number = unsafe RESPNumber.integer(word.bytes) else {
+        guard RESPDatabases.isName(word) else {
+            guard let number = RESPNumber.integer(word) else {
                 return .refused(RedisError.notInteger)
             }
             return store.databaseTable(number, beside: context.table).map { .table($0) }
                 ?? .refused("ERR DB index is out of range")
         }
-        guard unsafe TableName.judge(word) == .good else {
+        guard unsafe TableName.judge(word.unsafeBuffer) == .good else {
             return .refused(
                 "ERR a table name must be 1 to 128 of A-Za-z0-9._-, not begin with . or _, and not be reserved"
             )
         }
-        if let number = DumpNames.database(of: unsafe Array(word)),
+        if let number = DumpNames.database(of: Array(word)),
             let table = store.databaseTable(Int64(number), beside: context.table)
         {
             return .table(table)
@@ -36,7 +37,7 @@ extension Shard {
         guard store.space(of: context.table) == .shared else {
             return .refused("ERR the space of an API key has only the databases 0 to 15")
         }
-        guard let table = unsafe store.table(word.bytes, for: context.asker, writes: mayCreate)
+        guard let table = store.table(word, for: context.asker, writes: mayCreate)
         else {
             return .refused("NOPERM there is no such table, and this user may not create another")
         }

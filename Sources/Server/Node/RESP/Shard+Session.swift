@@ -44,7 +44,7 @@ extension Shard {
         _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        switch unsafe table(selectedBy: words[1].unsafeBuffer, sessions[session].context) {
+        switch table(selectedBy: words[1], sessions[session].context) {
         case .refused(let why): out.error(why)
         case .table(let table):
             sessions[session].context.table = table
@@ -82,21 +82,16 @@ extension Shard {
         let state = respState
         switch words.count {
         case 2 where APIKey.digest(of: words[1]) != nil:
-            unsafe logIn(line, session, apiKey: words[1].unsafeBuffer, into: &state.value.out)
+            logIn(line, session, apiKey: words[1], into: &state.value.out)
         // A client with the URL `redis://:PASSWORD@HOST` sends only a password.
         case 2 where settings.hasAdmin:
-            var admin = Array("admin".utf8)
-            unsafe admin.withUnsafeMutableBytes { name in
-                unsafe logIn(
-                    line, session, name: UnsafeRawBufferPointer(name), secret: words[1].unsafeBuffer
-                )
-            }
+            logIn(line, session, name: Self.adminName.bytes, secret: words[1])
         case 2:
             resp.out.error(
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
             )
         case 3:
-            unsafe logIn(line, session, name: words[1].unsafeBuffer, secret: words[2].unsafeBuffer)
+            logIn(line, session, name: words[1], secret: words[2])
         default: resp.out.error(RedisError.syntax)
         }
     }
@@ -105,9 +100,9 @@ extension Shard {
     /// `/v1/kv`.
     private mutating func logIn(
         _ line: Line, _ session: RESPSessionID,
-        apiKey: UnsafeRawBufferPointer, into out: inout RESPWriter
+        apiKey: RawSpan, into out: inout RESPWriter
     ) {
-        let caller = unsafe caller(token: apiKey.bytes)
+        let caller = caller(token: apiKey)
         guard case .user(let principal) = caller, let table = ownTable(of: principal.user) else {
             return out.error(Self.wrongPassword)
         }
@@ -125,21 +120,18 @@ extension Shard {
         "WRONGPASS invalid username-password pair or user is disabled."
     }
 
+    private static var adminName: StaticString { "admin" }
     static var secretBytesMax: Int { 1024 }
 
     /// Sends a name and a secret to shard 0, which handles logins. Later commands on the connection
     /// wait for the answer, because they may depend on who the client is.
     private mutating func logIn(
         _ line: Line, _ session: RESPSessionID,
-        name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer
+        name: RawSpan, secret: RawSpan
     ) {
         // Clients that have only a password send Redis' user name `default`.
-        if settings.hasAdmin, unsafe name.bytes.equals("default") {
-            var admin = Array("admin".utf8)
-            return unsafe admin.withUnsafeMutableBytes { name in
-                unsafe logIn(
-                    line, session, name: UnsafeRawBufferPointer(name), secret: secret)
-            }
+        if settings.hasAdmin, name.equals("default") {
+            return logIn(line, session, name: Self.adminName.bytes, secret: secret)
         }
         // No account has such a long name or secret, and it would not fit in the login message to
         // shard 0.
@@ -148,11 +140,11 @@ extension Shard {
             return resp.out.error(Self.wrongPassword)
         }
         flushReplies(line)
-        sessions[session].userAsked = unsafe Array(name)
+        sessions[session].userAsked = Array(name)
         let address = PeerAddress.of(transport.fd(of: line))
         let ticket = awaitAnswer(line, [], pauses: true)
-        if unsafe !sendLogin(
-            name.bytes, secret.bytes, from: address, ticket: ticket, onlyKnown: true)
+        if !sendLogin(
+            name, secret, from: address, ticket: ticket, onlyKnown: true)
         {
             deliver(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
         }
@@ -238,7 +230,7 @@ extension Shard {
                 login = place + 1
                 place += 3
             } else if words[place].isOption("setname"), left >= 1 {
-                guard unsafe Self.isName(words[place + 1].unsafeBuffer) else {
+                guard Self.isName(words[place + 1]) else {
                     return resp.out.error(Self.badName)
                 }
                 name = Array(words[place + 1])
@@ -250,9 +242,9 @@ extension Shard {
         }
         if let login {
             sessions[session].helloAsked = (version, name)
-            return unsafe logIn(
-                line, session, name: words[login].unsafeBuffer,
-                secret: words[login + 1].unsafeBuffer)
+            return logIn(
+                line, session, name: words[login],
+                secret: words[login + 1])
         }
         guard sessions[session].isServed else {
             return resp.out.error(
@@ -291,13 +283,9 @@ extension Shard {
         "ERR Client names cannot contain spaces, newlines or special characters."
     }
 
-    static func isName(_ word: UnsafeRawBufferPointer) -> Bool {
+    static func isName(_ word: RawSpan) -> Bool {
         // The name is stored for as long as the connection exists.
-        guard word.count <= nameBytesMax else { return false }
-        for place in 0..<word.count where unsafe !(0x21...0x7E).contains(word[place]) {
-            return false
-        }
-        return true
+        word.count <= nameBytesMax && word.allSatisfy { (0x21...0x7E).contains($0) }
     }
 }
 

@@ -170,7 +170,7 @@ extension Shard {
         guard names.count <= Self.strongKeysMax else { return refuseCommand(.tooLarge) }
         let slots = names.map { name in
             let offset = store.tables[name.table].slotOffset
-            return unsafe name.key.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
+            return Slot.of(name.key.bytes, offset: offset)
         }
         let isOfLogs = store.hasStrongLogs(context.table)
         guard slots.allSatisfy({ $0 == slots[0] }) else {
@@ -234,9 +234,7 @@ extension Shard {
         var out = RESPWriter(capacity: 256, countedIn: clientMemory)
         out.version = context.version
         for one in watched ?? [] {
-            let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe store.stamp($0.bytes, one.table, for: context.asker)
-            }
+            let stamp = store.stamp(one.key.bytes, one.table, for: context.asker)
             if stamp == one.stamp { continue }
             out.nullArray()
             return LongText(unsafe Array(out.written))
@@ -256,7 +254,7 @@ extension Shard {
                     return executeInDraft(entry.facts, words, context, into: &out)
                 }
                 let reply = draftScript(entry, words, &messages, steps: &steps)
-                unsafe reply.withUnsafeBytes { unsafe out.add($0) }
+                out.add(reply)
             }
             if out.count - start > ReplyMemory.inlineBytesMax {
                 settleReply(entry.facts, from: start, &out)
@@ -280,9 +278,7 @@ extension Shard {
     }
 
     private mutating func post(_ reply: LongText, to asker: Int, ticket: UInt64) {
-        unsafe reply.text.withUnsafeBytes {
-            unsafe postReply($0, reply.parts, telling: 0, to: asker, ticket: ticket)
-        }
+        postReply(reply.text.bytes, reply.parts, telling: 0, to: asker, ticket: ticket)
     }
 
     // MARK: Errors

@@ -1,6 +1,7 @@
 import Buffers
 import Keyspace
 import RedisCommands
+import Safety
 import Storage
 import Wire
 
@@ -210,15 +211,15 @@ extension Message {
         var user: Asker
         var isAll: Bool
         /// Retained for the receiver.
-var keys: Unmanaged<KeysToLock>
-}
+        var keys: Unmanaged<KeysToLock>
+    }
 
-/// They may be too many for a mailbox.
-final class KeysToLock: Sendable {
-let hashes: [UInt64]
+    /// They may be too many for a mailbox.
+    final class KeysToLock: Sendable {
+        let hashes: [UInt64]
 
-init(_ hashes: [UInt64]) { self.hashes = hashes }
-}
+        init(_ hashes: [UInt64]) { self.hashes = hashes }
+    }
 
     struct Release: MessageHead {
         static var kind: Kind { .release }
@@ -264,7 +265,7 @@ extension Shard {
 
     mutating func receiveLockRequest(_ message: MessageView, from shard: Int) {
         let head = message.head(as: Message.Lock.self)
-        let keys = head.keys.takeRetainedValue().hashes
+        let keys = unsafe head.keys.takeRetainedValue().hashes
         takeLocks(
             KeyLocks.LockSet(keys: keys, isAll: head.isAll), for: head.transaction, asker: shard,
             ticket: head.ticket, head.user)
@@ -288,7 +289,7 @@ extension Shard {
     /// The reply is empty, or one byte if the lock set is foreign.
     private mutating func grant(_ lockSet: KeyLocks.LockSet, _ asker: Int, _ ticket: UInt64) {
         let reply: [UInt8] = lockSet.isForeign ? [1] : []
-        unsafe reply.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
+        postReply(reply.bytes, telling: 0, to: asker, ticket: ticket)
     }
 
     mutating func releaseLocks(_ transaction: UInt64) {
@@ -329,11 +330,11 @@ extension Shard {
     // MARK: Rights
 
     /// Whether the table's rules and the credential let a user read or write this key.
-    mutating func mayLock(_ key: UnsafeRawBufferPointer, _ table: TableNumber, _ user: Asker)
+    mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Asker)
         -> Bool
     {
-        unsafe store.reading(table, user).admits(key.bytes)
-            || store.writing(table, user).admits(key.bytes)
+        store.reading(table, user).admits(key)
+            || store.writing(table, user).admits(key)
     }
 
     mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {

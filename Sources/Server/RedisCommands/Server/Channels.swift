@@ -332,7 +332,7 @@ public struct Channels: ~Copyable {
     }
 
     private func hash(_ bytes: RawSpan, kind: Kind) -> UInt64 {
-        hashing.hash(kind.rawValue, bytes.bytes)
+        hashing.hash(kind.rawValue, bytes)
     }
 
     private func find(_ bytes: RawSpan, kind: Kind) -> NameID {

@@ -25,9 +25,8 @@ extension Shard {
             WaitingClients.WaitingKey(table: table, name: Array(words[$0]))
         }
         guard let held = holdForWaiting(words, of: head.context.asker) else {
-            return unsafe RESPTransaction.outOfRoom.withUnsafeBytes {
-                unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
-            }
+            let refusal = RESPTransaction.outOfRoom
+            return postReply(refusal.bytes, telling: 0, to: shard, ticket: head.ticket)
         }
         var command = CommandQueue()
         if let retried {
@@ -111,9 +110,7 @@ extension Shard {
         var locked: [WaitingClients.WaitingKey] = []
         while let key = resp.waiting.nextChanged() {
             // No client may take a transaction's writes before the transaction has ended.
-            let hash = unsafe key.name.withUnsafeBytes {
-                unsafe store.keyspace.hashing.hash(key.table, $0.bytes)
-            }
+            let hash = store.keyspace.hashing.hash(key.table, key.name.bytes)
             if !(hasLocks && mustWait(hash)), mayServe(key) {
                 serve(key)
             } else {
@@ -142,10 +139,7 @@ extension Shard {
         var promised = 0
         for number in resp.waiting.line(key) {
             guard let client = resp.waiting[number] else { continue }
-            let found = unsafe key.name.withUnsafeBytes { name in
-                unsafe store.keyspace.get(
-                    Key(key.table, name, store.keyspace.hashing), at: turn.wallMs)
-            }
+            let found = store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)
             guard let found, found.kind != .log else { return }
             guard found.kind == client.kind else { continue }
             let count =
@@ -169,10 +163,8 @@ extension Shard {
     /// Every XREAD gets a stream's new entries. The consumers of a group take turns until one finds
     /// none. They also run if the stream is gone, and then fail.
     private mutating func serveStreamReaders(_ key: WaitingClients.WaitingKey) {
-        let isStream = unsafe key.name.withUnsafeBytes { name in
-            let key = unsafe Key(key.table, name, store.keyspace.hashing)
-            return store.keyspace.get(key, at: turn.wallMs)?.kind == .log
-        }
+        let isStream =
+            store.keyspace.get(key.name.bytes, in: key.table, at: turn.wallMs)?.kind == .log
         if !isStream, !store.hasBlockedConsumers { return }
         let isStrong = store.isStrong(key.table)
         var doneGroups = Set<[UInt8]>()
@@ -215,8 +207,8 @@ extension Shard {
         scratch.waits = nil
         scratch.retriedWords = nil
         if isServed {
-            let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
-            unsafe postReply(
+            let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
+            postReply(
                 reply, Self.parts(resp.out, from: start),
                 telling: store.revealedWrite,
                 to: client.asker, ticket: client.ticket)
@@ -283,16 +275,14 @@ extension Shard {
         else { return }
         guard let error else { return answerNothing(client) }
         countWaiting(-1)
-        unsafe error.withUnsafeBytes { unsafe postReply($0, telling: 0, to: asker, ticket: ticket) }
+        postReply(error.bytes, telling: 0, to: asker, ticket: ticket)
     }
 
     private mutating func answerNothing(_ client: WaitingClients.Client) {
         countWaiting(-1)
         let version = client.command?.entries.first?.context.version ?? 2
         let nothing = RESPText.nullArray(version: version)
-        unsafe nothing.withUnsafeBytes {
-            unsafe postReply($0, telling: 0, to: client.asker, ticket: client.ticket)
-        }
+        postReply(nothing.bytes, telling: 0, to: client.asker, ticket: client.ticket)
     }
 
     // MARK: Keys on several shards
@@ -438,7 +428,7 @@ extension Shard {
         let bytes = Array(reply.utf8)
         deliver(ticket) { shard, line, _ in
             shard.countError(bytes, of: shard.lastCommand(of: line), line)
-            let isSent = unsafe bytes.withUnsafeBytes { unsafe shard.append(line, $0.bytes) }
+            let isSent = shard.append(line, bytes.bytes)
             if !isSent { shard.close(line) }
         }
     }

@@ -40,32 +40,30 @@ extension Shard {
                 return resp.out.error("ERR max number of clients reached")
             }
             for place in 1..<max(1, words.count) {
-                unsafe addSubscription(line, session, words[place].unsafeBuffer, kind)
+                addSubscription(line, session, words[place], kind)
             }
             return
         }
         for place in 1..<max(1, words.count) {
-            unsafe removeSubscription(session, words[place].unsafeBuffer, kind)
-            unsafe confirm(session, facts.command, words[place].unsafeBuffer)
+            removeSubscription(session, words[place], kind)
+            confirm(session, facts.command, words[place])
         }
         guard words.count == 1 else { return }
         let own = subscriptions(of: session, kind)
-        if own.count == 0 { unsafe confirm(session, facts.command, nil) }
+        if own.count == 0 { confirm(session, facts.command, nil) }
         while let name = resp.channels.firstName(of: own.subscriber) {
-            unsafe name.withUnsafeBytes { name in
-                unsafe removeSubscription(session, name, kind)
-                unsafe confirm(session, facts.command, name)
-            }
+            removeSubscription(session, name.bytes, kind)
+            confirm(session, facts.command, name.bytes)
         }
     }
 
     private mutating func addSubscription(
         _ line: Line, _ session: RESPSessionID,
-        _ name: UnsafeRawBufferPointer, _ kind: Channels.Kind
+        _ name: RawSpan, _ kind: Channels.Kind
     ) {
         var own = subscriptions(of: session, kind)
-        let isCompared = unsafe kind == .pattern && !Channels.isBeginning(name)
-        let cost = unsafe resp.channels.cost(
+        let isCompared = kind == .pattern && !Channels.isBeginning(name)
+        let cost = resp.channels.cost(
             of: own.subscriber, name, kind: kind)
         if let cost {
             let count = sessions[session].subscriptionCount
@@ -82,7 +80,7 @@ extension Shard {
             }
             let user = sessions[session].context.asker
             if isCompared, user.isOrdinaryUser,
-                unsafe !resp.channels.add(pattern: name, for: user.principal)
+                !resp.channels.add(pattern: name, for: user.principal)
             {
                 held.shrink(by: cost)
                 return resp.out.error(
@@ -91,7 +89,7 @@ extension Shard {
             if own.subscriber == .null {
                 own.subscriber = resp.channels.addSubscriber(line.number)
             }
-            unsafe resp.channels.subscribe(own.subscriber, to: name, kind: kind)
+            resp.channels.subscribe(own.subscriber, to: name, kind: kind)
             own.count += 1
             if isCompared { own.compared += 1 }
             keep(own, kind, session)
@@ -102,20 +100,20 @@ extension Shard {
             case .pattern: .psubscribe
             case .sharded: .ssubscribe
             }
-        unsafe confirm(session, command, name)
+        confirm(session, command, name)
     }
 
     private mutating func removeSubscription(
-        _ session: RESPSessionID, _ name: UnsafeRawBufferPointer,
+        _ session: RESPSessionID, _ name: RawSpan,
         _ kind: Channels.Kind
     ) {
         var own = subscriptions(of: session, kind)
-        let freed = unsafe resp.channels.unsubscribe(
+        let freed = resp.channels.unsubscribe(
             own.subscriber, from: name, kind: kind)
         guard freed > 0 else { return }
         sessions[session].subscriptionMemory?.shrink(by: freed)
         own.count -= 1
-        if kind == .pattern, unsafe !Channels.isBeginning(name) { own.compared -= 1 }
+        if kind == .pattern, !Channels.isBeginning(name) { own.compared -= 1 }
         keep(own, kind, session)
     }
 
@@ -160,13 +158,13 @@ extension Shard {
 
     private mutating func confirm(
         _ session: RESPSessionID, _ command: RESPCommand,
-        _ name: UnsafeRawBufferPointer?
+        _ name: RawSpan?
     ) {
         resp.out.version = sessions[session].context.version
         resp.out.push(3)
         resp.out.bulk(command.rawValue)
-        if let name = unsafe name {
-            unsafe resp.out.bulk(name)
+        if let name = name {
+            resp.out.bulk(name)
         } else {
             resp.out.null()
         }
@@ -207,12 +205,11 @@ extension Shard {
 
     /// Delivers a message to this shard's subscribers, and replies with their number.
     mutating func publish(_ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter) {
-        if unsafe Self.isTopicChannel(words[1].unsafeBuffer) {
+        if Self.isTopicChannel(words[1]) {
             return publishToTopic(words, context, into: &out)
         }
-        out.integer(
-            unsafe deliverToSubscribers(words[1].unsafeBuffer, words[2].unsafeBuffer) { _, _ in true
-            })
+        let count = deliverToSubscribers(words[1], words[2]) { _, _ in true }
+        out.integer(count)
         // Every shard runs this, so only one of them forwards the message to the other nodes.
         if number == 0 {
             unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: false)
@@ -221,32 +218,33 @@ extension Shard {
 
     /// Delivers a message that was published on another node.
     mutating func deliverPublished(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer, isSharded: Bool
+        _ channel: RawSpan, _ message: RawSpan, isSharded: Bool
     ) {
         // A node of an earlier version has not checked the sender's rights.
-        guard unsafe isSharded || !Self.isTopicChannel(channel) else { return }
-        _ =
-            unsafe isSharded
-            ? deliverSharded(channel, message)
-            : deliverToSubscribers(channel, message) { _, _ in true }
+        guard isSharded || !Self.isTopicChannel(channel) else { return }
+        if isSharded {
+            _ = deliverSharded(channel, message)
+        } else {
+            _ = deliverToSubscribers(channel, message) { _, _ in true }
+        }
     }
 
     /// SPUBLISH: delivers a message to this shard's SSUBSCRIBE clients, and replies with their
     /// number. Patterns never match.
     mutating func publishSharded(_ words: RESPWords, into out: inout RESPWriter) {
-        out.integer(unsafe deliverSharded(words[1].unsafeBuffer, words[2].unsafeBuffer))
+        out.integer(deliverSharded(words[1], words[2]))
         if number == 0 {
             unsafe publishToNodes(words[1].unsafeBuffer, words[2].unsafeBuffer, isSharded: true)
         }
     }
 
     private mutating func deliverSharded(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer
+        _ channel: RawSpan, _ message: RawSpan
     ) -> Int {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
-        var next = unsafe resp.channels.firstSubscription(of: channel, kind: .sharded)
+        var next = resp.channels.firstSubscription(of: channel, kind: .sharded)
         while next != .null {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
@@ -254,8 +252,8 @@ extension Shard {
             push(to: transport.line(index)) { out in
                 out.push(3)
                 out.bulk("smessage")
-                unsafe out.bulk(channel)
-                unsafe out.bulk(message)
+                out.bulk(channel)
+                out.bulk(message)
             }
             delivered += 1
         }
@@ -269,13 +267,13 @@ extension Shard {
         let owner = context.asker.principal
         // A client whose credential names topics gets no keyspace notifications, because they cover
         // all keys.
-        _ = unsafe deliverToSubscribers(words[1].unsafeBuffer, words[2].unsafeBuffer) {
+        _ = deliverToSubscribers(words[1], words[2]) {
             rules.reading($1).covers(recordOf: owner, for: $1, isNamed: false)
         }
     }
 
     mutating func deliverToSubscribers(
-        _ channel: UnsafeRawBufferPointer, _ message: UnsafeRawBufferPointer,
+        _ channel: RawSpan, _ message: RawSpan,
         visit: (Line, _ isPattern: Bool) -> Void = { _, _ in },
         where mayRead: (inout Shard, Asker) -> Bool
     ) -> Int {
@@ -283,7 +281,7 @@ extension Shard {
         let start = Clock.ticks()
         defer { chargeNobody(since: start) }
         var delivered = 0
-        var next = unsafe resp.channels.firstSubscription(of: channel)
+        var next = resp.channels.firstSubscription(of: channel)
         while next != .null {
             let index = resp.channels.connection(of: next)
             next = resp.channels.subscription(after: next)
@@ -294,18 +292,18 @@ extension Shard {
             push(to: transport.line(index)) { out in
                 out.push(3)
                 out.bulk("message")
-                unsafe out.bulk(channel)
-                unsafe out.bulk(message)
+                out.bulk(channel)
+                out.bulk(message)
             }
             delivered += 1
         }
         guard resp.channels.patternCount > 0 else { return delivered }
         turn.isClockDue = true
         var patterns: [Channels.NameID] = []
-        unsafe resp.channels.findPatterns(for: channel, into: &patterns)
+        resp.channels.findPatterns(for: channel, into: &patterns)
         for number in patterns {
-            let pattern = unsafe resp.channels.pattern(number)
-            guard unsafe Glob.matches(pattern.bytes, channel.bytes) else { continue }
+            let pattern = resp.channels.pattern(number)
+            guard Glob.matches(pattern.bytes, channel) else { continue }
             next = resp.channels.firstSubscription(ofPattern: number)
             while next != .null {
                 let index = resp.channels.connection(of: next)
@@ -317,9 +315,9 @@ extension Shard {
                 push(to: transport.line(index)) { out in
                     out.push(4)
                     out.bulk("pmessage")
-                    unsafe out.bulk(pattern)
-                    unsafe out.bulk(channel)
-                    unsafe out.bulk(message)
+                    out.bulk(pattern)
+                    out.bulk(channel)
+                    out.bulk(message)
                 }
                 delivered += 1
             }
@@ -361,11 +359,11 @@ extension Shard {
             let start = out.count
             var count = 0
             let kind: Channels.Kind = row.name == "channels" ? .channel : .sharded
-            unsafe resp.channels.forEachChannel(kind: kind) { channel in
-                guard unsafe words.count < 3 || Glob.matches(words[2], channel.bytes) else {
+            resp.channels.forEachChannel(kind: kind) { channel in
+                guard words.count < 3 || Glob.matches(words[2], channel) else {
                     return
                 }
-                unsafe out.bulk(channel)
+                out.bulk(channel)
                 count += 1
             }
             out.insertArrayHead(count, at: start)
@@ -374,8 +372,8 @@ extension Shard {
             out.array((words.count - 2) * 2)
             for place in 2..<max(2, words.count) {
                 out.bulk(words[place])
-                unsafe out.integer(
-                    resp.channels.listenerCount(of: words[place].unsafeBuffer, kind: kind))
+                out.integer(
+                    resp.channels.listenerCount(of: words[place], kind: kind))
             }
         case "numpat":
             guard nodeState.shardCount > 1 else {
@@ -384,7 +382,7 @@ extension Shard {
             // Each shard lists its patterns instead of counting them, because two shards may have
             // the same pattern.
             out.array(resp.channels.patternCount)
-            unsafe resp.channels.forEachChannel(kind: .pattern) { unsafe out.bulk($0) }
+            resp.channels.forEachChannel(kind: .pattern) { out.bulk($0) }
         default: out.help(.pubsub)
         }
     }

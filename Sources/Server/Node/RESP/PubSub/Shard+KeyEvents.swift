@@ -2,6 +2,7 @@ import Cluster
 import Keyspace
 import Machine
 import RedisCommands
+import Safety
 import Storage
 import Synchronization
 import Wire
@@ -48,9 +49,7 @@ extension Shard {
     private mutating func notify(_ event: KeyEvent, _ changed: ChangedKey) {
         guard let database = store.selectArgument(of: changed.table) else { return }
         if store.mapView != nil {
-            let place = unsafe changed.key.withUnsafeBytes {
-                unsafe store.place(of: $0.bytes, in: changed.table)
-            }
+            let place = store.place(of: changed.key.bytes, in: changed.table)
             guard place == .here else { return }
         }
         let name = Array(event.rawValue.utf8)

@@ -11,13 +11,14 @@ import Wire
 extension Shard {
     private static var topicPrefix: StaticString { "__topic__:" }
 
-    static func isTopicChannel(_ channel: UnsafeRawBufferPointer) -> Bool {
-        unsafe channel.bytes.begins(with: topicPrefix)
+    static func isTopicChannel(_ channel: RawSpan) -> Bool {
+        channel.begins(with: topicPrefix)
     }
 
-    static func topic(ofChannel channel: UnsafeRawBufferPointer) -> RecordPath? {
-        guard unsafe isTopicChannel(channel) else { return nil }
-        return unsafe RecordPath(Array(channel[topicPrefix.utf8CodeUnitCount...]))
+    static func topic(ofChannel channel: RawSpan) -> RecordPath? {
+        guard isTopicChannel(channel) else { return nil }
+        return RecordPath(
+            Array(channel.extracting(droppingFirst: topicPrefix.utf8CodeUnitCount)))
     }
 
     /// Runs a client's PUBLISH once its topic has room, or has had none for a second. False: the
@@ -59,10 +60,8 @@ extension Shard {
     }
 
     private mutating func messageDelay(of words: RESPWords, by asker: Asker) -> MessageDelay? {
-        guard !isLoading, let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer),
-            let table = unsafe path.table.withUnsafeBytes({
-                unsafe store.table($0.bytes, for: asker, writes: true)
-            })
+        guard !isLoading, let path = Self.topic(ofChannel: words[1]),
+            let table = store.table(path.table.bytes, for: asker, writes: true)
         else { return nil }
         return unsafe path.key.withUnsafeBytes { key in
             let work = unsafe TableWork(
@@ -78,16 +77,15 @@ extension Shard {
         _ words: RESPWords, _ context: RESPContext, into out: inout RESPWriter
     ) {
         let asker = context.asker
-        guard let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer)
+        guard let path = Self.topic(ofChannel: words[1])
         else { return out.error("ERR the channel name must be __topic__:TABLE/KEY") }
         guard !isLoading else { return out.error("LOADING the node is still loading") }
-        let table = unsafe path.table.withUnsafeBytes {
-            unsafe store.table($0.bytes, for: asker, writes: true)
-        }
+        let table = store.table(path.table.bytes, for: asker, writes: true)
         guard let table else { return out.error(RedisError.noPermission) }
         unsafe path.key.withUnsafeBytes { key in
             var count = 0
-            _ = unsafe deliverToSubscribers(words[1].unsafeBuffer, key) { shard, reader in
+            _ = unsafe deliverToSubscribers(words[1], key.bytes) {
+                shard, reader in
                 if unsafe shard.store.reading(table, reader).covers(key.bytes, of: asker.author) {
                     count += 1
                 }
@@ -104,7 +102,7 @@ extension Shard {
                 kind: .check, asker: asker, table: table,
                 hash: store.keyspace.hashing.hash(table, key.bytes), key: key)
             var outcome = runWork(work)
-            unsafe work.value = unsafe words[2].unsafeBuffer
+            unsafe work.value = words[2].unsafeBuffer
             if outcome.status == .ok {
                 outcome = publish(work, isJSON: false, hasWaited: context.hasWaited)
             }
@@ -123,27 +121,26 @@ extension Shard {
     ) {
         guard !resp.channels.isEmpty else { return }
         let start = Array("\(Self.topicPrefix)".utf8) + message.table + [UInt8(ascii: "/")]
-        unsafe (start + message.key).withUnsafeBytes { channel in
-            let key = unsafe UnsafeRawBufferPointer(rebasing: channel[start.count...])
-            var waiting = 0
-            var hasPattern = false
-            func countWaiting(_ line: Line, isPattern: Bool) {
-                guard line.flags.intersection([.paced, .sendInFlight]) == .paced,
-                    line.blockCount >= ShardSettings.streamBlocksMax
-                else { return }
-                waiting += 1
-                if isPattern { hasPattern = true }
-            }
-            unsafe message.value.withUnsafeBytes { value in
-                _ = unsafe deliverToSubscribers(channel, value, visit: countWaiting) {
-                    unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
-                }
-            }
-            guard waiting > 0 else { return }
-            let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
-            slowPublisher(
-                owner, of: hasPattern ? .prefix(table, []) : .key(hash: hash),
-                forBytes: waiting * Bandwidth.wireBytes(channel.count + message.value.count))
+        let key = message.key
+        let channel = start + key
+        var waiting = 0
+        var hasPattern = false
+        func countWaiting(_ line: Line, isPattern: Bool) {
+            guard line.flags.intersection([.paced, .sendInFlight]) == .paced,
+                line.blockCount >= ShardSettings.streamBlocksMax
+            else { return }
+            waiting += 1
+            if isPattern { hasPattern = true }
         }
+        _ = deliverToSubscribers(
+            channel.bytes, message.value.bytes, visit: countWaiting
+        ) {
+            $0.store.reading(table, $1).covers(key.bytes, of: owner)
+        }
+        guard waiting > 0 else { return }
+        let hash = store.keyspace.hashing.hash(table, key.bytes)
+        slowPublisher(
+            owner, of: hasPattern ? .prefix(table, []) : .key(hash: hash),
+            forBytes: waiting * Bandwidth.wireBytes(channel.count + message.value.count))
     }
 }

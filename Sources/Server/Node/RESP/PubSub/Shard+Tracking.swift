@@ -58,7 +58,7 @@ extension Message {
         static var kind: Kind { .invalidated }
         let kind = Self.kind
         /// Retained for the receiver.
-var keys: Unmanaged<InvalidatedBox>
+        var keys: Unmanaged<InvalidatedBox>
     }
 }
 
@@ -82,13 +82,13 @@ final class InvalidatedBox {
 extension Shard {
     mutating func invalidate(_ changed: ChangedKey, writer: UInt64) {
         guard mayBeCached(changed.table) else { return }
-        let hash = unsafe changed.key.withUnsafeBytes { unsafe trackedHash($0) }
+        let hash = trackedHash(changed.key.bytes)
         resp.invalidated.append(changed, hash: hash, writer: writer)
     }
 
     /// A notification names no database, so equal keys of all databases count as one.
-    private func trackedHash(_ key: UnsafeRawBufferPointer) -> UInt64 {
-        unsafe store.keyspace.hashing.hash(0, key.bytes)
+    private func trackedHash(_ key: RawSpan) -> UInt64 {
+        store.keyspace.hashing.hash(0, key)
     }
 
     // MARK: Reads
@@ -132,7 +132,7 @@ extension Shard {
         else { return }
         guard words.count <= ClientTracking.keysMax else { return tracking.wantAll() }
         for place in facts.keys(words) where words[place].count <= Key.bytesMax {
-            tracking.remember(unsafe trackedHash(words[place].unsafeBuffer))
+            tracking.remember(trackedHash(words[place]))
         }
     }
 
@@ -168,7 +168,7 @@ extension Shard {
 
     mutating func receiveInvalidated(_ message: MessageView) {
         let box = unsafe message.head(as: Message.Invalidated.self).keys
-        let keys = box.takeRetainedValue().keys
+        let keys = unsafe box.takeRetainedValue().keys
         if keys.receiver == nil { sendInvalidation(keys) } else { deliverRedirected(keys) }
     }
 
@@ -236,9 +236,7 @@ extension Shard {
 
     /// A client that may not read a record must not learn that it changed.
     private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
-        unsafe entry.key.withUnsafeBytes {
-            unsafe store.reading(entry.table, asker).covers($0.bytes, of: entry.owner)
-        }
+        store.reading(entry.table, asker).covers(entry.key.bytes, of: entry.owner)
     }
 
     private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {
@@ -252,7 +250,7 @@ extension Shard {
         }
         if keys.isAll { return out.null() }
         out.array(keys.entries.count)
-        for entry in keys.entries { unsafe entry.key.withUnsafeBytes { unsafe out.bulk($0) } }
+        for entry in keys.entries { out.bulk(entry.key) }
     }
 
     // MARK: REDIRECT
@@ -462,6 +460,6 @@ extension Shard {
         out.bulk("prefixes")
         let prefixes = tracking?.options.prefixes ?? []
         out.array(prefixes.count)
-        for prefix in prefixes { unsafe prefix.withUnsafeBytes { unsafe out.bulk($0) } }
+        for prefix in prefixes { out.bulk(prefix) }
     }
 }

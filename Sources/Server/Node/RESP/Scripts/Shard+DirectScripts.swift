@@ -126,10 +126,10 @@ extension Shard {
         defer { resp.out.rewind(to: start) }
         resp.out.version = context.version
         execute(facts, words, context, into: &state.value.out)
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
+        let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
         let parts = Self.parts(resp.out, from: start)
-        if parts.isEmpty { return unsafe run.machine.run(replyBytes: reply.bytes) }
-        let whole = unsafe LongText(Array(reply), parts).flattened(
+        if parts.isEmpty { return run.machine.run(replyBytes: reply) }
+        let whole = LongText(Array(reply), parts).flattened(
             heldBy: memory(for: run.context.asker), isNeeded: facts.flags.contains(.write))
         if whole == nil { replyMemory.callForRoom() }
         return run.machine.run(reply: whole ?? RESPTransaction.outOfRoom)

@@ -29,7 +29,7 @@ extension Shard {
                 guard changeLibraries(into: &out, { $0.add(library, replaces: replaces) }) else {
                     return
                 }
-                unsafe library.name.withUnsafeBytes { unsafe out.bulk($0) }
+                out.bulk(library.name)
             case .failure(let mistake): out.error("", mistake.text)
             }
         case "list": nodeState.scripts.libraries.withLock { $0 }.list(words, into: &out)
@@ -55,7 +55,7 @@ extension Shard {
             nodeState.scripts.forgotten.add(1, ordering: .relaxed)
             out.ok()
         case "dump":
-            unsafe RDBPayload.make(libraries: libraryTexts).withUnsafeBytes { unsafe out.bulk($0) }
+            out.bulk(RDBPayload.make(libraries: libraryTexts))
         case "restore": restoreLibraries(words, into: &out)
         case "kill": killScript(isFunction: true, into: &out)
         case "stats":
@@ -83,10 +83,10 @@ extension Shard {
         guard let oldest else { return out.null() }
         out.map(3)
         out.bulk("name")
-        unsafe oldest.words[1].withUnsafeBytes { unsafe out.bulk($0) }
+        out.bulk(oldest.words[1])
         out.bulk("command")
         out.array(oldest.words.count)
-        for word in oldest.words { unsafe word.withUnsafeBytes { unsafe out.bulk($0) } }
+        for word in oldest.words { out.bulk(word) }
         out.bulk("duration_ms")
         out.integer(max(0, Int(turn.nowMs) - Int(oldest.startedMs)))
     }
@@ -104,9 +104,8 @@ extension Shard {
 
     /// The shard that has the record of all libraries.
     mutating func librariesShard() -> Int {
-        unsafe StoredSetting.functionsName.withUnsafeBytes {
-            unsafe store.shard(of: $0.bytes, in: ReservedTable.settings)
-        }
+        let name = StoredSetting.functionsName
+        return store.shard(of: name.bytes, in: ReservedTable.settings)
     }
 
     /// Changes a copy of the libraries, journals it, and then activates it. `body` returns an error

@@ -43,7 +43,7 @@ extension Shard {
         // A user's script can be evicted, like one from EVAL. Otherwise one user could fill the
         // shared cache.
         switch addScript(text, isLoaded: !asker.isOrdinaryUser) {
-        case .success(let known): unsafe known.name.digits.withUnsafeBytes { unsafe out.bulk($0) }
+        case .success(let known): out.bulk(known.name.digits)
         case .failure(let mistake):
             out.error("", mistake.text)
         }

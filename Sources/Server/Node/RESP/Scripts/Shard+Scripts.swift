@@ -351,7 +351,7 @@ extension Shard {
             machine, text, context, mayWrite: command.mayWriteByScript && found.mayWrite,
             mayAdminister: mayAdminister, atMs: turn.nowMs, state: sharedState)
         if store.isInCluster, keys > 0, store.isSpread(context.table) {
-            run.slot = unsafe tableSlot(of: words[3].unsafeBuffer, in: context.table)
+            run.slot = tableSlot(of: words[3], in: context.table)
         }
         return .success(run)
     }
@@ -446,8 +446,8 @@ extension Shard {
         }
         if facts.command == .select {
             // SELECT applies only to the rest of the script, not to the connection.
-            switch unsafe table(
-                selectedBy: words[1].unsafeBuffer, run.context, mayCreate: run.mayWrite)
+            switch table(
+                selectedBy: words[1], run.context, mayCreate: run.mayWrite)
             {
             case .refused(let why): return .answer(RESPText.error(why))
             case .table(let table): run.context.table = table

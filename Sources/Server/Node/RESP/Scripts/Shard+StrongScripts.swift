@@ -74,7 +74,7 @@ extension Shard {
         var context = run.context
         context.version = run.machine.version
         switch facts.command {
-        case .publish where unsafe Self.isTopicChannel(words[1].unsafeBuffer):
+        case .publish where Self.isTopicChannel(words[1]):
             return RESPText.error("ERR a request on a strong table can't publish to __topic__:")
         case .publish, .spublish:
             let bytes = messages.reduce(words[2].count) {

@@ -19,12 +19,10 @@ extension Shard {
             if sessions[session].name.isEmpty {
                 resp.out.null()
             } else {
-                unsafe sessions[session].name.withUnsafeBytes {
-                    unsafe resp.out.bulk($0)
-                }
+                resp.out.bulk(sessions[session].name)
             }
         case "setname":
-            guard unsafe Self.isName(words[2].unsafeBuffer) else {
+            guard Self.isName(words[2]) else {
                 return resp.out.error(Self.badName)
             }
             sessions[session].name = Array(words[2])
@@ -72,7 +70,7 @@ extension Shard {
         _ session: RESPSessionID, _ words: RESPWords,
         into out: inout RESPWriter
     ) {
-        guard unsafe Self.isName(words[3].unsafeBuffer) else {
+        guard Self.isName(words[3]) else {
             let isName = words[2].isOption("lib-name")
             return out.error(
                 isName

@@ -51,10 +51,8 @@ extension Shard {
                     if Tunables.hidden.contains(parameter.0) {
                         return String(decoding: words[place]) == parameter.0
                     }
-                    return
-                        unsafe Array(parameter.0.utf8).withUnsafeBytes {
-                            unsafe Glob.matches(words[place], $0.bytes, ignoringCase: true)
-                        }
+                    let name = Array(parameter.0.utf8)
+                    return Glob.matches(words[place], name.bytes, ignoringCase: true)
                 }
             }
             out.map(found.count)

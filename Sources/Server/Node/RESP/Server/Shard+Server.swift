@@ -224,11 +224,8 @@ extension Shard {
 
     /// Sends the new map to this shard's subscribers, as CLUSTER NODES shows it.
     mutating func publishTopology() {
-        unsafe Array("\(Self.topologyChannel)".utf8).withUnsafeBytes { channel in
-            unsafe Array(nodesText().utf8).withUnsafeBytes {
-                unsafe deliverPublished(channel, $0, isSharded: false)
-            }
-        }
+        let text = Array(nodesText().utf8)
+        deliverPublished(Self.topologyChannel.bytes, text.bytes, isSharded: false)
     }
 }
 

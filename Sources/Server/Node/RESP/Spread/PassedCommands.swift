@@ -120,15 +120,15 @@ final class PassedRequest {
     /// Adds a command whose words follow.
     func begin(words: Int) { add(encoded: RESPText.array(words)) }
 
-    func add(word: some Collection<UInt8>) {
+    func add(word: RawSpan) {
         bytes += "$\(word.count)\r\n".utf8
-        bytes += word
+        bytes.append(bytes: word)
         bytes += [0x0D, 0x0A]
     }
 
     func add(_ words: RESPWords, from first: Int = 0) {
         if first == 0 { begin(words: words.count) }
-        for place in first..<words.count { unsafe add(word: words[place].unsafeBuffer) }
+        for place in first..<words.count { add(word: words[place]) }
     }
 }
 
@@ -146,7 +146,7 @@ struct PassedStreamRead {
     /// nil: the command names all its ids.
     init?(_ words: RESPWords) {
         let keys = StreamReadPlaces(words).keys
-        guard keys.contains(where: { unsafe Self.isOpen(words[$0 + keys.count].unsafeBuffer) })
+        guard keys.contains(where: { Self.isOpen(words[$0 + keys.count]) })
         else {
             return nil
         }
@@ -154,19 +154,22 @@ struct PassedStreamRead {
         self.words = (0..<words.count).map { Array(words[$0]) }
     }
 
-    private static func isOpen(_ id: some Collection<UInt8>) -> Bool {
-        id.elementsEqual("$".utf8) || id.elementsEqual("+".utf8)
+    private static func isOpen(_ id: RawSpan) -> Bool {
+        id.equals("$") || id.equals("+")
     }
 
     mutating func write(into request: PassedRequest) {
-        asked = keys.filter { Self.isOpen(words[$0 + keys.count]) }
+        asked = keys.filter { key in
+            let id = words[key + keys.count]
+            return Self.isOpen(id.bytes)
+        }
         request.bytes = []
         request.count = 0
         let name = Array("xrevrange".utf8)
         let range = ["+", "-", "count", "1"].map { Array($0.utf8) }
         for command in asked.map({ [name, words[$0]] + range }) + [words] {
             request.begin(words: command.count)
-            for word in command { request.add(word: word) }
+            for word in command { request.add(word: word.bytes) }
         }
     }
 

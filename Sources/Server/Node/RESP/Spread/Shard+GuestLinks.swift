@@ -78,9 +78,7 @@ extension Shard {
             text = [reply[0]]
             parts = [LongText.Part(at: 1, part: LongPart(rest))]
         }
-        unsafe text.withUnsafeBytes {
-            unsafe postReply($0, parts, telling: 0, to: number, ticket: ticket)
-        }
+        postReply(text.bytes, parts, telling: 0, to: number, ticket: ticket)
     }
 
     /// Called when the connection has closed.

@@ -54,7 +54,7 @@ extension Shard {
             let moved = redirection(slot, session, facts)
         else { return nil }
         breakQueue(session)
-        unsafe moved.withUnsafeBytes { unsafe resp.out.add(reply: $0.bytes) }
+        resp.out.add(reply: moved.bytes)
         return .isAnswered
     }
 

@@ -122,7 +122,7 @@ extension Shard {
         guard !line.flags.contains(.closeAfterReply) else { return }
         _ = unblock(line, error: Self.notHereReply)
         line.flags.remove(.waiting)
-        push(to: line) { out in unsafe GuestTalk.farewell.withUnsafeBytes { unsafe out.add($0) } }
+        push(to: line) { out in out.add(GuestTalk.farewell) }
         line.flags.insert(.closeAfterReply)
     }
 
@@ -144,7 +144,7 @@ extension Shard {
     /// sent to the new replica.
     mutating func releaseIfMoved(_ client: WaitingClients.Client) {
         let hasMoved = client.keys.contains { key in
-            unsafe key.name.withUnsafeBytes { unsafe store.place(of: $0.bytes, in: key.table) }
+            store.place(of: key.name.bytes, in: key.table)
                 != .here
         }
         guard hasMoved else { return }

@@ -57,7 +57,7 @@ extension Shard {
         -> HookVerdict
     {
         if sessions[session].queue != nil { sessions[session].discardTransaction() }
-        unsafe reply.withUnsafeBytes { unsafe resp.out.add(reply: $0.bytes) }
+        resp.out.add(reply: reply.bytes)
         return .isAnswered
     }
 
@@ -181,8 +181,10 @@ extension Shard {
         guard facts.command.namesScript, case .success(let text) = script(facts.command, words)
         else { return request.add(words) }
         request.begin(words: words.count)
-        request.add(word: (facts.command == .evalsha ? "eval" : "eval_ro").utf8)
-        request.add(word: text.bytes)
+        let name: StaticString = facts.command == .evalsha ? "eval" : "eval_ro"
+        let source = text.bytes
+        request.add(word: name.bytes)
+        request.add(word: source.bytes)
         request.add(words, from: 2)
     }
 
@@ -205,7 +207,7 @@ extension Shard {
         let isStrong = store.isStrong(settings.table)
         var bySlot: [UInt16: [Int]] = [:]
         for place in facts.keys(words) {
-            let slot = unsafe tableSlot(of: words[place].unsafeBuffer, in: settings.table).slot
+            let slot = tableSlot(of: words[place], in: settings.table).slot
             bySlot[isStrong ? slot : slot - slot % UInt16(Slot.slotsPerGroup), default: []]
                 .append(place)
         }
@@ -232,10 +234,10 @@ extension Shard {
             request.held = whole.held
             request.writes = facts.flags.contains(.write)
             request.begin(words: 1 + step * part.places.count)
-            unsafe request.add(word: words[0].unsafeBuffer)
+            request.add(word: words[0])
             for place in part.places {
                 for word in place..<place + step {
-                    unsafe request.add(word: words[word].unsafeBuffer)
+                    request.add(word: words[word])
                 }
             }
             request.finish = { collect(&$0, number, $1) }

@@ -28,9 +28,9 @@ extension Shard {
 
     static var crossSlot: StaticString { "CROSSSLOT Keys in request don't hash to the same slot" }
 
-    mutating func tableSlot(of key: UnsafeRawBufferPointer, in table: TableNumber) -> TableSlot {
+    mutating func tableSlot(of key: RawSpan, in table: TableNumber) -> TableSlot {
         guard key.count <= Key.bytesMax else { return TableSlot(table: table, slot: 0) }
-        let slot = unsafe Slot.of(key.bytes, offset: store.tables[table].slotOffset)
+        let slot = Slot.of(key, offset: store.tables[table].slotOffset)
         return TableSlot(table: table, slot: slot)
     }
 
@@ -56,7 +56,7 @@ extension Shard {
                 words.count > 2
                 && (facts.command == .object || words[1].isOption("usage")
                     || words[1].isOption("object") || words[1].isOption("digest-value"))
-            return hasKey ? .slot(unsafe tableSlot(of: words[2].unsafeBuffer, in: table)) : .none
+            return hasKey ? .slot(tableSlot(of: words[2], in: table)) : .none
         case .sort, .sortRO:
             if sortsByOtherKeys(words) {
                 return .refused("ERR SORT takes no patterns in BY and GET on a spread table")
@@ -65,7 +65,7 @@ extension Shard {
         }
         var found: TableSlot?
         for place in facts.keys(words) {
-            let one = unsafe tableSlot(of: words[place].unsafeBuffer, in: table)
+            let one = tableSlot(of: words[place], in: table)
             if let found, found != one {
                 let splits = facts.acrossShards == .split && facts.command != .msetnx
                 return splits ? .slots : .refused(Self.crossSlot)
@@ -83,15 +83,13 @@ extension Shard {
         let context = sessions[session].context
         // Only a replica knows the owner of the topic's record.
         guard facts.command == .publish,
-            let path = unsafe Self.topic(ofChannel: words[1].unsafeBuffer)
+            let path = Self.topic(ofChannel: words[1])
         else {
             return spreadUse(facts, words, context)
         }
-        let table = unsafe path.table.withUnsafeBytes {
-            unsafe store.table($0.bytes, for: context.asker, writes: true)
-        }
+        let table = store.table(path.table.bytes, for: context.asker, writes: true)
         guard let table, store.isSpread(table) else { return .none }
-        return .slot(unsafe path.key.withUnsafeBytes { unsafe tableSlot(of: $0, in: table) })
+        return .slot(tableSlot(of: path.key.bytes, in: table))
     }
 
     private mutating func spreadUse(ofTransaction session: RESPSessionID)
@@ -107,7 +105,7 @@ extension Shard {
                 hasOthers = true
                 continue
             }
-            slots.append(unsafe one.key.withUnsafeBytes { unsafe tableSlot(of: $0, in: one.table) })
+            slots.append(tableSlot(of: one.key.bytes, in: one.table))
         }
         for (number, entry) in queue.entries.enumerated() {
             switch queue.withWords(number, { spreadUse(entry.facts, $0, entry.context) }) {

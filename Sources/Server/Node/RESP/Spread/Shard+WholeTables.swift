@@ -61,9 +61,8 @@ extension Shard {
                 &self, RESPText.error("CLUSTERDOWN Some keys have no live replica"))
         }
         if survey.command == .scan {
-            let cursor = unsafe survey.words[1].withUnsafeBytes {
-                unsafe SpreadCursor($0.bytes, primaries: primaries)
-            }
+            let word = survey.words[1]
+            let cursor = SpreadCursor(word.bytes, primaries: primaries)
             guard let cursor else {
                 return survey.answer(&self, RESPText.error("ERR invalid cursor"))
             }
@@ -98,7 +97,7 @@ extension Shard {
         }
         request.add(encoded: GuestTalk.expect(groups))
         request.begin(words: words.count)
-        for word in words { request.add(word: word) }
+        for word in words { request.add(word: word.bytes) }
         if !request.writes, survey.command != .bgsave {
             // The map may change while the node goes through its keys.
             request.add(encoded: GuestTalk.expect(groups))
@@ -176,8 +175,8 @@ extension Shard {
         let hasOption =
             words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
-        let everyKey = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey.bytes)
+        let everyKey = RawSpan()
+        guard store.reading(context.table, context.asker).admits(prefix: everyKey)
         else {
             return refuseCommand(RedisError.noPermission)
         }

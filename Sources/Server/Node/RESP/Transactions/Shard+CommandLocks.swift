@@ -60,7 +60,7 @@ extension Shard {
         for place in facts.keys(words) {
             let target =
                 facts.command == .copy && place == 2 ? targetTable(facts, words, context) : nil
-            guard unsafe mayLock(words[place].unsafeBuffer, target ?? context.table, context.asker)
+            guard mayLock(words[place], target ?? context.table, context.asker)
             else {
                 return false
             }

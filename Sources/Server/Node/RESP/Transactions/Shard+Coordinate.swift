@@ -50,7 +50,7 @@ extension Shard {
         if isDivided(facts, words), let arrived = sessions[session].arriving {
             replyMemory.dropUnusedTexts(for: CommandQueue.bytes(adopting: arrived))
             var queue = CommandQueue(heldBy: memory(for: context.asker))
-            return queue.adopt(facts, context, arrived) ? queue : nil
+            return unsafe queue.adopt(facts, context, arrived) ? queue : nil
         }
         // A long command is copied for each shard that takes part, so its memory is counted.
         let isLong = words.packedBytes > ReplyMemory.inlineBytesMax
@@ -155,7 +155,7 @@ extension Shard {
             }
         }
         for one in transaction.watched {
-            unsafe one.key.withUnsafeBytes { unsafe addLock($0, one.table, transaction) }
+            addLock(one.key.bytes, one.table, transaction)
         }
         transaction.scanned.command = .max
         transaction.lockSets.removeAll { $0.lockSet.isEmpty }
@@ -183,7 +183,7 @@ extension Shard {
             }
             return true
         case .object where words.count == 3:
-            unsafe addLock(words[2].unsafeBuffer, context.table, transaction)
+            addLock(words[2], context.table, transaction)
             return true
         default: break
         }
@@ -205,21 +205,21 @@ extension Shard {
             left -= 1
             let isTarget = facts.command == .copy && place == 2
             let table = isTarget ? targetTable(facts, words, context) : nil
-            unsafe addLock(words[place].unsafeBuffer, table ?? context.table, transaction)
+            addLock(words[place], table ?? context.table, transaction)
         }
         if facts.command == .move, let table = targetTable(facts, words, context) {
-            unsafe addLock(words[1].unsafeBuffer, table, transaction)
+            addLock(words[1], table, transaction)
         }
         return true
     }
 
     private mutating func addLock(
-        _ key: UnsafeRawBufferPointer, _ table: TableNumber,
+        _ key: RawSpan, _ table: TableNumber,
         _ transaction: RESPTransaction
     ) {
         let user = transaction.asker
         let number = transaction.scanned.command
-        if user.isOrdinaryUser, unsafe !mayLock(key, table, user) {
+        if user.isOrdinaryUser, !mayLock(key, table, user) {
             // The command fails. It must not write even if the admin changes the rules meanwhile.
             if number < transaction.queue.entries.count {
                 transaction.queue.entries[number].context.asker = user.adding(
@@ -227,8 +227,8 @@ extension Shard {
             }
             return
         }
-        let shard = unsafe store.shard(of: key.bytes, in: table)
-        let hash = unsafe store.keyspace.hashing.hash(table, key.bytes)
+        let shard = store.shard(of: key, in: table)
+        let hash = store.keyspace.hashing.hash(table, key)
         transaction.lockSets[shard].lockSet.keys.insert(hash)
     }
 
@@ -346,10 +346,10 @@ extension Shard {
     /// Stores a short reply until the transaction ends. If client memory is full, an error takes
     /// the place of the reply.
     mutating func keep(
-        _ bytes: UnsafeRawBufferPointer, of transaction: RESPTransaction,
+        _ bytes: RawSpan, of transaction: RESPTransaction,
         isNeeded: Bool
     ) -> [UInt8] {
-        if unsafe bytes.isEmpty { return [] }
+        if bytes.isEmpty { return [] }
         // The shortest replies are always stored: there is at most one for each queued command, and
         // the queue is limited.
         let isNeeded = isNeeded || bytes.count <= RESPTransaction.replyHeadBytes
@@ -359,7 +359,7 @@ extension Shard {
             replyMemory.callForRoom()
             return RESPTransaction.outOfRoom
         }
-        return unsafe Array(bytes)
+        return Array(bytes)
     }
 
     // MARK: Executing
@@ -600,13 +600,13 @@ extension Shard {
             execute(entry.facts, words, entry.context, into: &state.value.out)
             scratch.isInTransaction = false
         }
-        let reply = unsafe UnsafeRawBufferPointer(rebasing: resp.out.written[start...])
+        let reply = unsafe resp.out.written.bytes.extracting(droppingFirst: start)
         let parts = Self.parts(resp.out, from: start)
         if parts.isEmpty {
-            transaction.replies[number] = unsafe keep(
+            transaction.replies[number] = keep(
                 reply, of: transaction, isNeeded: false)
         } else {
-            unsafe transaction.longReplies[number] = LongText(Array(reply), parts)
+            transaction.longReplies[number] = LongText(Array(reply), parts)
         }
         resp.out.rewind(to: start)
     }
@@ -703,14 +703,12 @@ extension Shard {
         leaveLines(ticket, waitsOn)
         deliver(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals), let reply {
-                unsafe reply.withUnsafeBytes { unsafe shard.logRefusal(line, ticket, reply: $0) }
+                shard.logRefusal(line, ticket, reply: reply.bytes)
             }
             if isMuted { return }
             let isSent =
                 if let reply {
-                    unsafe reply.withUnsafeBytes {
-                        unsafe shard.append(line, $0.bytes, isNeeded: true)
-                    }
+                    shard.append(line, reply.bytes, isNeeded: true)
                 } else {
                     shard.append(line, replies: &replies)
                 }

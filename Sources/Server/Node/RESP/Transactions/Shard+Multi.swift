@@ -75,7 +75,7 @@ extension Shard {
         if let arrived = sessions[session].arriving,
             words.packedBytes >= CommandQueue.adoptedBytesMin
         {
-            isQueued = sessions[session].queue?.adopt(facts, context, arrived)
+            isQueued = unsafe sessions[session].queue?.adopt(facts, context, arrived)
         } else {
             isQueued = sessions[session].queue?.append(facts, context, words)
         }
@@ -197,9 +197,7 @@ extension Shard {
             return false
         }
         for one in watched {
-            let stamp = unsafe one.key.withUnsafeBytes {
-                unsafe store.stamp($0.bytes, one.table, for: sessions[session].context.asker)
-            }
+            let stamp = store.stamp(one.key.bytes, one.table, for: sessions[session].context.asker)
             if stamp != one.stamp {
                 resp.out.version = sessions[session].context.version
                 resp.out.nullArray()
@@ -246,17 +244,13 @@ extension Shard {
             for hash in one.keys.all { lockSet.keys.insert(hash) }
         }
         for one in watched {
-            unsafe one.key.withUnsafeBytes {
-                unsafe lockSet.keys.insert(store.keyspace.hashing.hash(one.table, $0.bytes))
-            }
+            lockSet.keys.insert(store.keyspace.hashing.hash(one.table, one.key.bytes))
         }
         return lockSet.isEmpty || !transactions.locks.blocks(lockSet)
     }
 
     mutating func shard(of watched: WatchedKey) -> Int {
-        unsafe watched.key.withUnsafeBytes {
-            unsafe self.store.shard(of: $0.bytes, in: watched.table)
-        }
+        store.shard(of: watched.key.bytes, in: watched.table)
     }
 
     /// Sets the context of each queued command. A SELECT in the queue applies to the commands after
@@ -269,7 +263,7 @@ extension Shard {
             queue.entries[number].context = context
             guard queue.entries[number].facts.command == .select else { continue }
             let selected = queue.withWords(number) {
-                unsafe table(selectedBy: $0[1].unsafeBuffer, context)
+                table(selectedBy: $0[1], context)
             }
             if case .table(let table) = selected { context.table = table }
         }

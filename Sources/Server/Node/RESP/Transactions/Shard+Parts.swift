@@ -252,7 +252,7 @@ extension Shard {
         resp.out.version = version
         write(&self, &state.value.out)
         let bytes = unsafe Array(
-            UnsafeRawBufferPointer(rebasing: resp.out.written[start...]))
+            resp.out.written.bytes.extracting(droppingFirst: start))
         resp.out.rewind(to: start)
         return bytes
     }
@@ -279,9 +279,7 @@ extension Shard {
             $0.clients(filter, asker: asker)
         } then: { shard, answers in
             let reply = shard.written(context.version) { filter.reply(to: answers, into: &$1) }
-            let kept = unsafe reply.withUnsafeBytes {
-                unsafe shard.keep($0, of: transaction, isNeeded: filter.kills)
-            }
+            let kept = shard.keep(reply.bytes, of: transaction, isNeeded: filter.kills)
             shard.transactionReplied(transaction, RESPTransaction.partSlot, kept)
         }
         return false
@@ -382,9 +380,7 @@ extension Shard {
                     isRename && !isMove ? RESPText.error("ERR no such key") : RESPText.integer(0)
                 return answered(transaction, number, missing)
             }
-            let shard = unsafe target.withUnsafeBytes {
-                unsafe self.store.shard(of: $0.bytes, in: copying.table)
-            }
+            let shard = store.shard(of: target.bytes, in: copying.table)
             transaction.parts = [RESPTransaction.Part(shard: shard, words: [])]
             transaction.step = 2
             var stepContext = context

@@ -106,9 +106,7 @@ extension Shard {
                 guard let key, seen.insert(key).inserted else {
                     continue
                 }
-                let shard = unsafe key.withUnsafeBytes {
-                    unsafe self.store.shard(of: $0.bytes, in: context.table)
-                }
+                let shard = store.shard(of: key.bytes, in: context.table)
                 if let at = named.firstIndex(where: { $0.shard == shard }) {
                     named[at].keys.append(key)
                 } else {

@@ -34,7 +34,7 @@ struct Weighing {
     var target: UInt64? = nil
 
     mutating func add(_ reply: [UInt8]) {
-        let weight = unsafe reply.withUnsafeBytes { unsafe $0.loadUnaligned(as: Weight.self) }
+        let weight = unsafe reply.bytes.unsafeLoadUnaligned(as: Weight.self)
         effortUs += weight.effortUs
         if let target { grown[target, default: ValueSize()].add(weight.sources) }
     }
@@ -183,7 +183,7 @@ extension Shard {
             weight.sources = inspect(facts, words, head.context).size()
         }
         unsafe withUnsafeBytes(of: weight) {
-            unsafe postReply($0, telling: 0, to: shard, ticket: head.ticket)
+            unsafe postReply($0.bytes, telling: 0, to: shard, ticket: head.ticket)
         }
     }
 
