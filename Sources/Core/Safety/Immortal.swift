@@ -5,7 +5,8 @@
 /// don't change `value` while another access to the same part of it is in progress.
 @safe
 public struct Immortal<Value: ~Copyable>: BitwiseCopyable {
-    @usableFromInline let address: UnsafeMutablePointer<Value>
+    /// For an accessor that is used too often to inline `value` at each use.
+    public let address: UnsafeMutablePointer<Value>
 
     @inlinable
     public init(_ value: consuming Value) {

@@ -17,14 +17,14 @@ public import Wire
     /// Where this command's reply begins in `out`.
     @usableFromInline let replyStart: Int
     @usableFromInline let outPlace: UnsafeMutablePointer<RESPWriter>
-    @usableFromInline let storePlace: UnsafeMutablePointer<Store>
+    @usableFromInline let storePlace: Immortal<Store>
     @usableFromInline let scratchPlace: UnsafeMutablePointer<CommandScratch>
 
     @inlinable @inline(__always)
     @_lifetime(copy words)
     public init(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
-        _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
+        _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>,
         into out: UnsafeMutablePointer<RESPWriter>
     ) {
         self.facts = facts
@@ -32,7 +32,7 @@ public import Wire
         self.context = context
         replyStart = unsafe out.pointee.count
         unsafe outPlace = out
-        unsafe storePlace = store
+        storePlace = store
         unsafe scratchPlace = scratch
     }
 
@@ -40,7 +40,7 @@ public import Wire
     @_lifetime(copy words)
     public init(
         _ facts: CommandFacts, _ words: RESPWords, _ context: RESPContext,
-        _ store: UnsafeMutablePointer<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
+        _ store: Immortal<Store>, _ scratch: UnsafeMutablePointer<CommandScratch>
     ) {
         let dropped = unsafe scratch.pointee.dropped
         unsafe dropped.pointee.removeAll()
@@ -53,8 +53,8 @@ public import Wire
     }
 
     @inlinable var store: Store {
-        @inline(__always) unsafeAddress { unsafe UnsafePointer(storePlace) }
-        @inline(__always) nonmutating unsafeMutableAddress { unsafe storePlace }
+        @inline(__always) unsafeAddress { unsafe UnsafePointer(storePlace.address) }
+        @inline(__always) nonmutating unsafeMutableAddress { unsafe storePlace.address }
     }
 
     @inlinable var scratch: CommandScratch {

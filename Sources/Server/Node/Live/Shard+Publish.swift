@@ -57,8 +57,8 @@ extension Shard {
             live.publisher.deliveredCursor = store.events.recent.start
         }
         if !store.events.presences.isEmpty { tendPresences() }
-        let place = unsafe storePlace
-        unsafe live.publisher.forget(at: turn.nowMs, in: &place.pointee.events)
+        let place = storePlace
+        live.publisher.forget(at: turn.nowMs, in: &place.value.events)
     }
 
     /// Whether a queued answer is ready for delivery in the next turn.

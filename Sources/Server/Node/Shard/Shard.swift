@@ -19,7 +19,7 @@ import Wire
 /// registries. In each turn of its loop a shard waits for a batch of completions and handles each,
 /// gives another slice to connections that have more input than their share, checks the timers, and
 /// sends the output that was gathered.
-@safe struct Shard: ~Copyable {
+struct Shard: ~Copyable {
     let number: Int
     let settings: ShardSettings
     /// The state that all shards share.
@@ -29,7 +29,7 @@ import Wire
     /// Sockets, their input and their output.
     var transport: Transport
     /// The records, the journal, and the commit point.
-    let storePlace: UnsafeMutablePointer<Store>
+    let storePlace: Immortal<Store>
     /// Locked keys, and the transactions that hold them.
     var transactions = OpenTransactions()
     /// This shard's side of the cluster.
@@ -53,10 +53,10 @@ import Wire
     var metrics: Metrics
 
     var nodeState: NodeState { @_transparent _read { yield sharedState.value } }
-    /// The store is behind a pointer, so that a command can use it without the shard.
+    /// The store lies outside the shard, so that a command can use it alone.
     var store: Store {
-        unsafeAddress { unsafe UnsafePointer(storePlace) }
-        nonmutating unsafeMutableAddress { unsafe storePlace }
+        unsafeAddress { unsafe UnsafePointer(storePlace.address) }
+        nonmutating unsafeMutableAddress { unsafe storePlace.address }
     }
     /// To lend `resp.out` to a mutating function of the shard, go through a copy of `respState`.
     var resp: RESPState {
@@ -101,9 +101,8 @@ import Wire
             throw SystemError("reserve memory", error.errno, hint: error.description)
         }
         let state = start.state
-        let store = UnsafeMutablePointer<Store>.allocate(capacity: 1)
-        unsafe store.initialize(
-            to: Store(
+        let store = Immortal(
+            Store(
                 keyspace, seed: start.keyspace.seed, shard: start.number,
                 wakers: (0..<state.value.shardCount).map { state.value.wakers[$0] },
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
@@ -117,7 +116,7 @@ import Wire
 
     private init(
         _ start: ShardStart, turn: Turn, transport: consuming Transport, mail: consuming Mail,
-        store: UnsafeMutablePointer<Store>
+        store: Immortal<Store>
     ) {
         number = start.number
         settings = start.settings
@@ -127,7 +126,7 @@ import Wire
         self.mail = mail
         unsafe storePlace = store
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
-        live = unsafe Live(start, store.pointee.events)
+        live = unsafe Live(start, store.value.events)
         subscribers = Subscribers(start)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
