@@ -59,7 +59,7 @@ import Wire
 }
 
 /// The receiver of an answer.
-@safe enum Recipient {
+enum Recipient {
     /// The connection that asked, in the order of its requests.
     case line
     /// Like `line`, but for a login, which is cancelled if its client disconnects.
@@ -116,7 +116,7 @@ struct PendingReplies: ~Copyable {
     private struct Closure { let run: (inout Shard, Answer) -> Void }
 
     private let clientMemory: ClientMemory
-    let places: ZeroedTable<PendingReply>
+    private let places: ZeroedTable<PendingReply>
     private let free: ZeroedTable<UInt32>
     /// These belong to the slot of the same number. They are kept apart, so that slots are plain data.
     private let closures: ZeroedTable<Closure?>

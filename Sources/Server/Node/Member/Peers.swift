@@ -5,7 +5,7 @@ import Cluster
 import Keyspace
 
 /// This shard's replication state: its changes to send to other nodes, and their changes to merge.
-@safe struct Peers: ~Copyable {
+struct Peers: ~Copyable {
     /// How long a shard may merge in one turn.
     static let mergeNsMax: UInt64 = 500_000
     /// The size and time limits for one slice of a scan or a transfer.

@@ -198,17 +198,19 @@ extension Shard {
 }
 
 /// A `TableWork` that owns a copy of its bytes.
+///
+/// It is safe because only code marked `unsafe` can take `work`, which must not outlive this object.
 @safe private final class KeptWork {
-    let work: TableWork
+    @unsafe let work: TableWork
+    private let copies: [OwnedBytes]
     let byteCount: Int
 
     init(_ original: TableWork) {
-        var count = 0
+        var copies: [OwnedBytes] = []
         func copy(_ bytes: UnsafeRawBufferPointer) -> UnsafeRawBufferPointer {
-            let own = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes.count, alignment: 8)
-            unsafe own.copyMemory(from: bytes)
-            count += bytes.count
-            return UnsafeRawBufferPointer(own)
+            let own = unsafe OwnedBytes(copying: bytes.bytes)
+            copies.append(own)
+            return unsafe UnsafeRawBufferPointer(own.memory)
         }
         var work = original
         work.isDraft = true
@@ -217,13 +219,7 @@ extension Shard {
         unsafe work.ifMatch = original.ifMatch.map(copy)
         if work.argument.kind != .none { unsafe work.argument.bytes = copy(work.argument.bytes) }
         self.work = work
-        byteCount = count
-    }
-
-    deinit {
-        unsafe work.key.deallocate()
-        unsafe work.value.deallocate()
-        unsafe work.ifMatch?.deallocate()
-        if work.argument.kind != .none { unsafe work.argument.bytes.deallocate() }
+        self.copies = copies
+        byteCount = copies.reduce(0) { $0 + $1.count }
     }
 }

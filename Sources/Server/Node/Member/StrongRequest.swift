@@ -74,6 +74,8 @@ final class StrongRequest {
 }
 
 /// The keyspace in which a shard tries out strong writes. It is empty between two rounds.
+///
+/// It is safe because it owns the keyspace's memory, and frees it only with itself.
 @safe final class Draft {
     /// While a request runs, the shard's own keyspace is here, and the draft reads logs' pages from it.
     let place = UnsafeMutablePointer<Keyspace>.allocate(capacity: 1)

@@ -10,7 +10,7 @@ import Synchronization
 /// Finds the problems that show in the shards' counters, so that no request pays for them.
 ///
 /// The main thread runs it once a second while shards work, and a shard before it shows the list.
-@safe final class ProblemCheck: @unchecked Sendable {
+final class ProblemCheck: @unchecked Sendable {
     private struct Seen {
         var refusedForMemory: UInt64 = 0
         var oldestLock: UInt64 = 0

@@ -14,6 +14,8 @@ import Synchronization
 /// State that all shards of a node share: a few counters, and the figures that each shard publishes
 /// at the end of a turn. The counters change when a connection opens or closes and when a body does
 /// not fit one buffer, never for an ordinary request.
+///
+/// It is safe because only code marked `unsafe` can follow the pointers in `loaded`.
 @safe struct NodeState: ~Copyable {
     enum Stage: UInt8, AtomicRepresentable {
         case serving

@@ -5,6 +5,8 @@ import Wire
 
 /// Settings that are fixed at start. Each shard has a copy, so that the hot path reads only its own
 /// memory.
+///
+/// It is safe because the bytes of `nodeAddress` are never freed.
 @safe struct ShardSettings {
     var http2 = HTTP2Limits()
     var limits = HTTPLimits()

@@ -17,7 +17,7 @@ import Synchronization
 
 /// A whole node: finds out what the machine supports, starts a shard for each core, and shuts them
 /// down in order.
-@safe public struct Node {
+public struct Node {
     private let setup: Setup
     /// What the shards are given.
     private let parts: ShardStart

@@ -8,6 +8,8 @@ import Machine
 import Synchronization
 
 /// Everything a shard's thread is given before it starts.
+///
+/// It is safe because the bytes of `healthBody` are never freed.
 @safe struct ShardStart: @unchecked Sendable {
     var number = 0
     let settings: ShardSettings

@@ -6,7 +6,7 @@ internal import Wire
 ///
 /// An idle connection is this slot and nothing else: input, output and body memory are borrowed
 /// while something is in flight and given back after.
-@safe struct Connection {
+struct Connection {
     enum State: UInt8 {
         case free
         case open
@@ -27,6 +27,8 @@ internal import Wire
     }
 
     /// The connection's protocol, and the state of a protocol other than HTTP.
+    ///
+    /// It is safe because only code marked `unsafe` can use the sessions of HTTP/2 and FTP.
     @safe enum Session {
         /// Nothing has arrived yet.
         case unknown
@@ -167,6 +169,8 @@ internal import Wire
 }
 
 /// A reply that is produced piece by piece while the peer reads it.
+///
+/// It is safe because only code marked `unsafe` can follow the reference to a file.
 @safe enum AnswerStream {
     case none
     /// Test only: this many bytes of filler, in chunks.
@@ -182,6 +186,8 @@ internal import Wire
 
 /// The unread bytes of a connection: none, one block of the pool, or memory of its own if the peer
 /// sent more than a block before it could be parsed.
+///
+/// It is safe because only code marked `unsafe` can reach the bytes.
 @safe struct Input {
     var base: UnsafeMutablePointer<UInt8>? = nil
     var start: UInt32 = 0

@@ -10,7 +10,10 @@ import Synchronization
 /// input that no protocol has consumed yet, and output that has not been sent yet.
 ///
 /// It knows nothing of what the bytes mean. The shard serves the protocols.
-struct Transport: ~Copyable {
+///
+/// It is safe because only code marked `unsafe` can add an HTTP/2 stream or let its session free
+/// one. That code must then end the stream's line at once, which removes it from `streams`.
+@safe struct Transport: ~Copyable {
     /// An atomic cannot move, so `Shard` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     let driver: Driver
