@@ -1,5 +1,6 @@
 import Glibc
 public import Identity
+import Safety
 
 /// Reads a connection's peer address from the kernel. Few requests need the address, so connections
 /// do not store it.
@@ -15,23 +16,17 @@ public enum PeerAddress {
             }
         }
         guard result == 0 else { return IPAddress(high: 0, low: 0) }
-        return unsafe withUnsafeBytes(of: storage) { bytes in
+        return unsafe withUnsafeBytes(of: storage) { buffer in
+            let bytes = unsafe buffer.bytes
             switch Int32(storage.ss_family) {
             case AF_INET:
-                return unsafe IPAddress(
-                    v4: UInt32(
-                        bigEndian: bytes.loadUnaligned(
-                            fromByteOffset: MemoryLayout<sockaddr_in>.offset(of: \.sin_addr)!,
-                            as: UInt32.self)))
+                let offset = MemoryLayout<sockaddr_in>.offset(of: \.sin_addr)!
+                return IPAddress(v4: UInt32(bigEndian: bytes.integer(at: offset)))
             case AF_INET6:
                 let offset = MemoryLayout<sockaddr_in6>.offset(of: \.sin6_addr)!
-                return unsafe IPAddress(
-                    high: UInt64(
-                        bigEndian: bytes.loadUnaligned(
-                            fromByteOffset: offset, as: UInt64.self)),
-                    low: UInt64(
-                        bigEndian: bytes.loadUnaligned(
-                            fromByteOffset: offset + 8, as: UInt64.self)))
+                return IPAddress(
+                    high: UInt64(bigEndian: bytes.integer(at: offset)),
+                    low: UInt64(bigEndian: bytes.integer(at: offset + 8)))
             default: return IPAddress(high: 0, low: 0)
             }
         }

@@ -104,8 +104,8 @@ public struct TokenAuthenticator: ~Copyable {
         self.isLocalMode = isLocalMode
         self.shared = shared
         invariant(key.count >= Token.keyBytesMin, "a signing key that is too short")
-        verifier = unsafe TokenVerifier(key: key.bytes, formerKey: formerKey)!
-        application = unsafe ApplicationVerifier(
+        verifier = TokenVerifier(key: key.bytes, formerKey: formerKey)!
+        application = ApplicationVerifier(
             secret: key.bytes, formerSecret: formerKey, keys: keys?.current(),
             expectations: expectations)!
         cache = TokenCache(capacity: Self.cachedTokensMax, seed: Randomness.sipKey())
@@ -387,7 +387,7 @@ public struct TokenAuthenticator: ~Copyable {
         of id: Identifier, _ name: [UInt8], _ owners: OwnerNumbers
     ) -> UInt32? {
         let known = owners.count
-        let owner = unsafe name.withUnsafeBytes { unsafe owners.number(adding: id, name: $0.bytes) }
+        let owner = owners.number(adding: id, name: name.bytes)
         // The count also grows if another shard has just added a different user. That does no harm.
         if owner != nil, owners.count > known { newOwner = (id, name) }
         return owner

@@ -1,5 +1,6 @@
 import Accounts
 import HTTPAPI
+import Safety
 import Storage
 import Identity
 import Keyspace
@@ -144,9 +145,8 @@ extension Shard {
     mutating func showUsage(_ work: TableWork, _ key: Key) -> Outcome {
         var history = usage(key)
         var extras = AnswerExtras(noStore: true)
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         if let id = unsafe Identifier(work.key.bytes),
-            let owner = unsafe store.owners.number(adding: id, name: nameless.bytes)
+            let owner = store.owners.number(adding: id, name: RawSpan())
         {
             extras.quotaOwner = owner
             let unsaved = accounts.usage.unsaved(of: owner)
@@ -154,7 +154,7 @@ extension Shard {
         }
         let text = history.shown(Self.view(work.form), atMs: UInt64(turn.wallMs))
         var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-        unsafe text.withUnsafeBytes { unsafe writer.write($0) }
+        writer.write(text.bytes)
         return unsafe Outcome(
             status: .ok, body: .made(UnsafeRawBufferPointer(writer.written)), extras: extras)
     }

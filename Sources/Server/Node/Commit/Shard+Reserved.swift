@@ -37,8 +37,7 @@ extension Shard {
         then: ((inout Shard, Answer?) -> Void)? = nil
     ) {
         let any: StaticString = "*"
-        let star = unsafe UnsafeRawBufferPointer(
-            start: any.utf8Start, count: any.utf8CodeUnitCount)
+        let star = unsafe any.bytes.unsafeBuffer
         let asker: Asker = usesReserve || table == ReservedTable.settings ? .admin : .forUser
         unsafe key.withUnsafeBytes { key in
             unsafe value.withUnsafeBytes { value in

@@ -112,7 +112,7 @@ extension Shard {
             guard let record = unsafe JournalRecord(travelled: bytes),
                 let owner = unsafe store.owners.number(
                     adding: Identifier(high: record.owner.high, low: record.owner.low),
-                    name: UnsafeRawBufferPointer(start: nil, count: 0).bytes)
+                    name: RawSpan())
             else { return false }
             let type =
                 unsafe store.contentTypes.number(of: record.contentType.bytes)

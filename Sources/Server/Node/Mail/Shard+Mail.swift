@@ -63,7 +63,7 @@ extension Shard {
         let message = keep(work, ticket: ticket)
         let payer = Payer(work.asker)
         clientMemory.hold(message.count, for: payer)
-        let group = unsafe leaseGroup(of: work.key, in: work.table)
+        let group = unsafe leaseGroup(of: work.key.bytes, in: work.table)
         asLeader(group, pausing: line, awaitsRules: awaitsLogRules(work)) { shard, refusal in
             shard.clientMemory.give(message.count, from: payer)
             guard let refusal else { return shard.release(message, to: target) }

@@ -275,7 +275,7 @@ extension Shard {
         guard let table = unsafe self.store.table(record.space, record.table.bytes),
             let owner = unsafe store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
-                name: UnsafeRawBufferPointer(start: nil, count: 0).bytes)
+                name: RawSpan())
         else { return }
         let key = unsafe Key(table, record.key, store.keyspace.hashing)
         let type =

@@ -1,5 +1,6 @@
 import Pools
 import Replication
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -259,8 +260,7 @@ extension Shard {
     private mutating func headTable(of name: RecordName, writtenWith first: RecordName) -> [UInt8] {
         guard name.table == ReservedTable.logs, store.mapView != nil else { return [] }
         guard first.table == ReservedTable.logs else { return store.spaceAndName(of: first.table) }
-        return unsafe name.key.withUnsafeBytes {
-            unsafe store.headTable(of: $0.bytes, in: name.table)
-        }
+        let key = name.key
+        return store.headTable(of: key.bytes, in: name.table)
     }
 }

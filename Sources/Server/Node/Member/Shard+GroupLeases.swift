@@ -50,12 +50,13 @@ struct NeededLeases {
 extension Shard {
     /// The group whose write leader runs the writes of a key; nil: the key's table is not spread.
     @inline(never)
-    mutating func leaseGroup(of key: UnsafeRawBufferPointer, in table: TableNumber) -> Int? {
-        store.isSpread(table) ? unsafe store.group(of: key.bytes, in: table) : nil
+    mutating func leaseGroup(of key: RawSpan, in table: TableNumber) -> Int? {
+        store.isSpread(table) ? unsafe store.group(of: key, in: table) : nil
     }
 
     mutating func leaseGroup(of name: RecordName) -> Int? {
-        unsafe name.key.withUnsafeBytes { unsafe leaseGroup(of: $0, in: name.table) }
+        let key = name.key
+        return leaseGroup(of: key.bytes, in: name.table)
     }
 
     /// Whether this node has every record of a group, and so may run its writes.

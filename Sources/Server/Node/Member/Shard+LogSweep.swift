@@ -90,9 +90,8 @@ extension Shard {
             // The strong records of a group that has moved away are out of date.
             guard decider.group.map({ hasAll(of: $0) }) ?? true else { return false }
             if lacksHead(chore.head) { return false }
-            let hash = unsafe chore.head.key.withUnsafeBytes {
-                unsafe store.keyspace.hashing.hash(chore.head.table, $0.bytes)
-            }
+            let key = chore.head.key
+            let hash = store.keyspace.hashing.hash(chore.head.table, key.bytes)
             if hasLocks, mustWait(hash) {
                 if waitsForLocks { lockedCount += 1 }
                 return waitsForLocks

@@ -1,5 +1,6 @@
 import HTTPAPI
 import Replication
+import Safety
 import Storage
 import Cluster
 import Keyspace
@@ -68,9 +69,7 @@ extension Shard {
     /// key's shard answers.
     mutating func sendSubscriberCount(_ name: [UInt8], _ key: [UInt8], id: UInt64, to asker: Origin)
     {
-        let table = unsafe name.withUnsafeBytes {
-            unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
-        }
+        let table = store.registry.number(listenedTo: name.bytes, updating: &store.tables)
         let count: Int? = unsafe key.withUnsafeBytes { key in
             guard let table else { return number == 0 ? 0 : nil }
             guard unsafe store.shard(of: key.bytes, in: table) == number else { return nil }

@@ -62,9 +62,7 @@ extension Shard {
         let (kept, name) = (KeptWork(work), unsafe Array(table))
         let ticket = awaitAnswer(line, shape.union(.agreed), pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
-            let table = unsafe name.withUnsafeBytes {
-                unsafe shard.store.table($0.bytes, adding: false)
-            }
+            let table = shard.store.table(name.bytes, adding: false)
             guard isAgreed, let table else {
                 let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
                 return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)

@@ -121,7 +121,7 @@ extension Shard {
             guard unsafe store.shard(of: record.key.bytes, in: table) == number else {
                 return false
             }
-            if let group = unsafe leaseGroup(of: record.key, in: table),
+            if let group = unsafe leaseGroup(of: record.key.bytes, in: table),
                 store.mapView?.kept.has(group) == false
             {
                 return false

@@ -93,7 +93,7 @@ extension Shard {
     @inline(never)
     mutating func requestLease(for work: TableWork) -> LeaseWaiters.Status {
         awaitsLogRules(work)
-            ? .waits : requestLease(unsafe leaseGroup(of: work.key, in: work.table))
+            ? .waits : requestLease(unsafe leaseGroup(of: work.key.bytes, in: work.table))
     }
 
     /// The reply to a client's write while this node takes none at all.

@@ -18,7 +18,7 @@ extension Shard {
 
     /// Prefetches the records of all requests that have just arrived, before the first one is
     /// parsed. Many connections with one request each gain as much as one pipeline.
-    mutating func fetchAhead(_ batch: UnsafeBufferPointer<Completion>) {
+    mutating func fetchAhead(_ batch: Span<Completion>) {
         guard batch.count > 1, nodeState.shardCount == 1 else { return }
         let hashes = unsafe http.aheadHashes
         var count = 0

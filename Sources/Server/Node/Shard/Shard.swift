@@ -108,10 +108,10 @@ struct Shard: ~Copyable {
                 shared: state.value.stores, limits: start.limits, registry: start.registry,
                 owners: start.owners, contentTypes: start.contentTypes,
                 grants: start.accounts.shared.grants, durability: start.durability,
-                outbox: ClusterOutbox(
+                outbox: unsafe ClusterOutbox(
                     origin: start.exchange.startsAs, newestStamp: start.exchange.newestStamp),
                 clientMemory: state.value.clientMemory, log: start.log))
-        return unsafe Shard(start, turn: turn, transport: transport, mail: mail, store: store)
+        return Shard(start, turn: turn, transport: transport, mail: mail, store: store)
     }
 
     private init(
@@ -124,9 +124,9 @@ struct Shard: ~Copyable {
         self.turn = turn
         self.transport = transport
         self.mail = mail
-        unsafe storePlace = store
+        storePlace = store
         peers = Peers(start.exchange, countedIn: start.state.value.clientMemory)
-        live = unsafe Live(start, store.value.events)
+        live = Live(start, store.value.events)
         subscribers = Subscribers(start)
         accounts = ShardAccounts(start)
         http = unsafe HTTPState(healthBody: start.healthBody, date: turn.date)
@@ -152,19 +152,20 @@ struct Shard: ~Copyable {
         while !hasEnded() {
             let sleepMs = prepareToWait()
             metrics.checks.longestSleepMs = max(metrics.checks.longestSleepMs, sleepMs ?? .max)
-            let batch = unsafe transport.driver.wait(timeoutMs: sleepMs)
+            let completions = unsafe transport.driver.wait(timeoutMs: sleepMs)
+            let batch = unsafe completions.span
             nodeState.wakeFlags[number].wakeUp()
             beginTurn()
             if store.keyspace.nextTaskMs <= turn.wallMs { runDueTasks() }
             if !transport.handshakes.isEmpty { resumeHandshakes() }
-            unsafe fetchAhead(batch)
+            fetchAhead(batch)
             if store.isSyncing {
                 for place in 0..<batch.count {
                     store.continueSync()
-                    unsafe act(on: batch[place])
+                    act(on: batch[place])
                 }
             } else {
-                for place in 0..<batch.count { unsafe act(on: batch[place]) }
+                for place in 0..<batch.count { act(on: batch[place]) }
             }
             readMailboxes()
             takeCheckedSignatures()

@@ -14,11 +14,8 @@ struct KeyName: Hashable {
     let key: [UInt8]
 
     var group: Int {
-        unsafe table.withUnsafeBytes { table in
-            unsafe key.withUnsafeBytes {
-                unsafe Slot.group(Slot.of($0.bytes, offset: Slot.offset(space, table: table.bytes)))
-            }
-        }
+        let offset = Slot.offset(space, table: table.bytes)
+        return Slot.group(Slot.of(key.bytes, offset: offset))
     }
 }
 
@@ -216,7 +213,7 @@ extension Shard {
 
     private mutating func contentType(_ text: [UInt8]) -> UInt16 {
         let types = store.contentTypes
-        return unsafe text.withUnsafeBytes { unsafe types.number(of: $0.bytes) }
+        return types.number(of: text.bytes)
             ?? ContentTypes.unknown
     }
 }

@@ -22,9 +22,7 @@ extension Shard {
         let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
         let (name, owners) = (from.takeBytes(), store.owners)
         guard from.isWhole else { return nil }
-        let number = unsafe name.withUnsafeBytes {
-            unsafe owners.number(adding: id, name: $0.bytes)
-        }
+        let number = owners.number(adding: id, name: name.bytes)
         return number.map { RecordOwner(rawValue: $0) }
     }
 
@@ -70,14 +68,12 @@ extension Shard {
     }
 
     mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
-        unsafe name.withUnsafeBytes { name in
-            if let known = unsafe store.tables.number(of: name.bytes, in: space),
-                !store.tables[known].isAwaited
-            {
-                return known
-            }
-            return unsafe store.registry.number(
-                of: name.bytes, in: space, adding: adding, updating: &store.tables)
+        if let known = unsafe store.tables.number(of: name.bytes, in: space),
+            !store.tables[known].isAwaited
+        {
+            return known
         }
+        return unsafe store.registry.number(
+            of: name.bytes, in: space, adding: adding, updating: &store.tables)
     }
 }

@@ -48,7 +48,7 @@ extension Shard {
     }
 
     mutating func reportIfEmpty(_ name: [UInt8]) {
-        guard let table = unsafe name.withUnsafeBytes({ unsafe store.table(.shared, $0.bytes) })
+        guard let table = store.table(.shared, name.bytes)
         else {
             return
         }

@@ -120,9 +120,9 @@ extension Shard {
                 continue
             }
             idleCalls = 0
-            let frames = unsafe UnsafeRawBufferPointer(
-                rebasing: transport.frameRoom.memory[..<count])
-            guard unsafe append(line, frames.bytes) else { return close(line) }
+            let room = transport.frameRoom
+            let frames = room.span.extracting(0..<count)
+            guard unsafe append(line, frames) else { return close(line) }
         }
         guard line.state == .open, unsafe !session.hasOutput else { return }
         if unsafe session.isOver || acceptsNoMoreRequests && session.streamCount == 0 {
