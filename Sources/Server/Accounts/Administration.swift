@@ -85,7 +85,8 @@ extension AccountService {
             }
             return nil
         case .renew(let claims):
-            let (nowS, lifetimeS) = (nowMs / 1000, Self.refreshLifetimeS)
+            let nowS = nowMs / 1000
+            let lifetimeS = Self.refreshLifetimeS
             let renewal = settings.shared.ends.read {
                 $0.renew(claims, nowS: nowS, lifetimeS: lifetimeS)
             }

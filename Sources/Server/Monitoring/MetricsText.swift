@@ -136,7 +136,8 @@ public struct MetricsText {
     }
 
     private mutating func addHooksAndFiles(_ snapshot: NodeSnapshot) {
-        let (hooks, files) = (snapshot.hooks, snapshot.files)
+        let hooks = snapshot.hooks
+        let files = snapshot.files
         gauge("needletail_hooks", "Hooks that this node sends.", hooks.count)
         gauge("needletail_hooks_owed", "Pending changes of all hooks.", hooks.owed)
         gauge("needletail_hooks_stopped", "Hooks that have stopped.", hooks.stopped)

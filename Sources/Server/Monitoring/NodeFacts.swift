@@ -14,8 +14,12 @@ public struct NodeFacts: Sendable {
         version: String, nodeID: String, driver: String, address: String, startedMs: Int64,
         directory: String
     ) {
-        (self.version, self.nodeID, self.driver) = (version, nodeID, driver)
-        (self.address, self.startedMs, self.directory) = (address, startedMs, directory)
+        self.version = version
+        self.nodeID = nodeID
+        self.driver = driver
+        self.address = address
+        self.startedMs = startedMs
+        self.directory = directory
     }
 
     public var port: String { String(address.split(separator: ":").last ?? "0") }

@@ -55,7 +55,9 @@ public struct NodeSnapshot {
         func histogram(_ add: (ShardMetrics, inout [UInt64]) -> Void) -> [UInt64] {
             metrics.reduce(into: Array(repeating: 0, count: DurationBuckets.count)) { add($1, &$0) }
         }
-        (self.facts, self.memory, nowMs) = (facts, memory, store.wallMs)
+        self.facts = facts
+        self.memory = memory
+        nowMs = store.wallMs
         shards = metrics.map(\.counters)
         turns = histogram { $0.addTurns(to: &$1) }
         requests = histogram { $0.addRequests(to: &$1) }

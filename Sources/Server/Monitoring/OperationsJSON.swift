@@ -93,7 +93,8 @@ public struct OperationsJSON {
     public var stats: String {
         let nodes = snapshot.cluster?.nodes.count ?? 1
         let alive = snapshot.cluster?.nodes.filter(\.isAlive).count ?? 1
-        let (keys, privateKeys) = (snapshot.sum(\.keys), snapshot.sum(\.privateKeys))
+        let keys = snapshot.sum(\.keys)
+        let privateKeys = snapshot.sum(\.privateKeys)
         var text = "{\"tables\":\(snapshot.tables),\"total_keys\":\(keys - min(keys, privateKeys))"
         text += ",\"total_requests\":\(snapshot.sum(\.requests)),\"average_latency_ms\":"
         text += Decimals.milliseconds(ns: snapshot.averageServiceNs)
@@ -119,7 +120,8 @@ public struct OperationsJSON {
         guard let cluster = snapshot.cluster else { return aloneInDetail }
         let members = cluster.nodes.map { node in
             let isMe = node.nodeID == facts.nodeID
-            let status = isMe && snapshot.isDraining ? "draining" : node.isAlive ? "alive" : "dead"
+            let health = node.isAlive ? "alive" : "dead"
+            let status = isMe && snapshot.isDraining ? "draining" : health
             var text = "\(quoted(node.address)):{\"status\":\"\(status)\""
             text += ",\"last_heartbeat\":\(node.lastHeardMs),\"leader\":\(node.isLeader)"
             text += ",\"node_id\":\(quoted(node.nodeID)),\"lag_ms\":\(node.lagMs)"

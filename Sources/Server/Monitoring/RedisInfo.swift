@@ -54,8 +54,12 @@ public struct RedisInfo {
         clients: (open: Int, max: Int, blocked: Int), pubsub: (channels: Int, patterns: Int),
         isLoading: Bool, redirects: Bool
     ) {
-        (self.facts, counts, self.before) = (facts, Counts(metrics), before)
-        (self.clients, self.isLoading, self.redirects) = (clients, isLoading, redirects)
+        self.facts = facts
+        counts = Counts(metrics)
+        self.before = before
+        self.clients = clients
+        self.isLoading = isLoading
+        self.redirects = redirects
         self.pubsub = pubsub
     }
 

@@ -11,7 +11,9 @@ public struct RequestNote {
     private static let shownBytesMax = 256
 
     public init(method: String = "-", principal: String = "-", id: [UInt8] = []) {
-        (self.method, self.principal, self.id) = (method, principal, id)
+        self.method = method
+        self.principal = principal
+        self.id = id
     }
 
     /// Reads method and path from the start of an HTTP request, which may be malformed.
@@ -36,7 +38,8 @@ public struct RequestNote {
                 text += (byte < 16 ? "%0" : "%") + String(byte, radix: 16, uppercase: true)
             }
         }
-        return text.isEmpty ? "-" : bytes.count < sent.count ? text + "…" : text
+        if text.isEmpty { return "-" }
+        return bytes.count < sent.count ? text + "…" : text
     }
 
     /// Where a JWT or an API key seems to begin, or else the end. A typo in a URL makes one part of

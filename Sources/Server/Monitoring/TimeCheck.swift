@@ -26,7 +26,9 @@ public struct TimeCheck {
 
         @inlinable
         public init(ticks: UInt64, ns: UInt64, processorNs: UInt64) {
-            (self.ticks, self.ns, self.processorNs) = (ticks, ns, processorNs)
+            self.ticks = ticks
+            self.ns = ns
+            self.processorNs = processorNs
         }
     }
 
@@ -72,7 +74,8 @@ public struct TimeCheck {
             return 0...0
         }
         let begun = min(max(start, last.ticks), now.ticks)
-        let (wallNs, usedNs) = (now.ns - last.ns, now.processorNs - last.processorNs)
+        let wallNs = now.ns - last.ns
+        let usedNs = now.processorNs - last.processorNs
         let part = Double(begun - last.ticks) / Double(now.ticks - last.ticks)
         let beforeNs = min(wallNs, UInt64(part * Double(wallNs)))
         let most = min(usedNs, wallNs - beforeNs)
@@ -89,7 +92,8 @@ public struct TimeCheck {
         let place = known ?? costs.count - 1
         costs[place].ns += ns
         if ns > costs[place].longestNs {
-            (costs[place].longestNs, costs[place].request) = (ns, request)
+            costs[place].longestNs = ns
+            costs[place].request = request
         }
         return costs[place]
     }
@@ -119,7 +123,9 @@ public struct TimeCheck {
 
     private mutating func enter(_ turn: UInt32) {
         guard turn != self.turn else { return }
-        (self.turn, adminNs, adminLongest) = (turn, 0, ("-", 0))
+        self.turn = turn
+        adminNs = 0
+        adminLongest = ("-", 0)
         costs.removeAll(keepingCapacity: true)
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 public import Storage
 import Identity
 public import Machine
@@ -58,9 +59,11 @@ public struct AccountMirror {
     private func apply(_ rows: [[String]], _ adopt: ([Account]) -> Void) {
         var accounts: [Account] = []
         for row in rows {
-            let (table, id, json) = (row[0], row[1], Array(row[2].utf8))
+            let table = row[0]
+            let id = row[1]
+            let json = Array(row[2].utf8)
             if table == "accounts" {
-                if let account = unsafe Account(encoded: json.bytes) {
+                if let account = Account(encoded: json.bytes) {
                     owners.name(account)
                     accounts.append(account)
                     continue
@@ -90,6 +93,6 @@ public struct AccountMirror {
 
     private static func identifier(_ text: String) -> Identifier? {
         let bytes = Array(text.utf8)
-        return unsafe Identifier(bytes.bytes)
+        return Identifier(bytes.bytes)
     }
 }

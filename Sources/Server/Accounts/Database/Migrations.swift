@@ -12,7 +12,8 @@ public enum Migrations {
     public static func run(_ url: Options.Secret, for purpose: Postgres.Purpose)
         throws(Postgres.Failure) -> String
     {
-        let (postgres, latest) = (try Postgres(url, for: purpose), purpose.latestVersion)
+        let postgres = try Postgres(url, for: purpose)
+        let latest = purpose.latestVersion
         try postgres.connect()
         try postgres.run(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(\(lock))",
@@ -49,7 +50,8 @@ public enum Migrations {
 
     /// A node never migrates the schema itself, so its role does not need that privilege.
     public static func requireLatest(_ postgres: Postgres) throws(Postgres.Failure) {
-        let (found, latest) = (try version(postgres), postgres.purpose.latestVersion)
+        let found = try version(postgres)
+        let latest = postgres.purpose.latestVersion
         guard found < latest else { return }
         throw Postgres.Failure(
             purpose: postgres.purpose,

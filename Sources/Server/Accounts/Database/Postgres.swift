@@ -41,7 +41,8 @@ import Safety
             throw Failure(purpose: purpose, reason: "libpq is not installed; apt install libpq5")
         }
         unsafe handle = unsafe made
-        (self.url, self.purpose) = (url, purpose)
+        self.url = url
+        self.purpose = purpose
     }
 
     deinit { unsafe postgres_free(handle) }
@@ -78,7 +79,8 @@ import Safety
         guard unsafe postgres_run(handle, sql, packed, Int32(values.count), timeoutMs) != 0 else {
             throw failure
         }
-        let (rows, columns) = unsafe (postgres_rows(handle), postgres_columns(handle))
+        let rows = unsafe postgres_rows(handle)
+        let columns = unsafe postgres_columns(handle)
         return (0..<rows).map { row in
             (0..<columns).map { unsafe String(cString: postgres_value(handle, row, $0)) }
         }

@@ -14,7 +14,8 @@ struct LoginReply {
 
     /// The cluster could not confirm the request.
     init(unavailable sentence: StaticString) {
-        (status, extras) = (.serviceUnavailable, AnswerExtras(retryAfterS: 1))
+        status = .serviceUnavailable
+        extras = AnswerExtras(retryAfterS: 1)
         body = .error(ErrorText(sentence))
     }
 

@@ -33,7 +33,8 @@ extension Shard {
         if all.count < nodeState.shardCount || !left.isEmpty,
             nowMs < metrics.checks.restDueMs ?? 0
         {
-            (metrics.checks.dueMs, metrics.checks.wakeMs) = (.max, nowMs + 1)
+            metrics.checks.dueMs = .max
+            metrics.checks.wakeMs = nowMs + 1
             return false
         }
         let isFirst = !nodeState.checks.isRestChecked.exchange(true, ordering: .relaxed)

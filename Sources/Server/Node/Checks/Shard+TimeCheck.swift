@@ -38,7 +38,8 @@ extension Shard {
         closeSessionsOverLimit()
         recountBuffers()
         let (dueMs, isUrgent) = checkMemory()
-        (metrics.checks.dueMs, metrics.checks.wakeMs) = (dueMs, isUrgent ? dueMs : nil)
+        metrics.checks.dueMs = dueMs
+        metrics.checks.wakeMs = isUrgent ? dueMs : nil
     }
 
     private static func reading(ns: UInt64) -> TimeCheck.Reading {
@@ -104,7 +105,8 @@ extension Shard {
     mutating func charge(_ line: Line, _ request: borrowing Request, since start: UInt64) {
         guard Clock.monotonicNs() &- turn.startNs > turnNsMax / 100 else { return }
         guard request.fitsHead else { return }
-        let (sender, client) = (asker(of: request), self.client(of: request, on: line))
+        let sender = asker(of: request)
+        let client = self.client(of: request, on: line)
         let name = unsafe "\(request.method.name) " + RequestNote.shown(Array(request.rawPath))
         charge(sender, since: start, for: name, at: client)
         watchShare(line)
@@ -153,7 +155,8 @@ extension Shard {
             waits[payer] = max(waits[payer] ?? 0, nowMs + waitMs)
         }
         nodeState.checks.restrict(untilMs: nowMs + waitMs)
-        (turn.isRestricted, turn.isClockDue) = (true, true)
+        turn.isRestricted = true
+        turn.isClockDue = true
     }
 
     /// Whether the client of a session must wait. Its input then stays unread until the wait ends.

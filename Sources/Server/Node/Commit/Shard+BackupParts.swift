@@ -18,7 +18,8 @@ final class BackupPart {
     var isWanted = true
 
     init(_ label: PartLabel, backup: LiveBackup? = nil) {
-        (self.label, self.backup) = (label, backup)
+        self.label = label
+        self.backup = backup
     }
 
     /// Takes what this node's backup has ready.
@@ -60,7 +61,8 @@ extension Shard {
         -> GatheredBackup?
     {
         guard mapView.orphans.isEmpty else { return nil }
-        let (gathered, index) = (GatheredBackup(), line.number)
+        let gathered = GatheredBackup()
+        let index = line.number
         gathered.parts = [
             BackupPart(
                 PartLabel(groups: mapView.served, exceptions: mapView.map.exceptions), backup: own)
@@ -95,10 +97,10 @@ extension Shard {
             close(flow)
         case .message(let bytes, let tag):
             var read = Unpacker(bytes)
-            let (total, isLast) = (read.take(Int.self), tag == PartMessage.lastBlock.rawValue)
-            (part.totalBytes, part.next) = (
-                total, .block(read.takeBytes(), totalBytes: total, isLast: isLast)
-            )
+            let total = read.take(Int.self)
+            let isLast = tag == PartMessage.lastBlock.rawValue
+            part.totalBytes = total
+            part.next = .block(read.takeBytes(), totalBytes: total, isLast: isLast)
             if isLast { close(flow) }
         }
     }
@@ -119,7 +121,8 @@ extension Shard {
             guard sized.count == parts.count else { return .waiting }
             (gathered.frames, gathered.totalBytes) = BackupWriter.frames(around: sized)
         }
-        let (place, part) = (gathered.current, parts[gathered.current])
+        let place = gathered.current
+        let part = parts[gathered.current]
         guard case .block(let block, _, let endsPart) = part.take() else { return .waiting }
         var bytes = gathered.frames[place] + block
         gathered.frames[place] = []

@@ -35,7 +35,8 @@ struct RestoreJob: GatherJob {
 
     /// nil: the bytes are no such records, or the node has too many tables.
     static func take(_ read: inout Unpacker, on shard: inout Shard) -> Self? {
-        let (space, name) = (Space(rawValue: read.take(UInt64.self)), read.takeBytes())
+        let space = Space(rawValue: read.take(UInt64.self))
+        let name = read.takeBytes()
         let records = (0..<read.takeCount(bytesMin: 4)).map { _ in read.takeBytes() }
         guard read.isWhole, read.left == 0, !records.isEmpty,
             (1...Tables.nameBytesMax).contains(name.count),
@@ -77,7 +78,8 @@ struct RestoreJob: GatherJob {
 
     mutating func step(on shard: inout Shard) -> JobStep<PrefixTally> {
         if let verdict { return verdict.withLock { $0 }.map { .done($0) } ?? .waits }
-        let (number, count) = (shard.number, shard.store.shardCount)
+        let number = shard.number
+        let count = shard.store.shardCount
         func isMine(_ item: Item) -> Bool {
             Slot.shard(ofGroup: item.group, shards: count) == number
         }
@@ -110,7 +112,7 @@ extension Shard {
     fileprivate mutating func restore(_ item: RestoreJob.Item) -> Bool {
         unsafe item.bytes.withUnsafeBytes { bytes in
             guard let record = unsafe JournalRecord(travelled: bytes),
-                let owner = unsafe store.owners.number(
+                let owner = store.owners.number(
                     adding: Identifier(high: record.owner.high, low: record.owner.low),
                     name: RawSpan())
             else { return false }
@@ -139,7 +141,8 @@ extension Shard {
     }
 
     fileprivate mutating func propose(_ items: [RestoreJob.Item]) -> Guarded<PrefixTally?> {
-        let (verdict, bytes) = (Guarded<PrefixTally?>(nil), items.reduce(0) { $0 + $1.bytes.count })
+        let verdict = Guarded<PrefixTally?>(nil)
+        let bytes = items.reduce(0) { $0 + $1.bytes.count }
         let request = StrongRequest(
             items.map(\.name), writes: true, growthBytes: bytes,
             run: { shard in

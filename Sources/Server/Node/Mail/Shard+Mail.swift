@@ -273,7 +273,8 @@ extension Shard {
             let reader = nodeState.mailboxes[from * shards + number].reader
             // Reads that follow each other are answered together.
             var asked = 0
-            var (count, endNs) = (Int32(0), UInt64(0))
+            var count = Int32(0)
+            var endNs = UInt64(0)
             if !reader.isEmpty { takeNewRules() }
             while let bytes = unsafe reader.next() {
                 let message = unsafe MessageView(unchecked: bytes.bytes)

@@ -51,7 +51,7 @@ extension Shard {
     /// The group whose write leader runs the writes of a key; nil: the key's table is not spread.
     @inline(never)
     mutating func leaseGroup(of key: RawSpan, in table: TableNumber) -> Int? {
-        store.isSpread(table) ? unsafe store.group(of: key, in: table) : nil
+        store.isSpread(table) ? store.group(of: key, in: table) : nil
     }
 
     mutating func leaseGroup(of name: RecordName) -> Int? {
@@ -150,7 +150,8 @@ extension Shard {
     }
 
     mutating func setBlocks(slow: GroupSet, refused: GroupSet) {
-        (peers.groupWaiters.slow, peers.groupWaiters.refused) = (slow, refused)
+        peers.groupWaiters.slow = slow
+        peers.groupWaiters.refused = refused
         reviewGroupWaiters()
     }
 

@@ -91,7 +91,8 @@ extension Shard {
     /// Pauses a connection during a change. `then` gets it, unless it has closed.
     mutating func pauseForLogRules(_ line: Line, then: @escaping (inout Shard, Line?) -> Void) {
         peers.leaseWaiters.lastWait += 1
-        let (index, wait) = (line.number, ClusterWait.logRules(wait: peers.leaseWaiters.lastWait))
+        let index = line.number
+        let wait = ClusterWait.logRules(wait: peers.leaseWaiters.lastWait)
         awaitCluster(line, wait)
         afterLogRules { shard in
             let line = shard.endWait(of: index, wait)

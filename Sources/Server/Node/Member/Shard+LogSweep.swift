@@ -3,6 +3,7 @@ import Keyspace
 import Machine
 import Pools
 import Replication
+import Safety
 import Storage
 
 /// The chores that a shard has begun.
@@ -29,7 +30,8 @@ extension Shard {
             return
         }
         if peers.chores.left.isEmpty {
-            (peers.chores.left, peers.chores.foundMs) = (store.findLogChores(), turn.nowMs)
+            peers.chores.left = store.findLogChores()
+            peers.chores.foundMs = turn.nowMs
         }
         guard !peers.chores.left.isEmpty else { return }
         guard store.isInCluster else { return runLogChores { _ in true } }

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Pools
 import Replication
+import Safety
 import Storage
 import Buffers
 import Cluster
@@ -59,7 +60,8 @@ extension Shard {
         _ shape: ReplyShape
     ) -> Bool {
         guard mayWaitForCluster, unsafe mayPropose(bytes: work.value.count) else { return false }
-        let (kept, name) = (KeptWork(work), unsafe Array(table))
+        let kept = KeptWork(work)
+        let name = unsafe Array(table)
         let ticket = awaitAnswer(line, shape.union(.agreed), pauses: true)
         let request = StrongRequest(then: { shard, isAgreed in
             let table = shard.store.table(name.bytes, adding: false)
@@ -67,7 +69,7 @@ extension Shard {
                 let outcome = isAgreed ? .keyNotFound : Self.outcome(of: .noMajority)
                 return shard.sendAnswer(outcome, to: shard.number, ticket: ticket)
             }
-            var work = kept.work
+            var work = unsafe kept.work
             work.table = table
             work.hash = unsafe shard.store.keyspace.hashing.hash(table, work.key.bytes)
             shard.propose(work, ticket: ticket)
@@ -78,7 +80,8 @@ extension Shard {
 
     /// `divertedFrom`: the shard that has the ticket, for work that was sent as eventual.
     mutating func propose(_ work: TableWork, ticket: UInt64, divertedFrom: Int? = nil) {
-        let (kept, asker) = (KeptWork(work), divertedFrom ?? number)
+        let kept = KeptWork(work)
+        let asker = divertedFrom ?? number
         let request = StrongRequest(
             [.init(table: work.table, key: unsafe Array(work.key))],
             writes: work.kind != .get && work.kind != .check,
@@ -87,7 +90,8 @@ extension Shard {
             run: { $0.draft(kept, for: asker, ticket: ticket) },
             fail: { shard, failure in
                 // The repeat of a stored append needs no memory.
-                var repeated = failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
+                var repeated =
+                    unsafe failure == .outOfMemory ? shard.repeatedAppend(kept.work) : nil
                 repeated?.extras.isAgreed = true
                 shard.answer(kept, repeated ?? Self.outcome(of: failure), to: asker, ticket: ticket)
             })
@@ -104,9 +108,10 @@ extension Shard {
     private mutating func draft(
         _ kept: KeptWork, for asker: Int, ticket: UInt64
     ) -> StrongRequest.Reply {
-        var outcome = runWork(kept.work)
-        let (owners, replicas) = (store.owners, peers.replicas)
-        let isRead = kept.work.kind == .get || outcome.status == .preconditionFailed
+        var outcome = unsafe runWork(kept.work)
+        let owners = store.owners
+        let replicas = peers.replicas
+        let isRead = unsafe kept.work.kind == .get || outcome.status == .preconditionFailed
         if outcome.mustWait || (isRead && !mayPropose(bytes: outcome.bodyCount(owners))) {
             outcome = .error(.serviceUnavailable, Outcome.tooMuchHeld)
         }
@@ -127,9 +132,9 @@ extension Shard {
     private mutating func answer(
         _ kept: KeptWork, _ outcome: Outcome, to asker: Int, ticket: UInt64
     ) {
-        if kept.work.form == .value { countUse(kept.work, outcome) }
+        if unsafe kept.work.form == .value { unsafe countUse(kept.work, outcome) }
         let outcome =
-            outcome.status.isTrouble
+            unsafe outcome.status.isTrouble
             ? explain(outcome, of: kept.work, to: asker, ticket: ticket) : outcome
         sendAnswer(outcome, to: asker, ticket: ticket)
     }
@@ -216,7 +221,7 @@ extension Shard {
         unsafe work.value = copy(original.value)
         unsafe work.ifMatch = original.ifMatch.map(copy)
         if work.argument.kind != .none { unsafe work.argument.bytes = copy(work.argument.bytes) }
-        self.work = work
+        unsafe self.work = work
         self.copies = copies
         byteCount = copies.reduce(0) { $0 + $1.count }
     }

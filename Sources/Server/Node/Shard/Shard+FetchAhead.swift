@@ -23,7 +23,7 @@ extension Shard {
         let hashes = unsafe http.aheadHashes
         var count = 0
         for place in 0..<batch.count where count < Self.fetchedAheadMax {
-            let completion = unsafe batch[place]
+            let completion = batch[place]
             guard completion.kind == .received,
                 let hash = unsafe hashOfFirstKey(
                     transport.line(completion.index),
@@ -53,7 +53,8 @@ extension Shard {
         }
         let start = unsafe http.plainTable.anyKeyPlace(in: bytes, count: count)
         guard start > 0 else { return nil }
-        let (key, most) = unsafe (bytes + start, min(count &- start, Self.prefetchedKeyBytesMax))
+        let key = unsafe bytes + start
+        let most = min(count &- start, Self.prefetchedKeyBytesMax)
         guard let end = unsafe memchr(key, 0x20, most) else { return nil }
         let name = unsafe UnsafeRawBufferPointer(
             start: key, count: UnsafeRawPointer(end) - UnsafeRawPointer(key))

@@ -67,7 +67,9 @@ final class Flow {
     private var arriving: [UInt8] = []
 
     init(_ name: Name, toShard shard: UInt16, in table: FlowTable) {
-        (self.name, self.shard, self.table) = (name, shard, table)
+        self.name = name
+        self.shard = shard
+        self.table = table
         table.open[name] = self
     }
 
@@ -103,7 +105,8 @@ final class Flow {
         case .close: return .ended(.closed)
         case .refuse: return .ended(.refused)
         case .credit:
-            let (hadRoom, count) = (hasRoom, min(unconsumed, Int(packet.value)))
+            let hadRoom = hasRoom
+            let count = min(unconsumed, Int(packet.value))
             unconsumed -= count
             table.memory.releaseBuffer(count)
             return hasRoom && !hadRoom ? .room : nil
@@ -120,7 +123,8 @@ final class Flow {
             var bytes = packet.bytes
             if !arriving.isEmpty {
                 arriving += bytes
-                (bytes, arriving) = (arriving, [])
+                bytes = arriving
+                arriving = []
             }
             owedCredit += bytes.count
             return .message(bytes, tag: UInt8(truncatingIfNeeded: packet.value))
@@ -138,7 +142,8 @@ final class Flow {
         isOpen = false
         handler = { _, _, _ in }
         table.memory.releaseBuffer(heldBytes)
-        (unconsumed, arriving) = (0, [])
+        unconsumed = 0
+        arriving = []
         table.open[name] = nil
     }
 }

@@ -152,7 +152,9 @@ extension Shard {
             let asker = takeAsker(&from, for: flow)
         else { return nil }
         let type = contentType(from.takeBytes())
-        let (needsSync, isHead, count) = (from.takeFlag(), from.takeFlag(), from.take(Int64.self))
+        let needsSync = from.takeFlag()
+        let isHead = from.takeFlag()
+        let count = from.take(Int64.self)
         var work = PassedWork(
             kind: kind, form: form, consistency: consistency, needsSync: needsSync, isHead: isHead,
             contentType: type, asker: asker, addsTable: from.takeFlag(),
@@ -161,8 +163,10 @@ extension Shard {
         if kind == .append {
             let limits = (0..<3).map { _ in from.take(Int64.self) }.map { $0 < 0 ? nil : $0 }
             var options = AppendOptions()
-            (options.count, options.bytes) = (limits[0].map { Int($0) }, limits[1].map { Int($0) })
-            (options.ageMs, options.isOnlyIfAbsent) = (limits[2], from.takeFlag())
+            options.count = limits[0].map { Int($0) }
+            options.bytes = limits[1].map { Int($0) }
+            options.ageMs = limits[2]
+            options.isOnlyIfAbsent = from.takeFlag()
             if from.left > 0 {
                 options.idempotencyKey = Identifier(
                     high: from.take(UInt64.self), low: from.take(UInt64.self))
@@ -177,7 +181,8 @@ extension Shard {
     }
 
     mutating func pack(_ answer: PassedAnswer, into packer: inout Packer) {
-        let (extras, types) = (answer.extras, store.contentTypes)
+        let extras = answer.extras
+        let types = store.contentTypes
         packer.put(answer.status.rawValue)
         packer.put(answer.tag != nil)
         packer.put(answer.tag?.version ?? 0)
@@ -196,7 +201,9 @@ extension Shard {
 
     mutating func takeAnswer(_ from: inout Unpacker) -> PassedAnswer {
         let status = HTTPStatus(rawValue: from.take(UInt16.self)) ?? .serviceUnavailable
-        let (hasTag, version, stamp) = (from.takeFlag(), from.take(UInt64.self), from.takeStamp())
+        let hasTag = from.takeFlag()
+        let version = from.take(UInt64.self)
+        let stamp = from.takeStamp()
         var extras = AnswerExtras(retryAfterS: from.take(UInt32.self))
         extras.isCompressible = from.takeFlag()
         extras.heldCoding = ContentCoding(rawValue: from.take(UInt8.self)) ?? .identity

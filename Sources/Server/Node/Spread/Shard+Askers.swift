@@ -20,7 +20,8 @@ extension Shard {
 
     mutating func takeOwner(_ from: inout Unpacker) -> RecordOwner? {
         let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
-        let (name, owners) = (from.takeBytes(), store.owners)
+        let name = from.takeBytes()
+        let owners = store.owners
         guard from.isWhole else { return nil }
         let number = owners.number(adding: id, name: name.bytes)
         return number.map { RecordOwner(rawValue: $0) }
@@ -63,17 +64,18 @@ extension Shard {
 
     /// nil: this node has no such table, or cannot add it.
     mutating func takeTable(_ from: inout Unpacker, adding: Bool) -> TableNumber? {
-        let (space, name) = (Space(rawValue: from.take(UInt64.self)), from.takeBytes())
+        let space = Space(rawValue: from.take(UInt64.self))
+        let name = from.takeBytes()
         return from.isWhole ? table(name, in: space, adding: adding) : nil
     }
 
     mutating func table(_ name: [UInt8], in space: Space, adding: Bool) -> TableNumber? {
-        if let known = unsafe store.tables.number(of: name.bytes, in: space),
+        if let known = store.tables.number(of: name.bytes, in: space),
             !store.tables[known].isAwaited
         {
             return known
         }
-        return unsafe store.registry.number(
+        return store.registry.number(
             of: name.bytes, in: space, adding: adding, updating: &store.tables)
     }
 }

@@ -115,7 +115,8 @@ extension Shard {
     }
 
     mutating func receiveFlows() {
-        let (table, endNs) = (peers.flows, Clock.monotonicNs() + Self.flowsNsMax)
+        let table = peers.flows
+        let endNs = Clock.monotonicNs() + Self.flowsNsMax
         // A passed request must meet the rules that were in force when it was sent.
         takeNewRules()
         while let news = table.incoming.first {

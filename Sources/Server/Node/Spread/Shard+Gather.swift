@@ -31,7 +31,10 @@ private final class Gathering<Job: GatherJob> {
     var retry: Retry?
 
     init(_ job: Job, _ groups: GroupSet, _ freshness: Freshness, _ then: @escaping Then) {
-        (self.job, missing, self.freshness, self.then) = (job, groups, freshness, then)
+        self.job = job
+        missing = groups
+        self.freshness = freshness
+        self.then = then
     }
 }
 
@@ -46,7 +49,8 @@ private struct HeldJob<Job: GatherJob>: ShardJob {
 
     mutating func step(on shard: inout Shard) -> JobStep<(end: JobEnd, answer: Job.Answer?)> {
         let groups = job.groups ?? .all
-        let (number, count) = (shard.number, shard.store.shardCount)
+        let number = shard.number
+        let count = shard.store.shardCount
         guard groups.contains(where: { Slot.shard(ofGroup: $0, shards: count) == number }) else {
             return .done((.done, nil))
         }
@@ -113,7 +117,8 @@ extension Shard {
         }
         if !gathering.avoided.isDisjoint(with: sources.keys) { gathering.avoided = [] }
         for (replica, groups) in sources {
-            var (packer, job) = (Packer(), gathering.job)
+            var packer = Packer()
+            var job = gathering.job
             job.groups = groups
             packer.put(store.mapView?.map.number ?? 0)
             packer.put(groups.rawValue)
@@ -137,9 +142,8 @@ extension Shard {
         case .failure(let end): mayHaveRun = end != .refused
         case .success(let bytes):
             var read = Unpacker(bytes)
-            let (ending, answer) = (
-                JobEnd(rawValue: read.take(UInt8.self)), Job.Answer(from: &read)
-            )
+            let ending = JobEnd(rawValue: read.take(UInt8.self))
+            let answer = Job.Answer(from: &read)
             guard read.isWhole, let ending else { return end(gathering, .unanswered) }
             if ending > .moved { return end(gathering, ending == .stale ? .stale : .busy) }
             if ending == .done || Job.writes { gathering.answers.append(answer) }
@@ -174,8 +178,10 @@ extension Shard {
 
     mutating func serve<Job: GatherJob>(_: Job.Type, _ flow: Flow, _ request: [UInt8]) {
         var read = Unpacker(request)
-        let (map, groups) = (read.take(UInt64.self), GroupSet(rawValue: read.take(UInt128.self)))
-        let (freshness, writes) = (Freshness(rawValue: read.take(UInt8.self)), read.takeStamps())
+        let map = read.take(UInt64.self)
+        let groups = GroupSet(rawValue: read.take(UInt128.self))
+        let freshness = Freshness(rawValue: read.take(UInt8.self))
+        let writes = read.takeStamps()
         guard map <= store.mapView?.map.number ?? 0,
             groups.isSubset(of: store.mapView?.served ?? .all),
             !isCatchingUp, mail.gatherings < Self.gatheringsMax,
@@ -196,9 +202,8 @@ extension Shard {
         whenFresh(freshness, having: writes) { shard, isFresh in
             guard isFresh else { return reply(&shard, .stale, []) }
             shard.runOnAllShards(held) { shard, parts in
-                let (ending, answers) = (
-                    parts.map(\.end).max() ?? .done, parts.compactMap(\.answer)
-                )
+                let ending = parts.map(\.end).max() ?? .done
+                let answers = parts.compactMap(\.answer)
                 guard Job.writes else { return reply(&shard, ending, answers) }
                 shard.afterReceipts { shard, _ in reply(&shard, ending, answers) }
             }

@@ -30,7 +30,8 @@ extension Shard {
                 break
             } else {
                 let (names, isMore) = store.findLeftovers(in: groups, &walk.cursor)
-                (walk.long, walk.isAtEnd) = (names, !isMore)
+                walk.long = names
+                walk.isAtEnd = !isMore
             }
         } while Clock.monotonicNs() < endNs && store.hasJournalRoom(changes: 1)
         let isEnd = walk.isAtEnd && walk.long.isEmpty

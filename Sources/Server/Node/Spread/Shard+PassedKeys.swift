@@ -21,7 +21,9 @@ private final class PassedKey {
     var isRefusing = false
 
     init(_ name: KeyName, _ flow: Flow, _ guest: Line) {
-        (self.name, self.flow, self.guest) = (name, flow, guest)
+        self.name = name
+        self.flow = flow
+        self.guest = guest
     }
 }
 
@@ -40,7 +42,8 @@ extension Shard {
 
     mutating func acceptWork(_ flow: Flow, _ first: [UInt8]) {
         var from = Unpacker(first)
-        let (name, writes) = (from.takeKeyName(), from.takeStamps())
+        let name = from.takeKeyName()
+        let writes = from.takeStamps()
         guard from.isWhole, serves(name), let guest = admitGuest(on: flow) else {
             return refuse(flow)
         }

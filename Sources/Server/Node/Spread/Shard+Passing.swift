@@ -126,7 +126,8 @@ extension Shard {
     /// The same for a group of any spread table. The `failed` nodes are asked last.
     mutating func replica(of group: Int, attempts: Int = 0, failed: Set<Origin> = []) -> Origin? {
         guard let mapView = store.mapView else { return store.outbox.origin }
-        let (stopping, nowMs) = (peers.passing.stopping, turn.nowMs)
+        let stopping = peers.passing.stopping
+        let nowMs = turn.nowMs
         return mapView.replica(of: group, attempts: attempts) {
             stopping[$0] ?? 0 > nowMs || failed.contains($0)
         }
@@ -179,13 +180,15 @@ extension Shard {
             peers.passing.keys[name] = nil
         }
         clientMemory.give(request.bytes.count, from: request.payer)
-        let (token, answer) = (from.takeStamp(), takeAnswer(&from))
+        let token = from.takeStamp()
+        let answer = takeAnswer(&from)
         // A client that does not read must not pile up long answers.
         guard request.isWrite && !answer.isRefusal || mayPropose(bytes: answer.body.count) else {
             return refuse(request.ticket, Outcome.tooMuchHeld)
         }
         if request.isWrite { noteWrite(token, in: group) }
-        (peers.passing.replyToken, peers.passing.replyUsage) = (token, answer.usage)
+        peers.passing.replyToken = token
+        peers.passing.replyUsage = answer.usage
         defer { (peers.passing.replyToken, peers.passing.replyUsage) = (nil, nil) }
         func forward(_ body: Outcome.Body) {
             var outcome = Outcome(status: answer.status, body: body, tag: answer.tag)

@@ -63,8 +63,12 @@ public struct Node {
 
     /// Makes what the shards share.
     private init(_ setup: Setup, _ postgres: Postgres?) throws {
-        let (configuration, keyspace, log) = (setup.configuration, setup.keyspace, setup.log)
-        let (shardCount, limits, settings) = (setup.shardCount, setup.limits, try setup.settings())
+        let configuration = setup.configuration
+        let keyspace = setup.keyspace
+        let log = setup.log
+        let shardCount = setup.shardCount
+        let limits = setup.limits
+        let settings = try setup.settings()
         let files = FileStore(
             directory: setup.facts.directory, fileBytesMax: configuration.fileBytesMax,
             quotaBytes: configuration.fileQuotaBytes, syncs: configuration.fsync != .no, log: log)
@@ -174,7 +178,8 @@ public struct Node {
 
     /// Opens the node to the other members, and logs that it is ready.
     private func open() throws {
-        let (options, registry) = (state.value.options, parts.registry)
+        let options = state.value.options
+        let registry = parts.registry
         try setup.bootstrap.open(
             parts.exchange, setup.cluster, signingKey: parts.accounts.jwtKey,
             turnNsMax: parts.settings.testTurnNs ?? TimeCheck.usualTurnNsMax,
@@ -189,7 +194,8 @@ public struct Node {
         guard let reader = state.value.outboxReader, let lineage = setup.bootstrap.lineage
         else { return }
         let check: ProblemCheck = state.value.problemCheck
-        let (inbox, exchange) = (state.value.files.inboxes[0], parts.exchange)
+        let inbox = state.value.files.inboxes[0]
+        let exchange = parts.exchange
         let wasMember = setup.cluster != nil
         let host = OutboxReader.Host(
             lineage: lineage, isReady: { check.whyNotReady == nil },
@@ -232,7 +238,8 @@ public struct Node {
 
     /// Drains the shards and ends the other threads. The result is the process's exit status.
     private func stop(after signal: Int32, _ signals: Signals) -> Int32 {
-        let (bound, exchange) = (setup.listeners.main.address.text, parts.exchange)
+        let bound = setup.listeners.main.address.text
+        let exchange = parts.exchange
         log.info("draining", ("signal", signal == SIGINT ? "SIGINT" : "SIGTERM"), ("addr", bound))
         var drainMs = UInt64(setup.configuration.drainTimeoutMs)
         // A long drain still accepts writes. A removed member cannot replicate them, so it drains
@@ -266,7 +273,8 @@ public struct Node {
             let endMs = pauseMs.map { Clock.monotonicMs() + $0 } ?? .max
             var signal: Int32?
             repeat {
-                let (dueMs, nowMs) = (problems.advance(latestMs: endMs), Clock.monotonicMs())
+                let dueMs = problems.advance(latestMs: endMs)
+                let nowMs = Clock.monotonicMs()
                 signal = signals.waitOrReload(
                     timeoutMs: dueMs == .max ? nil : max(dueMs, nowMs) - nowMs)
                 if let signal, signal != SIGHUP, signal != SIGALRM { return signal }

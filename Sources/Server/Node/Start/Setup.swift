@@ -36,8 +36,10 @@ struct Setup {
         _ given: Configuration, _ directory: borrowing DataDirectory, shardCount: Int,
         _ descriptors: Descriptors, _ log: Logger
     ) throws {
-        (self.shardCount, self.log) = (shardCount, log)
-        (path, disk) = (directory.path, directory.disk)
+        self.shardCount = shardCount
+        self.log = log
+        path = directory.path
+        disk = directory.disk
         if directory.hasFilesWithoutRecords {
             throw LoadFailure(
                 "\(path) has uploaded files but no journal: restore the journal, or move "

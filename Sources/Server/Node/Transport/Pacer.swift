@@ -164,7 +164,8 @@ final class Pacer {
             if nowNs > waiter.sinceNs + Self.delayNs {
                 PoolName.bandwidth.counters.countRefusal(isUnfair: waiter.isWithinShare)
             }
-            (lastLane, lastServed) = (lane, served[lane.index])
+            lastLane = lane
+            lastServed = served[lane.index]
             // A line waits again only in the next turn. Parts of a quantum would favour many lines.
             var bytes = max(Bandwidth.shortBytesMax, lane.isShort ? 0 : budget)
             if case .line(let line) = waiter.sender {
@@ -217,6 +218,7 @@ final class Pacer {
         guard unchargedBytes > 0 || hasSpentInTurn else { return }
         let dueNs = bandwidth.charge(unchargedBytes, atNs: nowNs)
         if hasSpentInTurn { refillNs = dueNs }
-        (unchargedBytes, hasSpentInTurn) = (0, false)
+        unchargedBytes = 0
+        hasSpentInTurn = false
     }
 }

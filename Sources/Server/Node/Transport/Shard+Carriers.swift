@@ -31,7 +31,8 @@ extension Shard {
     /// Counts a session's extra memory in the share of its address. False: it does not fit. A proxy
     /// carries many clients, so its connection always stays.
     mutating func countMemory(of session: HTTP2Session, on line: Line) -> Bool {
-        let (bytes, known) = unsafe (session.extraBytes, transport.carrierMemory[line.number])
+        let bytes = unsafe session.extraBytes
+        let known = transport.carrierMemory[line.number]
         let more = bytes - (known?.count ?? 0)
         guard more > 0 else {
             if more < 0 { known?.shrink(by: -more) }
@@ -122,7 +123,7 @@ extension Shard {
             idleCalls = 0
             let room = transport.frameRoom
             let frames = room.span.extracting(0..<count)
-            guard unsafe append(line, frames) else { return close(line) }
+            guard append(line, frames) else { return close(line) }
         }
         guard line.state == .open, unsafe !session.hasOutput else { return }
         if unsafe session.isOver || acceptsNoMoreRequests && session.streamCount == 0 {

@@ -135,7 +135,8 @@ extension Shard {
     ) {
         guard let excess else { return }
         var lines: [(line: Line, weight: Int)] = []
-        var (total, freed) = (0, 0)
+        var total = 0
+        var freed = 0
         // Neighbours in the slots are neighbours in the heap, so whole pages become free.
         for number in transport.lineNumbers.reversed() {
             let line = transport.line(number)
@@ -198,7 +199,8 @@ extension Shard {
             limit.all.isWithinShare(0, for: $0) ? nil : $0
         }
         let sparesBackends = limit.all.count - limit.all.held(by: .backend) >= limit.overdraft
-        var (wanted, closed) = (limit.overdraft / store.shardCount, 0)
+        var wanted = limit.overdraft / store.shardCount
+        var closed = 0
         for number in transport.lineNumbers.reversed() {
             guard wanted > 0, closed < Self.closedAtOnceMax else { break }
             let line = transport.line(number)
@@ -282,7 +284,8 @@ extension Shard {
         count.add(ownBytes: own, to: line.number)
         if case .events(let stream) = line.stream {
             let subscriber = subscribers[stream]
-            var (unsent, next) = (Int(subscriber.heldBytes), subscriber.firstPiece)
+            var unsent = Int(subscriber.heldBytes)
+            var next = subscriber.firstPiece
             // Only a stream with little to send takes a long event, so that is among the first.
             for _ in 0..<Self.countedPiecesMax where next != .null {
                 let piece = subscribers.pieces[next]

@@ -54,7 +54,8 @@ extension Shard {
             return
         }
         // Many clients read a refusal only after they have sent their whole body.
-        let (total, allowed) = (-Int(line.turnBytes), Int(settings.limits.bodyBytesMax))
+        let total = -Int(line.turnBytes)
+        let allowed = Int(settings.limits.bodyBytesMax)
         if total > allowed + ShardSettings.refusedBodyBytesMax { return close(line) }
         if total % ShardSettings.lingerStepBytes < count {
             setDeadline(line, .linger, after: ShardSettings.lingerMs)

@@ -191,7 +191,8 @@ extension Shard {
         guard count > ReplyMemory.inlineBytesMax, let (form, record) = outcome.recordShown else {
             return nil
         }
-        let (name, owners) = (store.textName(form, record, of: outcome.table), store.owners)
+        let name = store.textName(form, record, of: outcome.table)
+        let owners = store.owners
         return replyMemory.sharedText(name, count: count, isNeeded: true) {
             outcome.writeBody(owners, into: &$0)
         }

@@ -78,7 +78,8 @@ extension Shard {
     }
 
     private mutating func dropEndedWaiters() {
-        let (ended, waiters) = (transport.room.ended, transport.room.waiters)
+        let ended = transport.room.ended
+        let waiters = transport.room.waiters
         guard !ended.isEmpty else { return }
         transport.room.ended = [:]
         transport.room.waiters = waiters.enumerated().compactMap { place, waiter in
@@ -102,7 +103,8 @@ extension Shard {
         refuseLateWork()
         let waiters = transport.room.waiters
         transport.room.waiters = []
-        var (served, stopped) = (Set<Payer>(), Set<Payer>())
+        var served = Set<Payer>()
+        var stopped = Set<Payer>()
         var isTurnUsed = false
         for waiter in waiters {
             guard !isTurnUsed, !stopped.contains(waiter.payer) else {
