@@ -1,6 +1,7 @@
 import Glibc
 import Identity
 import Machine
+import Safety
 import Synchronization
 
 /// A job that computes one password hash on the worker thread. The worker pool has a pointer to the
@@ -53,7 +54,7 @@ struct LoginJob: WorkerJob, ~Copyable {
                 let salt = Randomness.bytes(PasswordHash.saltBytes)
                 return .derived(
                     try PasswordHash.derive(
-                        hashing.secret.secret, salt: unsafe salt.bytes, cost: cost))
+                        hashing.secret.secret, salt: salt.bytes, cost: cost))
             case .compare(let password):
                 return .compared(try password.matches(hashing.secret.secret))
             }

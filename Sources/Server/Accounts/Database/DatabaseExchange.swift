@@ -43,7 +43,7 @@ public final class DatabaseExchange: Sendable {
         case away
     }
 
-    public enum Answer: Sendable {
+    public enum DatabaseAnswer: Sendable {
         case reply(Request, Reply)
         /// `stored` and `adopt` go to `AccountService` on shard 0.
         case stored(serial: UInt64, isStored: Bool)
@@ -59,7 +59,7 @@ public final class DatabaseExchange: Sendable {
 
     private struct State {
         var requests: [Request] = []
-        var answers: [[Answer]]
+        var answers: [[DatabaseAnswer]]
         var isAway = false
         var isStopping = false
         var hasStopped = false
@@ -97,8 +97,8 @@ public final class DatabaseExchange: Sendable {
         return isTaken
     }
 
-    public func takeAnswers(for shard: Int) -> [Answer] {
-        let taken = state.withLock { state -> [Answer] in
+    public func takeAnswers(for shard: Int) -> [DatabaseAnswer] {
+        let taken = state.withLock { state -> [DatabaseAnswer] in
             // An empty result would share its buffer with the queue.
             if state.answers[shard].isEmpty { return [] }
             let taken = Array(state.answers[shard].prefix(Self.answersPerTurn))
@@ -115,7 +115,7 @@ public final class DatabaseExchange: Sendable {
         state.withLock { $0.requests.isEmpty ? nil : $0.requests.removeFirst() }
     }
 
-    func send(_ answer: Answer, to shard: Int) {
+    func send(_ answer: DatabaseAnswer, to shard: Int) {
         state.withLock { $0.answers[shard].append(answer) }
         shardWakers[shard].wake()
     }

@@ -144,7 +144,7 @@ extension Shard {
         guard let service = accounts.service else { return }
         let answer = service.value.carryOut(
             order, asker: asker.number, nowMs: UInt64(turn.wallMs))
-        if let answer { deliver(answer, to: asker) }
+        if let answer { answerLogin(answer, to: asker) }
         storeAccounts()
     }
 
@@ -161,7 +161,7 @@ extension Shard {
             onlyKnown: onlyKnown, isLocal: isLocal, newSecret: newSecret, email: email, form: form,
             nowMs: UInt64(turn.wallMs),
             monotonicNs: Clock.monotonicNs())
-        if let answer { deliver(answer, to: asker) }
+        if let answer { answerLogin(answer, to: asker) }
         storeAccounts()
     }
 
@@ -174,7 +174,7 @@ extension Shard {
             let (asker, answer) = service.value.nextAnswer(
                 nowMs: UInt64(turn.wallMs), monotonicNs: Clock.monotonicNs())
         {
-            deliver(answer, to: LoginAsker(number: asker))
+            answerLogin(answer, to: LoginAsker(number: asker))
             left -= 1
         }
         storeAccounts()
@@ -285,7 +285,7 @@ extension Shard {
         }
     }
 
-    mutating func deliver(_ answer: LoginAnswer, to asker: LoginAsker) {
+    mutating func answerLogin(_ answer: LoginAnswer, to asker: LoginAsker) {
         metrics.counters.count(answer)
         let reply = LoginReply(
             answer, signup: signup, isDatabaseAway: accounts.database?.isAway == true)
@@ -294,6 +294,6 @@ extension Shard {
     }
 
     mutating func send(_ reply: LoginReply, to asker: LoginAsker) {
-        run(on: asker.shard) { $0.deliver(asker.ticket) { $0.loginAnswered($1, $2, reply) } }
+        run(on: asker.shard) { $0.deliverInOrder(asker.ticket) { $0.loginAnswered($1, $2, reply) } }
     }
 }

@@ -74,7 +74,7 @@ extension Shard {
         let kind = unsafe answer.load(as: Message.Kind.self)
         if kind == .commandReply { return unsafe withholdReply(answer) }
         invariant(kind == .answer, "a message that is no answer waits for the commit point")
-        var head = unsafe answer.load(as: Message.Answer.self)
+        var head = unsafe answer.load(as: Message.WorkAnswer.self)
         let body: StaticString = "The disk failed: this write may or may not have been applied"
         if let long = unsafe head.long { _ = unsafe SharedBytes.taken(long) }
         let text = SharedBytes(body.utf8CodeUnitCount, countedIn: clientMemory) { $0.write(body) }
@@ -83,7 +83,7 @@ extension Shard {
         head.hasTag = false
         head.reason = .error
         head.status = HTTPStatus.serviceUnavailable.rawValue
-        unsafe answer.storeBytes(of: head, as: Message.Answer.self)
+        unsafe answer.storeBytes(of: head, as: Message.WorkAnswer.self)
     }
 
     private mutating func releaseHeld() {

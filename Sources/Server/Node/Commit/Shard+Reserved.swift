@@ -4,6 +4,7 @@ import Keyspace
 import Machine
 import Options
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -34,7 +35,7 @@ extension Shard {
     mutating func store(
         _ key: [UInt8], _ value: [UInt8], in table: TableNumber, onlyNew: Bool = false,
         onlyOld: Bool = false, ttlMs: Int64 = 0, usesReserve: Bool = false,
-        then: ((inout Shard, Answer?) -> Void)? = nil
+        then: ((inout Shard, WorkAnswer?) -> Void)? = nil
     ) {
         let any: StaticString = "*"
         let star = unsafe any.bytes.unsafeBuffer
@@ -54,7 +55,7 @@ extension Shard {
     /// Deletes an internal record; see `submit(_:then:)`.
     @discardableResult
     mutating func remove(
-        _ key: [UInt8], from table: TableNumber, then: ((inout Shard, Answer?) -> Void)? = nil
+        _ key: [UInt8], from table: TableNumber, then: ((inout Shard, WorkAnswer?) -> Void)? = nil
     ) -> Bool {
         unsafe key.withUnsafeBytes { key in
             let work = unsafe TableWork(

@@ -242,7 +242,9 @@ extension Shard {
                     name.bytes, $0.bytes, from: session.peer, ticket: ticket, onlyKnown: true)
             }
         }
-        if !isSent { deliver(ticket) { shard, _, _ in shard.endFTP(session, because: .busy) } }
+        if !isSent {
+            deliverInOrder(ticket) { shard, _, _ in shard.endFTP(session, because: .busy) }
+        }
     }
 
     @inline(never)

@@ -148,7 +148,7 @@ extension Shard {
     ) {
         let busy = FileFailure.unavailable("The node is too busy: try again")
         guard mayWaitForCluster else { return reply(.failure(busy)) }
-        let then = { (_: inout Shard, answer: Answer?) in
+        let then = { (_: inout Shard, answer: WorkAnswer?) in
             guard let answer else { return reply(.failure(busy)) }
             reply(Self.failure(answer).map { .failure($0) } ?? .success(answer.tag))
         }
@@ -175,7 +175,7 @@ extension Shard {
         }
     }
 
-    private static func failure(_ answer: Answer) -> FileFailure? {
+    private static func failure(_ answer: WorkAnswer) -> FileFailure? {
         let sentence = unsafe answer.error?.string ?? ""
         return switch answer.status {
         case .ok, .created: nil

@@ -172,7 +172,7 @@ extension Shard {
         var count: UInt64 = 0
         while let reply = replies.next() {
             count &+= 1
-            deliver(reply.ticket, whole: reply.bytes)
+            deliverInOrder(reply.ticket, whole: reply.bytes)
         }
         metrics.counters.answers2xx &+= count
         // Each reply counts as a message, and `readMailboxes` has counted one.

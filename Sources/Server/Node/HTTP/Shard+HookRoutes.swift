@@ -134,7 +134,7 @@ extension Shard {
     }
 
     private mutating func replyHooks(_ answer: HookOrder.Answer, ticket: UInt64) {
-        deliver(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, line, shape in
             guard answer.status == .noContent else {
                 let extras = AnswerExtras(noStore: true)
                 return shard.replyBody(line, shape, answer.status, extras, answer.body)

@@ -280,10 +280,13 @@ extension Shard {
         askPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }
             switch submitted ?? .busy {
-            case .done(let outcome): shard.deliver(ticket) { $0.replyOutcome($1, $2, outcome) }
+            case .done(let outcome):
+                shard.deliverInOrder(ticket) { $0.replyOutcome($1, $2, outcome) }
             case .pending: break
             case .busy:
-                shard.deliver(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
+                shard.deliverInOrder(ticket) {
+                    $0.replyError($1, $2, .serviceUnavailable, .tooBusy)
+                }
             }
         }
     }

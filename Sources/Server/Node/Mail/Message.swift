@@ -76,7 +76,7 @@ enum Message {
     }
 
     /// It is safe because only code marked `unsafe` can follow its reference.
-    @safe struct Answer: MessageHead {
+    @safe struct WorkAnswer: MessageHead {
         static var kind: Kind { .answer }
         let kind = Self.kind
         var status: UInt16

@@ -77,7 +77,7 @@ enum Recipient {
 /// The answer to work on a key. Its body is valid only during the call that it is passed to.
 ///
 /// It is safe because only code marked `unsafe` can read the bytes that it borrows.
-@safe struct Answer {
+@safe struct WorkAnswer {
     let status: HTTPStatus
     let tag: (version: UInt64, stamp: Stamp)?
     let reason: Outcome.Reason
@@ -113,7 +113,7 @@ struct PendingReplies: ~Copyable {
     static let noTicket = UInt64.max
 
     /// In a struct, a closure is stored without a second allocation.
-    private struct Closure { let run: (inout Shard, Answer) -> Void }
+    private struct Closure { let run: (inout Shard, WorkAnswer) -> Void }
 
     private let clientMemory: ClientMemory
     private let places: ZeroedTable<PendingReply>
@@ -239,14 +239,14 @@ struct PendingReplies: ~Copyable {
     /// `then` runs once, even if its client has left, and holds what it captures until then. So it
     /// captures the ticket of its reply, not a `Line` whose slot may be reused. The slots bound how many
     /// closures wait; one that captures a client's bytes must charge them to `ClientMemory`.
-    mutating func ticket(then: @escaping (inout Shard, Answer) -> Void) -> UInt64 {
+    mutating func ticket(then: @escaping (inout Shard, WorkAnswer) -> Void) -> UInt64 {
         let ticket = ticket(for: .closure)
         closures[Int(UInt32(truncatingIfNeeded: ticket))] = Closure(run: then)
         return ticket
     }
 
     /// Frees a slot of `ticket(then:)`, and returns its closure.
-    mutating func takeClosure(_ place: UInt32) -> (inout Shard, Answer) -> Void {
+    mutating func takeClosure(_ place: UInt32) -> (inout Shard, WorkAnswer) -> Void {
         give(place)
         guard let closure = closures[Int(place)].take() else {
             invariantBroken("a slot has lost its closure")

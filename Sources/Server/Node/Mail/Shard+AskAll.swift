@@ -24,16 +24,16 @@ private final class ShardSurvey: @unchecked Sendable {
 
 /// Long work that every shard does for itself, in short steps between other requests.
 protocol ShardJob: Sendable {
-    associatedtype Answer: Sendable
+    associatedtype Output: Sendable
 
-    mutating func step(on shard: inout Shard) -> JobStep<Answer>
+    mutating func step(on shard: inout Shard) -> JobStep<Output>
 }
 
-enum JobStep<Answer> {
+enum JobStep<Output> {
     case more
     /// Nothing can be done before the next turn.
     case waits
-    case done(Answer)
+    case done(Output)
 }
 
 extension Shard {
@@ -52,7 +52,7 @@ extension Shard {
 
     /// Like `askAllShards`. Each shard runs a copy of the job.
     mutating func runOnAllShards<Job: ShardJob>(
-        _ job: Job, then: @escaping (inout Shard, [Job.Answer]) -> Void
+        _ job: Job, then: @escaping (inout Shard, [Job.Output]) -> Void
     ) {
         let survey = ShardSurvey(asker: number, shards: store.shardCount) {
             var job = job
@@ -67,7 +67,7 @@ extension Shard {
                 return nil
             }
         } _: { shard, answers in
-            then(&shard, answers.compactMap { $0 as? Job.Answer })
+            then(&shard, answers.compactMap { $0 as? Job.Output })
         }
         for shard in 0..<store.shardCount where shard != number { post(survey, to: shard) }
         answer(survey, survey.begin())
@@ -122,8 +122,8 @@ extension Shard {
 }
 
 /// A job that is short enough for one step.
-struct SingleStep<Answer: Sendable>: ShardJob {
-    let ask: @Sendable (inout Shard) -> Answer
+struct SingleStep<Output: Sendable>: ShardJob {
+    let ask: @Sendable (inout Shard) -> Output
 
-    func step(on shard: inout Shard) -> JobStep<Answer> { .done(ask(&shard)) }
+    func step(on shard: inout Shard) -> JobStep<Output> { .done(ask(&shard)) }
 }

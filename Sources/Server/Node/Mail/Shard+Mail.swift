@@ -142,8 +142,9 @@ extension Shard {
     }
 
     @inline(__always)
-    private static func head(of outcome: Outcome, count: Int, ticket: UInt64) -> Message.Answer {
-        unsafe Message.Answer(
+    private static func head(of outcome: Outcome, count: Int, ticket: UInt64) -> Message.WorkAnswer
+    {
+        unsafe Message.WorkAnswer(
             status: outcome.status.rawValue, hasTag: outcome.tag != nil, reason: outcome.reason,
             extras: outcome.extras, ticket: ticket, version: outcome.tag?.version ?? 0,
             stamp: outcome.tag?.stamp.rawValue ?? 0, bodyCount: UInt32(count), long: nil)
@@ -153,7 +154,7 @@ extension Shard {
     mutating func sendAnswer(
         _ status: HTTPStatus, _ extras: AnswerExtras, _ body: ReplyBody, ticket: UInt64
     ) {
-        deliver(ticket) { $0.replyBody($1, $2, status, extras, body) }
+        deliverInOrder(ticket) { $0.replyBody($1, $2, status, extras, body) }
     }
 
     /// Sends an outcome that need not wait for this shard's journal to the shard of its client.
@@ -409,27 +410,29 @@ extension Shard {
     }
 
     private mutating func receiveAnswer(_ message: MessageView) {
-        let head = message.head(as: Message.Answer.self)
+        let head = message.head(as: Message.WorkAnswer.self)
         let long = unsafe head.long.map { unsafe SharedBytes.taken($0) }
         var body = message.body(after: head)
         let bytes = unsafe long?.bytes ?? body.take(head.bodyCount).unsafeBuffer
-        var answer = unsafe Answer(
+        var answer = unsafe WorkAnswer(
             status: HTTPStatus(rawValue: head.status)!,
             tag: head.hasTag ? (head.version, Stamp(rawValue: head.stamp)) : nil,
             reason: head.reason, extras: head.extras, body: bytes)
         defer { withExtendedLifetime(long) {} }
-        if head.reason == .none { return deliver(answer, long, ticket: head.ticket) }
+        if head.reason == .none { return passToRecipient(answer, long, ticket: head.ticket) }
         let count = unsafe ErrorText.bodyCount(bytes)
         unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
             unsafe ErrorText.write(bytes, into: &writer)
             unsafe answer.sentence = bytes
             unsafe answer.body = UnsafeRawBufferPointer(writer.written)
-            deliver(answer, nil, ticket: head.ticket)
+            passToRecipient(answer, nil, ticket: head.ticket)
         }
     }
 
-    private mutating func deliver(_ answer: Answer, _ long: SharedBytes?, ticket: UInt64) {
+    private mutating func passToRecipient(
+        _ answer: WorkAnswer, _ long: SharedBytes?, ticket: UInt64
+    ) {
         guard let place = mail.pending.place(of: ticket) else { return }
         switch mail.pending.recipient(place) {
         case .manyKeys(let request, let slot):
@@ -441,7 +444,8 @@ extension Shard {
         case .closure:
             let then = mail.pending.takeClosure(place)
             then(&self, answer)
-        case .line, .login, .transaction: deliver(ticket) { $0.replyAnswer($1, $2, answer, long) }
+        case .line, .login, .transaction:
+            deliverInOrder(ticket) { $0.replyAnswer($1, $2, answer, long) }
         }
     }
 }

@@ -45,7 +45,7 @@ extension Shard {
         return true
     }
 
-    /// Lets later requests run. `deliver` does that, so only a reply that is held back needs it.
+    /// Lets later requests run. `deliverInOrder` does that, so only a reply that is held back needs it.
     @inline(never)
     mutating func endPause(_ ticket: UInt64) {
         guard let place = mail.pending.place(of: ticket) else { return }
@@ -78,7 +78,7 @@ extension Shard {
 
     /// Delivers an answer. If it is next in order, it is sent at once, together with the ready
     /// replies behind it. Otherwise it is buffered. `render` writes it like any other reply.
-    mutating func deliver(
+    mutating func deliverInOrder(
         _ ticket: UInt64, _ render: (inout Shard, Line, ReplyShape) -> Void
     ) {
         guard let place = mail.pending.place(of: ticket) else { return }
@@ -119,7 +119,7 @@ extension Shard {
     /// Delivers a reply that another shard has written. Usually it is next in order and fits the last
     /// block, and then it needs only a copy.
     @inline(always)
-    mutating func deliver(_ ticket: UInt64, whole reply: RawSpan) {
+    mutating func deliverInOrder(_ ticket: UInt64, whole reply: RawSpan) {
         guard let place = mail.pending.place(of: ticket) else { return }
         let entry = mail.pending.entry(place)
         let index = entry.value.connection
@@ -134,7 +134,7 @@ extension Shard {
 
     @inline(never)
     private mutating func deliverByAppending(_ ticket: UInt64, _ reply: RawSpan) {
-        deliver(ticket) { shard, line, _ in
+        deliverInOrder(ticket) { shard, line, _ in
             if !shard.append(line, reply, isNeeded: true) { shard.close(line) }
         }
     }

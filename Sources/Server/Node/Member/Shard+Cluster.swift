@@ -137,7 +137,7 @@ extension Shard {
         case .refusal(let ticket, let status, let why):
             let status = HTTPStatus(rawValue: status) ?? .serviceUnavailable
             sendAnswer(status, .none, .error(ErrorText(why)), ticket: ticket)
-        case .barrier(let barrier, let number): return begin(barrier, number: number)
+        case .barrier(let barrier, let number): return beginBarrier(barrier, number: number)
         case .lease(let hasMajority, let stamp):
             store.keyspace.restore(stamp)
             resumeAsLeader(hasMajority: hasMajority)
@@ -273,7 +273,7 @@ extension Shard {
     /// Merges a change made on another node.
     mutating func merge(_ record: borrowing JournalRecord) {
         guard let table = unsafe self.store.table(record.space, record.table.bytes),
-            let owner = unsafe store.owners.number(
+            let owner = store.owners.number(
                 adding: Identifier(high: record.owner.high, low: record.owner.low),
                 name: RawSpan())
         else { return }

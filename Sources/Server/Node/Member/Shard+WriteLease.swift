@@ -215,13 +215,13 @@ extension Shard {
     mutating func deliverAfterReceipts(
         _ ticket: UInt64, _ render: @escaping (inout Shard, Line, ReplyShape) -> Void
     ) {
-        afterReceipts { shard, _ in shard.deliver(ticket, render) }
+        afterReceipts { shard, _ in shard.deliverInOrder(ticket, render) }
     }
 
     // MARK: Barriers
 
     /// Returns false if the barrier must wait for a later turn.
-    mutating func begin(_ barrier: Barrier, number: UInt64) -> Bool {
+    mutating func beginBarrier(_ barrier: Barrier, number: UInt64) -> Bool {
         let condition: LeaseWaiters.Condition
         switch barrier {
         case .merged: condition = .sent(Peers.Flush())

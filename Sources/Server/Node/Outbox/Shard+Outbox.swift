@@ -179,7 +179,7 @@ extension Shard {
             output.result = shard.carryOut(run, work, key, deadlineMs: deadlineMs)
             return true
         }
-        let then = { (shard: inout Shard, answer: Answer?) in
+        let then = { (shard: inout Shard, answer: WorkAnswer?) in
             withExtendedLifetime(step) {}
             var result = output.result
             // Any other status is the node's: the step did not run, or its writes are not safe.
@@ -226,7 +226,7 @@ extension Shard {
                 let work = unsafe TableWork(
                     kind: .publish, asker: .node(.postgres), table: table,
                     hash: store.keyspace.hashing.hash(table, key.bytes), key: key, value: value)
-                _ = submit(work) { (shard: inout Shard, answer: Answer?) in
+                _ = submit(work) { (shard: inout Shard, answer: WorkAnswer?) in
                     let why = unsafe answer?.error?.string ?? "The node is too busy"
                     guard let status = answer?.status, status == .accepted || status.isFinal else {
                         parcel.results[place].delay = why

@@ -21,7 +21,7 @@ extension Shard {
     mutating func submitToPusher(
         _ kind: TableWork.Kind, _ key: ChannelKey, value: [UInt8] = [], ttlMs: Int64 = 0,
         as asker: Asker = .node(.pusher),
-        then: @escaping (inout Shard, Answer?) -> Void
+        then: @escaping (inout Shard, WorkAnswer?) -> Void
     ) {
         guard let table = pusherTable() else { return then(&self, nil) }
         unsafe key.bytes.withUnsafeBytes { key in

@@ -324,9 +324,9 @@ extension Shard {
         }
         let isMuted = mail.pending[place].isMuted
         if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
-            return deliver(ticket, whole: bytes)
+            return unsafe deliverInOrder(ticket, whole: bytes)
         }
-        deliver(ticket) { shard, line, _ in
+        deliverInOrder(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals) {
                 shard.logRefusal(line, ticket, reply: bytes)
             }

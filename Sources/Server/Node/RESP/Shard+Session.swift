@@ -146,7 +146,7 @@ extension Shard {
         if !sendLogin(
             name, secret, from: address, ticket: ticket, onlyKnown: true)
         {
-            deliver(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
+            deliverInOrder(ticket) { shard, line, _ in shard.logInEnded(line, .busy) }
         }
     }
 

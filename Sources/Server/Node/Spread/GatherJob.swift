@@ -4,7 +4,7 @@ import Storage
 import Wire
 
 /// A job about many groups. One replica of each group runs it, and the answers are joined.
-protocol GatherJob: ShardJob where Answer: GatheredAnswer {
+protocol GatherJob: ShardJob where Output: GatheredAnswer {
     static var kind: FlowKind { get }
     /// Such a job never runs twice, and its answer waits until the other replicas have its writes.
     static var writes: Bool { get }
@@ -12,7 +12,7 @@ protocol GatherJob: ShardJob where Answer: GatheredAnswer {
     /// The job looks only at these groups. nil: at all that the shard has.
     var groups: GroupSet? { get set }
     /// What stays done if the groups leave the node before the job ends.
-    var doneSoFar: Answer? { get }
+    var doneSoFar: Output? { get }
 
     func pack(into packer: inout Packer, on shard: inout Shard)
     /// nil: the node has no room for another table, user or topic list.
@@ -21,7 +21,7 @@ protocol GatherJob: ShardJob where Answer: GatheredAnswer {
 
 extension GatherJob {
     static var writes: Bool { false }
-    var doneSoFar: Answer? { nil }
+    var doneSoFar: Output? { nil }
 }
 
 protocol GatheredAnswer: Sendable {

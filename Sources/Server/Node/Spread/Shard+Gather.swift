@@ -17,14 +17,14 @@ private enum JobEnd: UInt8, Comparable {
 
 /// A request whose parts are with the replicas.
 private final class Gathering<Job: GatherJob> {
-    typealias Then = (inout Shard, Result<Job.Answer, GatherFailure>) -> Void
+    typealias Then = (inout Shard, Result<Job.Output, GatherFailure>) -> Void
 
     let job: Job
     let freshness: Freshness
     /// nil once it has been called.
     var then: Then?
     var missing: GroupSet
-    var answers: [Job.Answer] = []
+    var answers: [Job.Output] = []
     /// The nodes that have failed it. They are asked again only when no other replica is left.
     var avoided: Set<Origin> = []
     /// nil until a replica has failed.
@@ -47,7 +47,7 @@ private struct HeldJob<Job: GatherJob>: ShardJob {
     let isWanted: Guarded<Bool>
     var waitsSinceMs: UInt64?
 
-    mutating func step(on shard: inout Shard) -> JobStep<(end: JobEnd, answer: Job.Answer?)> {
+    mutating func step(on shard: inout Shard) -> JobStep<(end: JobEnd, answer: Job.Output?)> {
         let groups = job.groups ?? .all
         let number = shard.number
         let count = shard.store.shardCount
@@ -79,14 +79,14 @@ extension Shard {
     /// Runs a job wherever a table's records are.
     mutating func gather<Job: GatherJob>(
         _ job: Job, in table: TableNumber, having freshness: Freshness = [],
-        then: @escaping (inout Shard, Result<Job.Answer, GatherFailure>) -> Void
+        then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
         if store.isSpread(table) { return gather(job, from: .all, having: freshness, then: then) }
         let run = { (shard: inout Shard, isAgreed: Bool) in
             guard isAgreed else { return then(&shard, .failure(.stale)) }
             shard.runOnAllShards(job) { shard, parts in
                 let isWhole = !shard.store.lacksGroups(of: table)
-                then(&shard, isWhole ? .success(Job.Answer(joining: parts)) : .failure(.moved))
+                then(&shard, isWhole ? .success(Job.Output(joining: parts)) : .failure(.moved))
             }
         }
         guard freshness.contains(.agreed) else { return run(&self, true) }
@@ -96,7 +96,7 @@ extension Shard {
     /// Calls `then` once, after it has returned.
     mutating func gather<Job: GatherJob>(
         _ job: Job, from groups: GroupSet, having freshness: Freshness = [],
-        then: @escaping (inout Shard, Result<Job.Answer, GatherFailure>) -> Void
+        then: @escaping (inout Shard, Result<Job.Output, GatherFailure>) -> Void
     ) {
         let gathering = Gathering(job, groups, freshness, then)
         mail.gatherings += 1
@@ -143,7 +143,7 @@ extension Shard {
         case .success(let bytes):
             var read = Unpacker(bytes)
             let ending = JobEnd(rawValue: read.take(UInt8.self))
-            let answer = Job.Answer(from: &read)
+            let answer = Job.Output(from: &read)
             guard read.isWhole, let ending else { return end(gathering, .unanswered) }
             if ending > .moved { return end(gathering, ending == .stale ? .stale : .busy) }
             if ending == .done || Job.writes { gathering.answers.append(answer) }
@@ -169,7 +169,7 @@ extension Shard {
         guard let then = gathering.then.take() else { return }
         mail.gatherings -= 1
         guard let failure else {
-            return then(&self, .success(Job.Answer(joining: gathering.answers)))
+            return then(&self, .success(Job.Output(joining: gathering.answers)))
         }
         runLater(on: number) { then(&$0, .failure(failure)) }
     }
@@ -191,11 +191,11 @@ extension Shard {
         let held = HeldJob(job: job, isWanted: Guarded(true))
         flow.handler = { if case .ended = $2 { held.isWanted.withLock { $0 = false } } }
         mail.gatherings += 1
-        let reply = { (shard: inout Shard, ending: JobEnd, answers: [Job.Answer]) in
+        let reply = { (shard: inout Shard, ending: JobEnd, answers: [Job.Output]) in
             shard.mail.gatherings -= 1
             var packer = Packer()
             packer.put(ending.rawValue)
-            Job.Answer(joining: answers).pack(into: &packer)
+            Job.Output(joining: answers).pack(into: &packer)
             shard.send(packer.bytes, on: flow)
             shard.close(flow)
         }

@@ -293,7 +293,7 @@ extension Shard {
 
     /// Sends the answer of a pending operation to its client, if that is still connected.
     mutating func questionAnswered(
-        _ id: SlotID<SocketQuestion>, _ answer: Answer, _ long: SharedBytes?
+        _ id: SlotID<SocketQuestion>, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         let question = http.socketQuestions.remove(id)
         let line = transport.line(question.connection)

@@ -17,7 +17,7 @@ extension Shard {
     /// Submits work for a cold path. `then` gets the answer after the commit point, or nil at once if
     /// there is no room for the work. The result is false in that case.
     @discardableResult
-    mutating func submit(_ work: TableWork, then: ((inout Shard, Answer?) -> Void)?) -> Bool {
+    mutating func submit(_ work: TableWork, then: ((inout Shard, WorkAnswer?) -> Void)?) -> Bool {
         if then == nil || mail.pending.hasFree {
             let take = { (shard: inout Shard) -> UInt64 in
                 guard let then else { return PendingReplies.noTicket }

@@ -47,7 +47,7 @@ extension Shard {
     }
 
     mutating func deliverBusy(_ ticket: UInt64) {
-        deliver(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, line, shape in
             shard.replyError(
                 line, shape, .serviceUnavailable,
                 "Too many logins are pending: try again in a few seconds")

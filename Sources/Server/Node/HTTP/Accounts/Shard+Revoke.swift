@@ -58,7 +58,7 @@ extension Shard {
             ttlMs: Int64(revocation.untilS - nowS) * 1000, usesReserve: true
         ) { shard, answer in
             if answer?.status == .insufficientStorage {
-                return shard.deliver(ticket) {
+                return shard.deliverInOrder(ticket) {
                     $0.replyError(
                         $1, $2, .insufficientStorage,
                         "The node is full, so the revocation is not stored: free memory and repeat it"
@@ -94,6 +94,6 @@ extension Shard {
         }
         // A wrong `sub` or a missing `iss` would otherwise go unnoticed.
         let text = "{\"message\":\"Revoked\",\"known\":\(store.owners.has(revocation.user))}"
-        deliver(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
+        deliverInOrder(ticket) { $0.replyBody($1, $2, .ok, .none, ReplyBody(json: text)) }
     }
 }

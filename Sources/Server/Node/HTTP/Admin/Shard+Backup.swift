@@ -216,7 +216,7 @@ extension Shard {
             + "\"ms\":\(metrics.durationMs)}"
         let body = Array(text.utf8)
         for ticket in waiters {
-            deliver(ticket) { shard, line, shape in
+            deliverInOrder(ticket) { shard, line, shape in
                 if !hasEnded || metrics.lastFailed {
                     return shard.replyError(
                         line, shape, .serviceUnavailable,

@@ -140,7 +140,7 @@ extension Shard {
             case 0: .error(.notFound, "There is no such connection")
             default: Outcome(status: .ok, body: .text("{\"message\":\"Closed\"}"))
             }
-        deliver(ticket) { $0.replyOutcome($1, $2, outcome) }
+        deliverInOrder(ticket) { $0.replyOutcome($1, $2, outcome) }
     }
 
     /// `GET /admin/activity`

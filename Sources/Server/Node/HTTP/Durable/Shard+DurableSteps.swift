@@ -195,7 +195,7 @@ extension Shard {
     mutating func resume(_ call: DurableCall, _ body: (inout Shard, Line) -> Void) {
         if let line = call.line.take() { return body(&self, line) }
         guard let ticket = call.ticket.take() else { return }
-        deliver(ticket) { shard, line, _ in body(&shard, line) }
+        deliverInOrder(ticket) { shard, line, _ in body(&shard, line) }
     }
 
     mutating func finish(_ call: DurableCall, _ reply: DurableReply, _ body: SharedBytes? = nil) {

@@ -249,7 +249,7 @@ extension Shard {
 
     /// Another shard has answered the request for one key.
     mutating func manyKeysReplied(
-        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: Answer,
+        _ id: SlotID<ManyKeysRequest>, _ slot: Int, _ answer: WorkAnswer,
         _ long: SharedBytes?
     ) {
         let request = http.awaitedKeys.remove(id)
@@ -330,7 +330,7 @@ extension Shard {
                 peers.passing.replyToken = Stamp(rawValue: 0)
             }
             defer { peers.passing.replyToken = nil }
-            deliver(ticket) { shard, line, shape in
+            deliverInOrder(ticket) { shard, line, shape in
                 if position > 0 { line.revealedTurn = shard.turn.number }
                 guard let (status, error) = refusal else {
                     return shard.replyText(line, shape, .ok, request.answer)

@@ -100,7 +100,7 @@ extension Shard {
 
     private mutating func replyTally(_ tally: PrefixTally, as name: String, ticket: UInt64) {
         let (count, failure) = (tally.count, tally.failure)
-        deliver(ticket) { shard, line, shape in
+        deliverInOrder(ticket) { shard, line, shape in
             guard let (status, sentence) = failure else {
                 return shard.replyText(
                     line, shape, .ok, LongText(Array("{\"\(name)\":\(count)}".utf8)))

@@ -96,7 +96,7 @@ extension Shard {
     {
         let ticket = awaitAnswer(line, shape)
         findTable(name, having: []) { shard, result in
-            shard.deliver(ticket) { shard, line, shape in
+            shard.deliverInOrder(ticket) { shard, line, shape in
                 switch result {
                 case .success(let table?): shard.replySettings(line, shape, table)
                 case .success: shard.replyError(line, shape, .notFound, .noSuchTable)
@@ -170,12 +170,12 @@ extension Shard {
                 guard let refusal else {
                     return shard.storeSettings(table, settings, ticket: ticket)
                 }
-                shard.deliver(ticket) { $0.replyOutcome($1, $2, refusal) }
+                shard.deliverInOrder(ticket) { $0.replyOutcome($1, $2, refusal) }
             }
         }
         withMajority { shard, hasMajority in
             if hasMajority { return shard.storeSettings(table, settings, ticket: ticket) }
-            shard.deliver(ticket) { shard, line, shape in
+            shard.deliverInOrder(ticket) { shard, line, shape in
                 shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.noMajority))
             }
         }
@@ -200,12 +200,12 @@ extension Shard {
             shard.unpinLease()
             guard let answer else { return shard.deliverStoreBusy(ticket) }
             if answer.status == .created { return shard.settingsStored(ticket, table, settings) }
-            shard.deliver(ticket) { $0.replyAnswer($1, $2, answer, nil) }
+            shard.deliverInOrder(ticket) { $0.replyAnswer($1, $2, answer, nil) }
         }
     }
 
     mutating func deliverStoreBusy(_ ticket: UInt64) {
-        deliver(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
+        deliverInOrder(ticket) { $0.replyError($1, $2, .serviceUnavailable, .tooBusy) }
     }
 
     /// A table's settings are on the disk, so they take effect now.
@@ -216,7 +216,7 @@ extension Shard {
         store.registry.change(table, settings)
         store.registry.update(&store.tables)
         let reply = { (shard: inout Shard, isKnown: Bool) in
-            shard.deliver(ticket) { shard, line, shape in
+            shard.deliverInOrder(ticket) { shard, line, shape in
                 if isKnown { return shard.replySettings(line, shape, table) }
                 shard.replyError(line, shape, .serviceUnavailable, ErrorText(Self.unconfirmed))
             }

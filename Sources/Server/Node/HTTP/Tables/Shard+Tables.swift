@@ -188,7 +188,7 @@ extension Shard {
 
     /// Writes a reply from another shard's answer. A long body is sent without a copy.
     mutating func replyAnswer(
-        _ line: Line, _ shape: ReplyShape, _ answer: Answer, _ long: SharedBytes?
+        _ line: Line, _ shape: ReplyShape, _ answer: WorkAnswer, _ long: SharedBytes?
     ) {
         if answer.status.isRefusal { unsafe reportRefusal(line, answer.status, answer.error) }
         let writer = unsafe beginAnswer(

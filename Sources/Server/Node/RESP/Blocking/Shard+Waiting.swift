@@ -426,7 +426,7 @@ extension Shard {
     /// Sends a reply to a client of this shard that waits for it.
     mutating func answerWaiting(_ ticket: UInt64, _ reply: String) {
         let bytes = Array(reply.utf8)
-        deliver(ticket) { shard, line, _ in
+        deliverInOrder(ticket) { shard, line, _ in
             shard.countError(bytes, of: shard.lastCommand(of: line), line)
             let isSent = shard.append(line, bytes.bytes)
             if !isSent { shard.close(line) }

@@ -701,7 +701,7 @@ extension Shard {
         defer { replies.held.shrink(by: replies.held.count) }
         if isParked { return }
         leaveLines(ticket, waitsOn)
-        deliver(ticket) { shard, line, _ in
+        deliverInOrder(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals), let reply {
                 shard.logRefusal(line, ticket, reply: reply.bytes)
             }
