@@ -59,6 +59,7 @@ extension Shard {
         var records = 0
         var heap = Allowance.base + ShardMemory.bytes(shards: shards) + clientMemory.heldBytes
         heap += nodeState.activity.withLock { $0.byteCount }
+        heap += nodeState.redisAdmin.spareSessionBytes.load(ordering: .relaxed)
         for shard in 0..<shards {
             let counters = nodeState.metrics[shard].counters
             records += Int(counters.keyspaceBytes)

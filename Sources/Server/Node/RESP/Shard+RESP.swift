@@ -6,6 +6,7 @@ import Pools
 import RedisCommands
 import Safety
 import Storage
+import Synchronization
 import Wire
 
 /// The RESP session of a connection: parses commands from its input and writes replies to its
@@ -47,6 +48,7 @@ extension Shard {
                 isTrusted: isTrusted, address: peer?.text ?? "?:0",
                 local: SocketAddress.local(of: fd)?.text ?? "?:0", nowMs: turn.nowMs))
         guard let session = inserted else { invariantBroken("more sessions than connections") }
+        if resp.spareSessionCount > 0 { countSpareSessions(-1) }
         sessions[session].limits.allowsInline = allowsInline
         sessions[session].logsRefusals = logsRefusals
         applyLogin(line, session)
@@ -90,11 +92,19 @@ extension Shard {
         sessions.remove(session)
         // A slab never shrinks, so this returns the memory of a burst of connections.
         if sessions.count == 0 { sessions = Slab(countMax: sessions.countMax) }
+        countSpareSessions(sessions.count == 0 ? -resp.spareSessionCount : 1)
         if let place = resp.sessionLines.firstIndex(of: line.number) {
             let last = resp.sessionLines.count - 1
             resp.sessionLines.swapAt(place, last)
             resp.sessionLines.removeLast()
         }
+    }
+
+    /// Tells the memory check about free slots, which it would otherwise take for a leak.
+    private func countSpareSessions(_ change: Int) {
+        resp.spareSessionCount += change
+        let bytes = change * MemoryLayout<RESPSession>.stride
+        nodeState.redisAdmin.spareSessionBytes.add(bytes, ordering: .relaxed)
     }
 
     // MARK: Bytes
