@@ -226,7 +226,9 @@ extension Call {
 
     /// Unless `mayStore` is set, the command pauses before it stores its result.
     public func step(_ walk: inout MembersWalk, mayStore: Bool) -> Bool {
-        (walk.isSliced, walk.limitsBytes, walk.mayStore) = (true, true, mayStore)
+        walk.isSliced = true
+        walk.limitsBytes = true
+        walk.mayStore = mayStore
         walk.steps = membersPerStep(walk)
         return continueWalk(&walk)
     }

@@ -8,7 +8,10 @@ public struct ValueSize: BitwiseCopyable {
     public var bytes = 0
     public var count = 0
 
-    public init(bytes: Int = 0, count: Int = 0) { (self.bytes, self.count) = (bytes, count) }
+    public init(bytes: Int = 0, count: Int = 0) {
+        self.bytes = bytes
+        self.count = count
+    }
 
     public mutating func add(_ other: ValueSize) {
         // A transaction can double a value at each step, so the sums must not overflow.
@@ -188,7 +191,8 @@ extension CommandFacts {
         case .restore:
             // The first byte is the type: a string, a plain collection, or a compressed one.
             let type = words[3].first ?? 0
-            return words.packedBytes * (type == 0 ? 1 : type <= 5 ? 40 : 256) / 128
+            if type == 0 { return words.packedBytes / 128 }
+            return words.packedBytes * (type <= 5 ? 40 : 256) / 128
         default:
             let isWalk =
                 isSliced && hasOneKey || command == .hscan || command == .sscan || command == .zscan

@@ -115,7 +115,8 @@ extension Call {
             }
         }
         if isPacked, unsafe members.hasEnds { return "listpackex" }
-        return isPacked ? "listpack" : members.kind == .hash ? "hashtable" : "skiplist"
+        if isPacked { return "listpack" }
+        return members.kind == .hash ? "hashtable" : "skiplist"
     }
 
     /// The kind of value for a type name that TYPE returns.

@@ -173,8 +173,10 @@ extension Call {
         _ key: RawSpan, _ list: ListForm, to kept: Range<Int>,
         elements: ClosedRange<Int>
     ) -> Bool {
-        let (headCount, count) = (elements.lowerBound, elements.count)
-        let (from, to) = (kept.lowerBound, kept.upperBound)
+        let headCount = elements.lowerBound
+        let count = elements.count
+        let from = kept.lowerBound
+        let to = kept.upperBound
         var change = unsafe ListSplice(
             place: 0, removed: from, inserted: noBytes, countChange: count - list.count)
         if from == 0 {

@@ -29,7 +29,8 @@ extension Call {
     /// The ends and the timeout of LMOVE, RPOPLPUSH and their blocking forms. nil: the error has been
     /// written.
     public func elementMove() -> (fromFront: Bool, toFront: Bool, waitsMs: UInt64?)? {
-        var (fromFront, toFront) = (false, true)
+        var fromFront = false
+        var toFront = true
         if facts.command == .lmove || facts.command == .blmove {
             guard
                 (3...4).allSatisfy({
@@ -39,7 +40,8 @@ extension Call {
                 out.error(RedisError.syntax)
                 return nil
             }
-            (fromFront, toFront) = (words[3].isOption("left"), words[4].isOption("left"))
+            fromFront = words[3].isOption("left")
+            toFront = words[4].isOption("left")
         }
         guard facts.flags.contains(.blocking) else { return (fromFront, toFront, nil) }
         return timeoutMs(words[words.count - 1]).map { (fromFront, toFront, $0) }

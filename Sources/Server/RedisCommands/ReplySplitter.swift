@@ -20,13 +20,17 @@ public struct ReplySplitter {
     /// Keeps no more of the reply that has arrived in part. `reply` comes out in its place.
     public mutating func dropPartial(for reply: [UInt8]) {
         let dropped = min(at, bytes.count)
-        (bytes, start, at, substitute) = (Array(bytes[dropped...]), 0, at - dropped, reply)
+        bytes = Array(bytes[dropped...])
+        start = 0
+        at -= dropped
+        substitute = reply
     }
 
     public mutating func feed(_ more: [UInt8]) {
         if let substitute { dropPartial(for: substitute) }
         bytes.removeFirst(start)
-        (start, at) = (0, at - start)
+        at -= start
+        start = 0
         bytes += more
     }
 
@@ -49,8 +53,13 @@ public struct ReplySplitter {
         guard at <= bytes.count else { return nil }
         let isAll = start == 0 && at == bytes.count
         let reply = substitute.take() ?? (isAll ? bytes : Array(bytes[start..<at]))
-        (start, valuesLeft) = (at, 1)
-        if at == bytes.count { (bytes, start, at) = ([], 0, 0) }
+        start = at
+        valuesLeft = 1
+        if at == bytes.count {
+            bytes = []
+            start = 0
+            at = 0
+        }
         return reply
     }
 

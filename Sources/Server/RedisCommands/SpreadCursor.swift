@@ -18,7 +18,8 @@ public struct SpreadCursor: Equatable, Sendable {
         node = UInt8(truncatingIfNeeded: number >> Self.innerBits)
         inner = number & (1 << Self.innerBits - 1)
         if number >> (Self.innerBits + 8) != seal || !primaries.contains(node) {
-            (node, inner) = (primaries.min() ?? 0, 0)
+            node = primaries.min() ?? 0
+            inner = 0
         }
     }
 

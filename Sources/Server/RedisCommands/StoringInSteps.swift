@@ -122,8 +122,11 @@ extension Call {
             }
         }
         let count = edit(key, members.kind, edits, isLast ? event : nil, isSequel: true)
-        if count == nil { deleteAfterParts(key) }
-        return count == nil ? .refused : isLast ? .done : .more
+        guard count != nil else {
+            deleteAfterParts(key)
+            return .refused
+        }
+        return isLast ? .done : .more
     }
 
     // MARK: Lists
@@ -143,7 +146,8 @@ extension Call {
         while !isLast, walk.cursor.place - from.place < Self.partBytes {
             isLast = list.move(&walk.cursor, to: list.count, steps: 256)
         }
-        let (places, count) = (from.place..<walk.cursor.place, walk.cursor.index - from.index)
+        let places = from.place..<walk.cursor.place
+        let count = walk.cursor.index - from.index
         let headBytes = walk.isChanging ? 0 : ListForm.headBytes
         let room = unsafe scratch.value.take(headBytes + places.count)
         unsafe list.copy(
@@ -167,6 +171,7 @@ extension Call {
             isWritten = unsafe put(
                 key, .list, bytes.bytes, expiry: expiry, event: isLast ? event : nil)
         }
-        return !isWritten ? .refused : isLast ? .done : .more
+        guard isWritten else { return .refused }
+        return isLast ? .done : .more
     }
 }

@@ -36,7 +36,8 @@ extension Member {
 func isDue(_ endMs: Int64, at now: Int64) -> Bool { endMs != 0 && endMs <= now }
 
 func earlierEnd(_ one: Int64, _ other: Int64) -> Int64 {
-    one == 0 ? other : other == 0 ? one : min(one, other)
+    if one == 0 { return other }
+    return other == 0 ? one : min(one, other)
 }
 
 extension MemberForm {

@@ -47,8 +47,9 @@ extension Keyspace {
             spliced = SplicedChange(position: position, base: base, splice: splice)
         }
         let isWhole = unsafe made.edited == command.splice.inserted.count
+        guard isWhole else { return Reply(.outOfMemory, record, position: position) }
         return Reply(
-            !isWhole ? .outOfMemory : base == nil ? .created : .updated, record,
+            base == nil ? .created : .updated, record,
             position: position)
     }
 

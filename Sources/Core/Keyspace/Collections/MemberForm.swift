@@ -50,7 +50,8 @@ struct MemberForm: ~Escapable {
     /// The encoded size of a length, in bytes.
     @inline(__always)
     static func lengthBytes(_ length: Int) -> Int {
-        length < 240 ? 1 : length <= 0xFFFF ? 3 : 5
+        if length < 240 { return 1 }
+        return length <= 0xFFFF ? 3 : 5
     }
 
     /// The offset and length of a length-prefixed string.
@@ -117,7 +118,8 @@ struct MemberForm: ~Escapable {
         while at < end {
             let first = unsafe Int(ground.unchecked(at, as: UInt8.self))
             guard _fastPath(first < 240) else {
-                let (text, next) = (text(near(at)), self.end(at))
+                let text = text(near(at))
+                let next = self.end(at)
                 if text.count == count, ground.isEqual(text.at, name) { return (at, next) }
                 at = next
                 continue

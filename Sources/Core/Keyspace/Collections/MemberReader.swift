@@ -161,7 +161,8 @@ struct MemberReader: ~Escapable {
 
     /// The rank of the first member that does not come before a name, whatever the scores are.
     private func bisect(_ name: RawSpan) -> Int {
-        var (low, high) = (0, count)
+        var low = 0
+        var high = count
         while low < high {
             let middle = (low + high) / 2
             if member(at: middle).name.compare(name) < 0 {
@@ -178,12 +179,14 @@ struct MemberReader: ~Escapable {
         if kind == .sortedSet {
             return rank(MemberTree.ordered(form.score(ofMember: place), name))
         }
-        var (rank, at) = (0, Members.flatHeadBytes)
+        var rank = 0
+        var at = Members.flatHeadBytes
         if isPaged {
             let tree = paged.hashed
             var way = MemberTree.Way()
             tree.find(tree.hashed(name), &way)
-            (rank, at) = (tree.rank(way), tree.body(way.leaf))
+            rank = tree.rank(way)
+            at = tree.body(way.leaf)
         }
         while at < place {
             at = form.end(at)

@@ -460,7 +460,8 @@ struct MemberTree: ~Escapable {
         for left in [place, place - 1] where left >= 0 && left + 1 < children(parent) {
             let one = page(parent, left)
             let other = page(parent, left + 1)
-            let (bytes, more) = (bytes(ofLeaf: one), bytes(ofLeaf: other))
+            let bytes = self.bytes(ofLeaf: one)
+            let more = self.bytes(ofLeaf: other)
             guard bytes + more <= most else { continue }
             ground.move(body(other), to: body(one) + bytes, more)
             setBytes(one, bytes + more)
@@ -491,7 +492,8 @@ struct MemberTree: ~Escapable {
         for left in [place, place - 1] where left >= 0 && left + 1 < children(parent) {
             let one = page(parent, left)
             let other = page(parent, left + 1)
-            let (count, more) = (children(one), children(other))
+            let count = children(one)
+            let more = children(other)
             guard count + more <= most else { continue }
             ground.move(child(other, 0), to: child(one, count), more * MemberTree.childBytes)
             // A first child's key is ignored. This child is no longer first, so it needs a valid

@@ -20,7 +20,8 @@ public struct ConsumerGroup {
         public var entriesRead: Int64?
 
         public init(lastID: LogID, entriesRead: Int64?) {
-            (self.lastID, self.entriesRead) = (lastID, entriesRead)
+            self.lastID = lastID
+            self.entriesRead = entriesRead
         }
 
         var member: [UInt8] { [Part.position] + lastID.packed + (entriesRead ?? -1).packed }
@@ -33,7 +34,9 @@ public struct ConsumerGroup {
         public var activeMs: Int64
 
         public init(name: [UInt8], seenMs: Int64, activeMs: Int64 = -1) {
-            (self.name, self.seenMs, self.activeMs) = (name, seenMs, activeMs)
+            self.name = name
+            self.seenMs = seenMs
+            self.activeMs = activeMs
         }
 
         var member: [UInt8] { Part.named(Part.consumer, name) + seenMs.packed + activeMs.packed }
@@ -47,8 +50,10 @@ public struct ConsumerGroup {
         public var deliveries: Int64
 
         public init(id: LogID, consumer: [UInt8], deliveredMs: Int64, deliveries: Int64 = 1) {
-            (self.id, self.consumer) = (id, consumer)
-            (self.deliveredMs, self.deliveries) = (deliveredMs, deliveries)
+            self.id = id
+            self.consumer = consumer
+            self.deliveredMs = deliveredMs
+            self.deliveries = deliveries
         }
 
         var member: [UInt8] {

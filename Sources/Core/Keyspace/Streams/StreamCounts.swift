@@ -12,8 +12,11 @@ public struct StreamCounts: Sendable {
     public let deletedIDMax: LogID
 
     public init(length: Int64, added: Int64, firstID: LogID, lastID: LogID, deletedIDMax: LogID) {
-        (self.length, self.added) = (length, added)
-        (self.firstID, self.lastID, self.deletedIDMax) = (firstID, lastID, deletedIDMax)
+        self.length = length
+        self.added = added
+        self.firstID = firstID
+        self.lastID = lastID
+        self.deletedIDMax = deletedIDMax
     }
 
     /// How many entries were ever added up to an id. It is known only at the ends of the stream.

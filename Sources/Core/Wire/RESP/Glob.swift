@@ -81,7 +81,9 @@ public enum Glob {
         var run = 0
         var start = 0
         while true {
-            var (place, at, fits) = (run, start, true)
+            var place = run
+            var at = start
+            var fits = true
             while fits, place < pattern.count, pattern[place] != star {
                 // Further to the right, the run would have even less text.
                 if at == text.count { return false }
@@ -95,7 +97,8 @@ public enum Glob {
                 at += 1
             }
             if fits, place < pattern.count {
-                (run, start) = (place + 1, at)
+                run = place + 1
+                start = at
                 if run == pattern.count { return true }
             } else if fits, at == text.count {
                 return true
@@ -135,7 +138,8 @@ public enum Glob {
             }
             for at in 0..<width { fitting[at] = 0 }
             let isNegated = readElement(pattern, &p) { low, high in
-                let (from, to) = (Int(low) * width, (Int(high) + 1) * width)
+                let from = Int(low) * width
+                let to = (Int(high) + 1) * width
                 for at in 0..<width { fitting[at] |= smaller[to + at] & ~smaller[from + at] }
             }
             if isNegated {

@@ -31,10 +31,12 @@ public enum RESPLookahead {
         _ bytes: RawSpan, at start: Int
     ) -> (key: Range<Int>, next: Int)? {
         guard let (key, following) = firstArgument(bytes, at: start) else { return nil }
-        var (at, left) = (key.upperBound &+ 2, following)
+        var at = key.upperBound &+ 2
+        var left = following
         while left > 0 {
             guard let word = word(bytes, at: at) else { return nil }
-            (at, left) = (word.upperBound &+ 2, left &- 1)
+            at = word.upperBound &+ 2
+            left = left &- 1
         }
         return (key, at)
     }

@@ -37,7 +37,8 @@ public struct RESPRequestParser: BitwiseCopyable {
                 let (count, next) = RESPLength.short(bytes, at: 1), count > 0,
                 count <= limits.argumentsMax
             else { return beginUnusual(bytes, limits, into: &arguments) }
-            (at, left) = (next, count)
+            at = next
+            left = count
             readShortArguments(bytes, limits, into: &arguments)
             if left == 0 { return .command(bytes: at) }
         }
@@ -77,7 +78,8 @@ public struct RESPRequestParser: BitwiseCopyable {
     private mutating func readShortArguments(
         _ bytes: RawSpan, _ limits: RESPLimits, into arguments: inout RESPArguments
     ) {
-        var (at, left) = (at, left)
+        var at = at
+        var left = left
         while left > 0, at < bytes.count, bytes[at] == UInt8(ascii: "$"),
             let (length, next) = RESPLength.short(bytes, at: at &+ 1),
             length <= limits.bulkBytesMax, next &+ length <= limits.requestBytesMax,
@@ -87,7 +89,8 @@ public struct RESPRequestParser: BitwiseCopyable {
             at = next &+ length &+ 2
             left &-= 1
         }
-        (self.at, self.left) = (at, left)
+        self.at = at
+        self.left = left
     }
 
     @inline(never)

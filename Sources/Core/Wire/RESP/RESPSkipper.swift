@@ -48,9 +48,13 @@ public struct RESPSkipper {
         case (.lineFeed, 0x0A):
             if let left = wordsLeft {
                 // A line end follows the word.
-                (wordsLeft, number, state) = (left - 1, number + 2, .word)
+                wordsLeft = left - 1
+                number += 2
+                state = .word
             } else {
-                (wordsLeft, number, state) = (number, 0, .mark)
+                wordsLeft = number
+                number = 0
+                state = .mark
             }
         default: return false
         }

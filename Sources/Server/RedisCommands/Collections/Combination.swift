@@ -78,7 +78,8 @@ public final class Combination {
     /// are more.
     func subtract(_ walk: inout MembersWalk, _ sources: [Members], _ body: (Member) -> Void) -> Bool
     {
-        let (first, others) = (sources[0], Array(sources.dropFirst()))
+        let first = sources[0]
+        let others = Array(sources.dropFirst())
         if excluded.isEmpty {
             // Every lookup hashes the name again, so a step with many sources takes fewer bytes.
             let bytesMax = MembersWalk.stepBytesMax / max(1, others.count / Self.searchedSetsMax)

@@ -402,7 +402,8 @@ extension Call {
     private func unite(
         _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
-        let (weights, aggregate) = (options.weights, options.aggregate)
+        let weights = options.weights
+        let aggregate = options.aggregate
         return walk.next(of: sources) { place, member in
             var score = Self.weighted(Self.score(member, of: sources[place]), weights[place])
             if let before = unsafe scratch.members.members.score(of: member.name) {
@@ -415,7 +416,8 @@ extension Call {
     private func intersect(
         _ walk: inout MembersWalk, _ sources: [Members], _ options: Combination.Options
     ) -> Bool {
-        let (weights, aggregate) = (options.weights, options.aggregate)
+        let weights = options.weights
+        let aggregate = options.aggregate
         let order = sources.indices.sorted { sources[$0].count < sources[$1].count }
         let least = order[0]
         return walk.next(0..<sources[least].count, of: sources[least]) { member in

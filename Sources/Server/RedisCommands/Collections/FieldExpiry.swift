@@ -66,8 +66,10 @@ extension Call {
         }
         let endMs = fromMs + time * unitMs
         let option = words[3]
-        let (ifEndless, ifEnding) = (option.isOption("nx"), option.isOption("xx"))
-        let (ifLater, ifEarlier) = (option.isOption("gt"), option.isOption("lt"))
+        let ifEndless = option.isOption("nx")
+        let ifEnding = option.isOption("xx")
+        let ifLater = option.isOption("gt")
+        let ifEarlier = option.isOption("lt")
         guard
             let places = fieldPlaces(
                 from: ifEndless || ifEnding || ifLater || ifEarlier ? 4 : 3,
@@ -163,7 +165,12 @@ extension Call {
                     unsafe edits.remove(field.name.bytes)
                 }
             }
-            let event: KeyEvent = endMs == nil ? .hdel : endMs == 0 ? .hpersist : .hexpire
+            let event: KeyEvent =
+                switch endMs {
+                case nil: .hdel
+                case 0: .hpersist
+                default: .hexpire
+                }
             guard edit(words[1], .hash, edits, event) != nil else { return }
             scratch.hasWorkedLong = true
         }

@@ -120,7 +120,9 @@ extension Call {
         let nowMs = store.wallMs
         let workPerByte =
             options.patternPlace.map { Self.matchWork(patternBytes: words[$0].count) } ?? 1
-        var (next, work, written) = (cursor, 0, 0)
+        var next = cursor
+        var work = 0
+        var written = 0
         var hasFailed = false
         // The cursor can only stop between pages, and one page may refer to 200 long members.
         repeat {
@@ -154,7 +156,8 @@ extension Call {
     /// Estimates how many microseconds one call of a scan takes.
     func effortOfScan() -> Int {
         guard let members = peekMembers(words[1], context.table) else { return 1 }
-        var (wanted, workPerByte) = (Int64(0), 1)
+        var wanted = Int64(0)
+        var workPerByte = 1
         // A pattern may look like an option, so the most costly reading counts.
         for place in 3..<max(3, words.count - 1) {
             let value = words[place + 1]

@@ -81,7 +81,8 @@ public struct MembersWalk {
         _ body: (Member) -> Void
     ) -> (count: Int, bytes: Int) {
         var ahead = self
-        var (count, bytes) = (0, 0)
+        var count = 0
+        var bytes = 0
         unsafe members.each(ahead.next(ranks, isReversed: isReversed).part, isReversed: isReversed)
         {
             guard bytes < bytesMax else { return }

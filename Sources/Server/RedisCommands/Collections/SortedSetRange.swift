@@ -92,8 +92,8 @@ struct SortedSetRange {
             let start = max(0, first < 0 ? Int64(count) &+ first : first)
             let end = min(Int64(count) - 1, last < 0 ? Int64(count) &+ last : last)
             guard start <= end, start < count else { return 0..<0 }
-            (low, high) = (Int(start), Int(end) + 1)
-            if isReversed { (low, high) = (count - high, count - low) }
+            low = isReversed ? count - 1 - Int(end) : Int(start)
+            high = low + Int(end - start) + 1
         case .scores(let min, let max):
             low = unsafe members.count(before: min.score, orAt: min.isLeftOut)
             high = unsafe members.count(before: max.score, orAt: !max.isLeftOut)

@@ -156,7 +156,8 @@ extension Call {
                 guard let first = integer(words[place + 1]),
                     let second = integer(words[place + 2])
                 else { return nil }
-                (offset, limit) = (first, second)
+                offset = first
+                limit = second
                 place += 2
             } else if isReversed == nil, option.isOption("rev") {
                 isReversed = true
@@ -188,7 +189,10 @@ extension Call {
                 by, words[source + (swaps ? 2 : 1)], words[source + (swaps ? 1 : 2)])
         else { return nil }
         range.isReversed = isReversed ?? false
-        (range.offset, range.limit) = by == .rank ? (0, -1) : (offset, limit)
+        if by != .rank {
+            range.offset = offset
+            range.limit = limit
+        }
         return (range, withScores)
     }
 

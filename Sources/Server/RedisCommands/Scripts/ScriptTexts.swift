@@ -85,7 +85,8 @@ public struct ScriptTexts {
 
     public mutating func flush() {
         all = [:]
-        (bytes, evaluated) = (0, 0)
+        bytes = 0
+        evaluated = 0
     }
 
     private mutating func dropOldest() {

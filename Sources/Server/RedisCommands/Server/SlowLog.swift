@@ -13,7 +13,9 @@ public struct SlowLog {
         public var name: [UInt8] = []
 
         public init(timeS: Int64, durationUs: Int64, words: [[UInt8]]) {
-            (self.timeS, self.durationUs, self.words) = (timeS, durationUs, words)
+            self.timeS = timeS
+            self.durationUs = durationUs
+            self.words = words
         }
     }
 
@@ -127,7 +129,10 @@ public struct Latencies {
         var timeS: Int64
         var ms: Int64
 
-        public init(timeS: Int64, ms: Int64) { (self.timeS, self.ms) = (timeS, ms) }
+        public init(timeS: Int64, ms: Int64) {
+            self.timeS = timeS
+            self.ms = ms
+        }
     }
 
     static let samplesMax = 160

@@ -70,7 +70,9 @@ extension Call {
         _ ranks: Range<Int>, of group: ConsumerGroup, _ log: Log, _ budget: ReadBudget,
         _ edits: inout GroupEdits
     ) -> Int? {
-        var (left, count, hasFailed) = (budget, 0, false)
+        var left = budget
+        var count = 0
+        var hasFailed = false
         var lastSearch: LogCursor?
         group.eachPending(ranks) { old in
             guard let found = entry(old.id, of: log, &lastSearch) else {
@@ -80,7 +82,8 @@ extension Call {
             if let found {
                 out.entry(found)
                 var new = old
-                (new.deliveredMs, new.deliveries) = (store.wallMs, Self.onceMore(old.deliveries))
+                new.deliveredMs = store.wallMs
+                new.deliveries = Self.onceMore(old.deliveries)
                 edits.replace(old, with: new)
             } else {
                 out.array(2)
@@ -146,7 +149,9 @@ extension Call {
         }
         var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
         guard readOptions(&claim, from: 5 + ids.count) != nil, isName(at: 3) else { return }
-        var (edits, position, count) = (GroupEdits(), group.position, 0)
+        var edits = GroupEdits()
+        var position = group.position
+        var count = 0
         position.lastID = max(position.lastID, claim.lastID)
         edits.replace(group.position, with: position)
         // An id may be named twice.
@@ -223,7 +228,10 @@ extension Call {
         var left = ReadBudget(count: count)
         var attempts = min(
             left.entries * Self.attemptsPerClaim, ReadBudget.entriesMax / ReadBudget.searchCost)
-        var (edits, next, taken, hasFailed) = (GroupEdits(), LogID.zero, 0, false)
+        var edits = GroupEdits()
+        var next = LogID.zero
+        var taken = 0
+        var hasFailed = false
         var deleted: [LogID] = []
         var lastSearch: LogCursor?
         group.eachPending(group.pendingRanks(from: first)) { old in
@@ -255,7 +263,8 @@ extension Call {
     }
 
     func autoclaimCount(isJustID: inout Bool) -> Int? {
-        var (count, place) = (100, 6)
+        var count = 100
+        var place = 6
         while place < words.count {
             if place + 1 < words.count, isWord(place, "count") {
                 place += 1

@@ -144,7 +144,8 @@ extension Call {
     }
 
     private func groupStart() -> LogID? {
-        isWord(4, "-") ? .zero : isWord(4, "+") ? .max : id(at: 4)
+        if isWord(4, "-") { return .zero }
+        return isWord(4, "+") ? .max : id(at: 4)
     }
 
     private func groupOptions(isCreation: Bool) -> (makesStream: Bool, entriesRead: Int64?)? {
@@ -196,7 +197,8 @@ extension Call {
         } else if !isDone(store.writeLog(logWrite(at: 2, creates: true))) {
             return
         }
-        var (listed, edits) = (GroupEdits(), GroupEdits())
+        var listed = GroupEdits()
+        var edits = GroupEdits()
         listed.replace(member: nil, with: name)
         edits.replace(nil, with: ConsumerGroup.Position(lastID: id, entriesRead: entriesRead))
         // Readers of the directory pass over a name that has no record.

@@ -47,7 +47,8 @@ extension Call {
         if first > log.lastID { return 0 }
         let most = min(count, log.count)
         guard most > Self.probedEntriesMax else { return most }
-        var (cursor, found) = (seek(log, .from(first), bound: last), 0)
+        var cursor = seek(log, .from(first), bound: last)
+        var found = 0
         cursor.holesLeft = min(cursor.holesLeft, LogCursor.holesPerStep)
         while let entry = store.next(&cursor), entry.id <= last {
             found += 1
@@ -66,7 +67,9 @@ extension Call {
             let group = read.group > 0 ? group(bytes(at: read.group), of: log) : nil
             let id = LogID(words[place + read.keys.count])
             var count = min(most, group?.memberCount ?? 1)
-            if let after = group == nil ? id : id == nil ? group?.position.lastID : nil {
+            var after = id
+            if let group { after = id == nil ? group.position.lastID : nil }
+            if let after {
                 count = reach(in: log, from: after.next ?? .max, through: .max, most)
             }
             effort += min(copyUs(count, of: log), ReadBudget.bytesMax / 1024)

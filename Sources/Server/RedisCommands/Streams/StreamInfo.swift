@@ -17,11 +17,13 @@ extension Call {
     /// nil: the error has been written.
     func pendingRange() -> PendingRange? {
         guard (6...9).contains(words.count) else { return failed(RedisError.syntax) }
-        var (place, idleMs) = (3, Int64(0))
+        var place = 3
+        var idleMs = Int64(0)
         if isWord(3, "idle") {
             guard let number = integer(at: 4) else { return nil }
             guard words.count >= 8 else { return failed(RedisError.syntax) }
-            (place, idleMs) = (5, number)
+            place = 5
+            idleMs = number
         }
         guard let count = integer(at: place + 2), let first = bound(at: place, isStart: true),
             let last = bound(at: place + 1, isStart: false)
@@ -103,7 +105,8 @@ extension Call {
             return nil
         }
         guard let count = words.count == 4 ? -1 : integer(at: 5) else { return nil }
-        return count < 0 ? 10 : count == 0 ? .max : Int(count)
+        if count < 0 { return 10 }
+        return count == 0 ? .max : Int(count)
     }
 
     private func field(_ name: StaticString, _ number: (some BinaryInteger)?) {
@@ -176,8 +179,10 @@ extension Call {
     private func describe(_ log: Log, _ counts: StreamCounts, fully most: Int) {
         describe(counts, pairs: 9)
         out.bulk("entries")
-        let (count, start) = (min(most, log.count), out.count)
-        var (cursor, written) = (seek(log, .start), 0)
+        let count = min(most, log.count)
+        let start = out.count
+        var cursor = seek(log, .start)
+        var written = 0
         while written < count, !out.isFull, let entry = store.next(&cursor) {
             out.entry(entry)
             written += 1

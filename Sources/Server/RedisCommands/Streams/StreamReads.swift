@@ -25,7 +25,9 @@ struct ReadBudget {
     var isLeft: Bool { entries > 0 && bytes > 0 }
 
     mutating func spend(_ entryBytes: Int, cost: Int = 1) {
-        (wanted, work, bytes) = (wanted - 1, work - cost, bytes - entryBytes)
+        wanted -= 1
+        work -= cost
+        bytes -= entryBytes
     }
 }
 
@@ -59,7 +61,8 @@ extension Call {
                 return false
             }
             out.entry(entry)
-            (walk.found, walk.steps) = (walk.found + 1, walk.steps - 1)
+            walk.found += 1
+            walk.steps -= 1
         }
         if cursor.state == .ready {
             out.insertArrayHead(walk.found, at: walk.replyStart)
@@ -241,7 +244,10 @@ extension Call {
         var isHistory = false
         if read.group > 0 {
             var after: LogID?
-            if case .after(let id) = start { (after, isHistory) = (id, true) }
+            if case .after(let id) = start {
+                after = id
+                isHistory = true
+            }
             count = deliver(log, keyAt: place, pendingAfter: after, read, budget)
         } else if case .after(let id) = start {
             count = writeEntries(of: log, after: id, budget) { _ in }
@@ -258,7 +264,9 @@ extension Call {
         -> Int?
     {
         guard id < log.lastID else { return 0 }
-        var (cursor, left, count) = (seek(log, .through(id)), budget, 0)
+        var cursor = seek(log, .through(id))
+        var left = budget
+        var count = 0
         while left.isLeft, let entry = store.next(&cursor) {
             out.entry(entry)
             left.spend(unsafe entry.bytes.count)

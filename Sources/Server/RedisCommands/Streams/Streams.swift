@@ -299,7 +299,8 @@ extension Call {
 
     /// One write trims a few megabytes. This makes the others, and announces the event.
     private func finishTrim(_ write: LogWrite, after first: LogReply) -> (removed: Int, LogReply) {
-        var (reply, removed) = (first, first.removed)
+        var reply = first
+        var removed = first.removed
         for _ in 0..<(context.asker.isOrdinaryUser ? Self.trimWritesMax : .max) {
             guard reply.isTrimUnfinished else { break }
             reply = store.writeLog(write)

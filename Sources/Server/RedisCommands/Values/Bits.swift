@@ -87,7 +87,8 @@ extension Call {
         let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
         let text = unsafe RawSpan(unsafeBuffer: record.map { unsafe scratch.text($0) } ?? noBytes)
-        let (at, mark) = (offset >> 3, UInt8(0x80) >> UInt8(offset & 7))
+        let at = offset >> 3
+        let mark = UInt8(0x80) >> UInt8(offset & 7)
         let before = at < text.count ? text[at] : 0
         if at >= text.count || (before & mark != 0) != (on == 1) {
             var byte = on == 1 ? before | mark : before & ~mark

@@ -50,7 +50,8 @@ extension Call {
 
     func addPlaces() {
         var first = 2
-        var (onlyNew, onlyThere) = (false, false)
+        var onlyNew = false
+        var onlyThere = false
         while first < words.count {
             let word = words[first]
             if word.isOption("nx") {

@@ -18,7 +18,9 @@ extension Call {
             guard let text = text else { return }
             texts.append(Array(text))
         }
-        var (onlyCount, withPlaces, withCounts) = (false, false, false)
+        var onlyCount = false
+        var withPlaces = false
+        var withCounts = false
         var countMin: Int64 = 0
         var place = 3
         while place < words.count {
@@ -42,7 +44,8 @@ extension Call {
             return out.error(
                 "ERR If you want both the length and indexes, please just use IDX.")
         }
-        let (one, other) = (texts[0], texts[1])
+        let one = texts[0]
+        let other = texts[1]
         guard (one.count + 1) * (other.count + 1) <= Self.commonCellsMax else {
             return out.error(
                 "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
@@ -105,7 +108,8 @@ private struct CommonText {
         var text: [UInt8] = []
         var matches: [Match] = []
         var open: Match? = nil
-        var (i, j) = (one.count, other.count)
+        var i = one.count
+        var j = other.count
         while i > 0, j > 0 {
             if one[i - 1] == other[j - 1] {
                 i -= 1

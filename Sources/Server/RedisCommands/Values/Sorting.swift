@@ -208,7 +208,8 @@ extension Call {
                 guard let offset = integer(words[place + 1]),
                     let count = integer(words[place + 2])
                 else { return nil }
-                (asked.offset, asked.count) = (offset, count)
+                asked.offset = offset
+                asked.count = count
                 place += 2
             } else if left >= 1, facts.command == .sort, option.isOption("store") {
                 asked.target = place + 1
@@ -276,7 +277,10 @@ public struct SortPattern {
         let text = Array(word)
         isElement = text == Array("#".utf8)
         guard let star = text.firstIndex(of: UInt8(ascii: "*")) else {
-            (field, before, after, hasStar) = (nil, [], [], false)
+            field = nil
+            before = []
+            after = []
+            hasStar = false
             return
         }
         hasStar = true
@@ -313,9 +317,13 @@ public struct SortOrder {
         var by = asked.by
         if isKept, isSet, asked.target != nil {
             // A set has no order of its own, and the stored result should be deterministic.
-            (isKept, isText, by) = (false, true, nil)
+            isKept = false
+            isText = true
+            by = nil
         }
-        (self.isKept, self.isText, self.by) = (isKept, isText, by)
+        self.isKept = isKept
+        self.isText = isText
+        self.by = by
         let start = min(max(asked.offset, 0), Int64(count))
         let wanted = min(max(asked.count, -1), Int64(count))
         let end = wanted < 0 ? Int64(count) : min(Int64(count), start + wanted)

@@ -160,7 +160,10 @@ public struct KeyPlaces: Sequence, IteratorProtocol, BitwiseCopyable, Sendable {
     public let last: Int
     public let step: Int
 
-    public var first: Int? { before != 0 ? before : place <= last ? place : nil }
+    public var first: Int? {
+        if before != 0 { return before }
+        return place <= last ? place : nil
+    }
 
     public mutating func next() -> Int? {
         if before != 0 {

@@ -64,7 +64,9 @@ public struct BitField: Equatable, Sendable {
         if !isOver, sum <= most, sum >= least { return sum }
         switch overflow {
         case .wrap: return number(UInt64(bitPattern: sum))
-        case .saturate: return isOver ? (increment > 0 ? most : least) : sum > most ? most : least
+        case .saturate:
+            let isTooHigh = isOver ? increment > 0 : sum > most
+            return isTooHigh ? most : least
         case .fail: return nil
         }
     }

@@ -32,7 +32,8 @@ public struct Geohash: Equatable, Sendable {
         public func distance(to other: Point) -> Double {
             let v = sin((radians(other.longitude) - radians(longitude)) / 2)
             if v == 0 { return distance(toLatitude: other.latitude) }
-            let (here, there) = (radians(latitude), radians(other.latitude))
+            let here = radians(latitude)
+            let there = radians(other.latitude)
             let u = sin((there - here) / 2)
             let a = u * u + cos(here) * cos(there) * v * v
             return 2 * earthRadiusM * asin(a.squareRoot())
@@ -55,7 +56,9 @@ public struct Geohash: Equatable, Sendable {
     }
 
     init(steps: Int, x: UInt64, y: UInt64) {
-        (self.steps, self.x, self.y) = (steps, x, y)
+        self.steps = steps
+        self.x = x
+        self.y = y
     }
 
     // MARK: Scores
@@ -78,7 +81,9 @@ public struct Geohash: Equatable, Sendable {
     }
 
     private init(bits: UInt64, steps: Int) {
-        (self.steps, x, y) = (steps, 0, 0)
+        self.steps = steps
+        x = 0
+        y = 0
         for step in 0..<32 {
             x |= (bits >> UInt64(2 * step + 1) & 1) << UInt64(step)
             y |= (bits >> UInt64(2 * step) & 1) << UInt64(step)
@@ -213,7 +218,8 @@ public struct GeoShape: Sendable {
     private var bounds: [Geohash.Area] {
         // About a meter, which is more than any error of rounding.
         let margin = 1e-5
-        let (across, up) = (degrees(longitudeReach) + margin, degrees(latitudeReach) + margin)
+        let across = degrees(longitudeReach) + margin
+        let up = degrees(latitudeReach) + margin
         var middles = [center.longitude]
         if center.longitude + across >= 180 { middles.append(center.longitude - 360) }
         if center.longitude - across <= -180 { middles.append(center.longitude + 360) }

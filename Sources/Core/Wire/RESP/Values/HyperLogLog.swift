@@ -166,7 +166,9 @@ public struct HyperLogLog {
 
     private static func tau(_ share: Double) -> Double {
         if share == 0 || share == 1 { return 0 }
-        var (x, y, z) = (share, 1.0, 1 - share)
+        var x = share
+        var y = 1.0
+        var z = 1 - share
         var before = z
         repeat {
             x = x.squareRoot()
@@ -179,7 +181,9 @@ public struct HyperLogLog {
 
     private static func sigma(_ share: Double) -> Double {
         if share == 1 { return .infinity }
-        var (x, y, z) = (share, 1.0, share)
+        var x = share
+        var y = 1.0
+        var z = share
         var before = z
         repeat {
             x *= x
