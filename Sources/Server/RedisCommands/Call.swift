@@ -97,12 +97,23 @@ public import Wire
         case refused
     }
 
+    /// Names a record of the client's table. It must not outlive `key`.
+    @unsafe @inlinable @inline(always)
+    func storeKey(_ key: RawSpan) -> Key {
+        unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
+    }
+
+    /// The key's record. This does not check the client's access.
+    @inlinable @inline(always)
+    func stored(_ key: RawSpan) -> Record? {
+        unsafe store.keyspace.get(storeKey(key), at: store.wallMs)
+    }
+
     /// The key's record, if the client may read it.
     @inlinable @inline(__always)
     public func look(_ key: RawSpan) -> Found {
         guard
-            let record = unsafe store.keyspace.get(
-                Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)
+            let record = stored(key)
         else {
             store.counts.misses &+= 1
             if store.reading(context.table, context.asker).admits(key) {
@@ -125,7 +136,7 @@ public import Wire
 
     /// Whether the client may read from the table at all; if not, the error has been written.
     func mayReadTable() -> Bool {
-        if unsafe store.reading(context.table, context.asker).admits(prefix: noBytes.bytes) {
+        if store.reading(context.table, context.asker).admits(prefix: RawSpan()) {
             return true
         }
         out.error(RedisError.noPermission)
@@ -153,7 +164,7 @@ public import Wire
         let reach = store.writing(context.table, context.asker).reach(
             at: key, deletes: kind == .delete)
         return unsafe Command(
-            kind, Key(context.table, key.unsafeBuffer, store.keyspace.hashing),
+            kind, storeKey(key),
             by: context.asker.author,
             reach: reach, value: value, expiry: expiry, condition: condition)
     }
@@ -166,7 +177,7 @@ public import Wire
     }
 
     /// Stores `bytes` under a key, as `write` does.
-    @inlinable @inline(__always) @discardableResult
+    @inlinable @inline(always) @discardableResult
     func put(
         _ key: RawSpan, _ kind: ValueKind, _ bytes: RawSpan, expiry: Expiry = .never,
         event: KeyEvent?
@@ -216,8 +227,7 @@ public import Wire
         guard store.writing(context.table, context.asker).admits(key) else {
             return false
         }
-        let key = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
-        return store.keyspace.get(key, at: store.wallMs) != nil
+        return stored(key) != nil
     }
 
     /// Why the key at `place` can't be replaced or deleted. A command with several keys asks before
@@ -225,7 +235,7 @@ public import Wire
     func refusal(ofReplacing place: Int) -> Reply.Status? {
         guard mayOverwrite(words[place]) else { return .notOwner }
         guard store.agreesOnLogs, !store.isDrafting else { return nil }
-        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
+        let key = unsafe storeKey(words[place])
         return store.holdsStrongLog(key) ? .strongLog : nil
     }
 
@@ -233,8 +243,7 @@ public import Wire
         let access = store.writing(context.table, context.asker)
         guard access.reach(at: key) != .nothing else { return false }
         guard
-            let record = unsafe store.keyspace.get(
-                Key(context.table, key.unsafeBuffer, store.keyspace.hashing), at: store.wallMs)
+            let record = stored(key)
         else { return true }
         return access.covers(record)
     }

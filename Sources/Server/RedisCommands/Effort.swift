@@ -50,12 +50,10 @@ extension Call {
         // Assume the worst case: an earlier command of the transaction may still write the strings.
         case .lcs: return 10_000
         case .copy, .rename, .renamenx:
-            let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
-            return (store.keyspace.get(key, at: store.wallMs)?.valueCount ?? 0) / 4096 + 2
+            return (stored(words[1])?.valueCount ?? 0) / 4096 + 2
         case .strlen, .getrange, .substr, .object:
             let name = words[facts.command == .object ? words.count - 1 : 1]
-            let key = unsafe Key(context.table, name.unsafeBuffer, store.keyspace.hashing)
-            guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .json
+            guard let record = stored(name), record.kind == .json
             else {
                 return 1
             }
@@ -135,8 +133,7 @@ extension Call {
     }
 
     private func effortOfWalk() -> Int {
-        let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .list else {
+        guard let record = stored(words[1]), record.kind == .list else {
             return 1
         }
         let count = unsafe ListForm(record.value).count

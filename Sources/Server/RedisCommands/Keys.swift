@@ -497,9 +497,8 @@ extension Call {
             return unsafe out.bulk(record.key)
         }
         // This client can read almost none of the keys: return the first that it can read.
-        let nothing = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe store.keyspace.list(
-            context.table, prefix: nothing.bytes, after: nothing.bytes, steps: 64 * Self.randomTries
+        var page = store.keyspace.list(
+            context.table, prefix: RawSpan(), after: RawSpan(), steps: 64 * Self.randomTries
         )
         while let record = store.keyspace.next(&page, at: store.wallMs) {
             guard access.covers(record), primaryGroups?.has(record) != false else { continue }

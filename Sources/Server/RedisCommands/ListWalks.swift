@@ -148,8 +148,8 @@ extension Call {
             return true
         }
         guard start <= stop, start < count else {
-            let change = unsafe ListSplice(
-                place: 0, removed: list.used, inserted: noBytes, countChange: -list.count)
+            let change = ListSplice(
+                place: 0, removed: list.used, countChange: -list.count)
             if splice(words[1], change, .ltrim, isLast: true) {
                 out.ok()
             }
@@ -177,16 +177,16 @@ extension Call {
         let count = elements.count
         let from = kept.lowerBound
         let to = kept.upperBound
-        var change = unsafe ListSplice(
-            place: 0, removed: from, inserted: noBytes, countChange: count - list.count)
+        var change = ListSplice(
+            place: 0, removed: from, countChange: count - list.count)
         if from == 0 {
             change.place = to
             change.removed = list.used - to
         } else if to < list.used, cutsBothEnds(of: list, keeping: kept.count) {
             let tail = list.count - headCount - count
             change.countChange = -headCount
-            let second = unsafe ListSplice(
-                place: kept.count, removed: list.used - to, inserted: noBytes, countChange: -tail)
+            let second = ListSplice(
+                place: kept.count, removed: list.used - to, countChange: -tail)
             return spliceTogether(key, change, second)
         } else if to < list.used {
             let room = unsafe scratch.value.take(kept.count)

@@ -126,8 +126,8 @@ extension Call {
         }
         let element = unsafe encoded(bytes.bytes)
         unsafe out.bulk(bytes)
-        let removal = unsafe ListSplice(
-            place: place, removed: next - place, inserted: noBytes, countChange: -1)
+        let removal = ListSplice(
+            place: place, removed: next - place, countChange: -1)
         if isSame {
             guard source.count > 1, fromFront != toFront else { return }
             unsafe rotate(words[1], source, removal, element, toFront)
@@ -191,5 +191,14 @@ extension Call {
             return nil
         }
         return (list, Int(start)..<(Int(stop) + 1))
+    }
+}
+
+extension ListSplice {
+    /// A change that only removes.
+    init(place: Int, removed: Int, countChange: Int) {
+        unsafe self.init(
+            place: place, removed: removed, inserted: .init(start: nil, count: 0),
+            countChange: countChange)
     }
 }

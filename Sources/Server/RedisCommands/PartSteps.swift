@@ -126,10 +126,11 @@ public enum RecordBlock {
     }
 
     public static func read(_ block: UnsafeRawBufferPointer) -> (Value, expiresAt: Int64) {
-        let kind = unsafe ValueKind(rawValue: block[0]) ?? .bytes
-        let type = unsafe block.loadUnaligned(fromByteOffset: 1, as: UInt16.self)
-        let expiresAt = unsafe block.loadUnaligned(fromByteOffset: 3, as: Int64.self)
-        let value = unsafe UnsafeRawBufferPointer(rebasing: block[headBytes...])
-        return unsafe (Value(kind, value, contentType: type), expiresAt)
+        let bytes = unsafe block.bytes
+        let kind = ValueKind(rawValue: bytes[0]) ?? .bytes
+        let type = bytes.integer(at: 1, as: UInt16.self)
+        let expiresAt = bytes.integer(at: 3, as: Int64.self)
+        let value = bytes.extracting(headBytes...)
+        return unsafe (Value(kind, value.unsafeBuffer, contentType: type), expiresAt)
     }
 }

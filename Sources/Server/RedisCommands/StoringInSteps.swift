@@ -49,8 +49,7 @@ extension Call {
     /// value, so a refusal must come before it. A growing value takes up to twice its size.
     private func canReplace(_ key: RawSpan, bytes: Int) -> Bool {
         guard !store.limits.evicts, isThere(key) else { return true }
-        let target = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
-        let freed = store.keyspace.get(target, at: store.wallMs)?.valueCount ?? 0
+        let freed = stored(key)?.valueCount ?? 0
         let kept = store.keyspace.bytesKept(from: context.asker)
         if store.keyspace.freeBytes - kept >= 2 * bytes - freed { return true }
         refuse(.outOfMemory)
@@ -60,8 +59,7 @@ extension Call {
     /// Whether the parts written so far are still there. A lock does not keep a record from being
     /// evicted.
     private func canContinue(_ key: RawSpan) -> Bool {
-        let target = unsafe Key(context.table, key.unsafeBuffer, store.keyspace.hashing)
-        if store.keyspace.get(target, at: store.wallMs) != nil { return true }
+        if stored(key) != nil { return true }
         refuse(.outOfMemory)
         return false
     }

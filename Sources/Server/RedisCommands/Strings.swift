@@ -291,9 +291,7 @@ extension Call {
         }
         let room = unsafe scratch.value.take(count)
         unsafe fill(room)
-        let command = unsafe command(
-            .put, key, value: Value(.bytes, UnsafeRawBufferPointer(room)), expiry: .keep)
-        return write(command, event: event)
+        return unsafe put(key, .bytes, room.bytes, expiry: .keep, event: event)
     }
 
     /// Replaces a part of a key's text, and returns the new length; nil when the error has been

@@ -1,6 +1,6 @@
 import Safety
 
-/// A view of a stream's consumer group. Valid as long as its record.
+/// A view of a stream's consumer group. Valid as long as its record. Reading it is therefore unsafe.
 ///
 /// The record is a sorted set whose scores are all 0, so its members are in the order of their
 /// bytes. One edit of it changes all parts of the group together.
@@ -93,6 +93,7 @@ public struct ConsumerGroup {
 
     public var memberCount: Int { members.count }
 
+    @unsafe
     public var position: Position {
         let member = unsafe Array(members.member(at: 0).name)
         let read = Int64(packed: member.suffix(8))
@@ -101,13 +102,16 @@ public struct ConsumerGroup {
 
     // MARK: Consumers
 
+    @unsafe
     public var consumerCount: Int { rank([Part.pending]) - 1 }
 
+    @unsafe
     public func consumer(_ name: [UInt8]) -> Consumer? {
         first(withPrefix: Part.named(Part.consumer, name)).map(Self.consumer)
     }
 
     /// In the order of their names.
+    @unsafe
     public var consumers: [Consumer] {
         var all: [Consumer] = []
         unsafe members.each(1..<rank([Part.pending])) { all.append(Self.consumer(Array($0.name))) }
@@ -128,11 +132,13 @@ public struct ConsumerGroup {
 
     // MARK: Pending entries
 
+    @unsafe
     public func pending(_ id: LogID) -> Pending? {
         first(withPrefix: [Part.pending] + id.packed).map(Self.pending)
     }
 
     /// Where the pending entries between two ids are, of one consumer or of all.
+    @unsafe
     public func pendingRanks(
         of consumer: [UInt8]? = nil, from first: LogID = .zero, through last: LogID = .max
     ) -> Range<Int> {
@@ -143,6 +149,7 @@ public struct ConsumerGroup {
     }
 
     /// Passes pending entries to `body` in the order of their ids, until it returns false.
+    @unsafe
     public func eachPending(_ ranks: Range<Int>, _ body: (Pending) -> Bool) {
         var rest = ranks
         var goesOn = true
@@ -151,7 +158,7 @@ public struct ConsumerGroup {
                 guard goesOn else { return }
                 let member = Array($0.name)
                 let found =
-                    member[0] == Part.pending
+                    unsafe member[0] == Part.pending
                     ? Self.pending(member) : pending(LogID(packed: member.suffix(16)))
                 if let found { goesOn = body(found) }
             }

@@ -24,8 +24,7 @@ extension Call {
     /// The record of the command's key, if it is a hash with an expired field.
     public func hashWithExpired() -> Record? {
         guard store.keyspace.hasExpiringFields else { return nil }
-        let key = unsafe Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: store.wallMs), record.kind == .hash,
+        guard let record = stored(words[1]), record.kind == .hash,
             unsafe Members(record.value).hasExpired(at: store.wallMs)
         else { return nil }
         return record

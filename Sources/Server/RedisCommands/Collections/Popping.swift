@@ -93,9 +93,9 @@ extension Call {
                 unsafe out.bulk(list.element(at: place).bytes)
             }
         }
-        let change = unsafe ListSplice(
+        let change = ListSplice(
             place: fromFront ? 0 : place, removed: fromFront ? place : list.used - place,
-            inserted: noBytes, countChange: -count)
+            countChange: -count)
         splice(key, change, fromFront ? .lpop : .rpop, isLast: count == list.count)
     }
 

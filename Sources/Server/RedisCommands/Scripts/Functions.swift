@@ -198,10 +198,9 @@ extension FunctionLibraries {
         }
         let libraries = all.filter { library in
             guard let pattern else { return true }
-            return unsafe library.name.withUnsafeBytes {
-                unsafe words[pattern].count <= 1024
-                    && Glob.matches(words[pattern], $0.bytes, ignoringCase: true)
-            }
+            let name = library.name
+            return words[pattern].count <= 1024
+                && Glob.matches(words[pattern], name.bytes, ignoringCase: true)
         }
         out.array(libraries.count)
         for library in libraries {

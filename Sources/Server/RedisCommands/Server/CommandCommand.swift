@@ -192,9 +192,7 @@ extension Call {
             let asked = words[4]
             if words[3].isOption("pattern") {
                 all = all.filter { one in
-                    unsafe Array(one.name.utf8).withUnsafeBytes {
-                        unsafe Glob.matches(asked, $0.bytes, ignoringCase: true)
-                    }
+                    one.name.withBytes { Glob.matches(asked, $0, ignoringCase: true) }
                 }
             } else if words[3].isOption("aclcat") {
                 let category = "@" + String(decoding: asked).lowercased()

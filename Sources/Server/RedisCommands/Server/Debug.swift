@@ -20,9 +20,7 @@ extension Call {
         case ("digest-value", 3...):
             out.array(words.count - 2)
             for place in 2..<words.count {
-                let key = unsafe Key(
-                    context.table, words[place].unsafeBuffer, store.keyspace.hashing)
-                let record = store.keyspace.get(key, at: store.wallMs)
+                let record = stored(words[place])
                 out.line((record.map { digest(of: $0) } ?? ValueDigest()).text)
             }
         case ("object", 3): describe()
@@ -47,8 +45,7 @@ extension Call {
     }
 
     private func describe() {
-        let key = unsafe Key(context.table, words[2].unsafeBuffer, store.keyspace.hashing)
-        guard let record = store.keyspace.get(key, at: store.wallMs) else {
+        guard let record = stored(words[2]) else {
             return out.error("ERR no such key")
         }
         let idleS = max(0, (store.wallMs - record.timestamp) / 1000)
@@ -61,11 +58,10 @@ extension Call {
 
     private func digest() -> ValueDigest {
         var all = ValueDigest()
-        let nothing = unsafe noBytes
         for database in 0..<Int64(RESPDatabases.count) {
             guard let table = store.tables.number(ofDatabase: database) else { continue }
-            var page = unsafe store.keyspace.list(
-                table, prefix: nothing.bytes, after: nothing.bytes, steps: .max)
+            var page = store.keyspace.list(
+                table, prefix: RawSpan(), after: RawSpan(), steps: .max)
             while let record = store.keyspace.next(&page, at: store.wallMs) {
                 var one = ValueDigest(unsafe Array(record.key) + [UInt8(database)])
                 one.append(digest(of: record))
@@ -126,16 +122,9 @@ extension Call {
                 value = Array(value.prefix(size))
                 value += repeatElement(0, count: size - value.count)
             }
-            let isMade = unsafe key.withUnsafeBytes { key in
-                guard unsafe store.shard(of: key.bytes, in: context.table) == store.shard,
-                    unsafe !isThere(key.bytes)
-                else { return true }
-                return unsafe value.withUnsafeBytes {
-                    let command = unsafe command(.put, key.bytes, value: Value(.bytes, $0))
-                    return write(command, event: .set)
-                }
-            }
-            guard isMade else { return }
+            guard store.shard(of: key.bytes, in: context.table) == store.shard, !isThere(key.bytes)
+            else { continue }
+            guard put(key.bytes, .bytes, value.bytes, event: .set) else { return }
         }
         out.ok()
     }

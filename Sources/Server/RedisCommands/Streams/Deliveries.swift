@@ -15,7 +15,7 @@ extension Call {
         _ edits: consuming GroupEdits, to group: ConsumerGroup, at place: Int, keyAt key: Int,
         isActive: Bool
     ) -> Bool {
-        let old = group.consumer(bytes(at: place + 1))
+        let old = unsafe group.consumer(bytes(at: place + 1))
         var new = old ?? ConsumerGroup.Consumer(name: bytes(at: place + 1), seenMs: store.wallMs)
         if !edits.bytes.isEmpty || new.seenMs <= store.wallMs - Self.seenEveryMs {
             new.seenMs = store.wallMs
@@ -45,21 +45,22 @@ extension Call {
         var edits = GroupEdits()
         let count: Int?
         if let pendingAfter {
-            let ranks = pendingAfter.next.map { group.pendingRanks(of: consumer, from: $0) }
+            let ranks = pendingAfter.next.map { unsafe group.pendingRanks(of: consumer, from: $0) }
             count = deliverAgain(ranks ?? 0..<0, of: group, log, budget, &edits)
         } else {
             guard let counts = counts(of: log) else { return nil }
-            var position = group.position
+            var position = unsafe group.position
             // After XGROUP SETID, entries ahead of the group may be pending already.
-            let mayBePending = !group.pendingRanks(from: position.lastID.next ?? .max).isEmpty
+            let mayBePending = unsafe !group.pendingRanks(from: position.lastID.next ?? .max)
+                .isEmpty
             count = writeEntries(of: log, after: position.lastID, budget) { id in
                 position.entriesRead = counts.entriesRead(position.entriesRead, afterReading: id)
                 position.lastID = id
                 guard read.keepsPending else { return }
                 let new = Pending(id: id, consumer: consumer, deliveredMs: store.wallMs)
-                edits.replace(mayBePending ? group.pending(id) : nil, with: new)
+                unsafe edits.replace(mayBePending ? group.pending(id) : nil, with: new)
             }
-            edits.replace(group.position, with: position)
+            unsafe edits.replace(group.position, with: position)
         }
         guard let count else { return nil }
         let isActive = count > 0 && pendingAfter == nil
@@ -74,7 +75,7 @@ extension Call {
         var count = 0
         var hasFailed = false
         var lastSearch: LogCursor?
-        group.eachPending(ranks) { old in
+        unsafe group.eachPending(ranks) { old in
             guard let found = entry(old.id, of: log, &lastSearch) else {
                 hasFailed = true
                 return false
@@ -109,7 +110,9 @@ extension Call {
         }
         guard let ids = ids(from: 3) else { return }
         var edits = GroupEdits()
-        let pending = (ids.count == 1 ? ids : Array(Set(ids))).compactMap { group.pending($0) }
+        let pending = (ids.count == 1 ? ids : Array(Set(ids))).compactMap {
+            unsafe group.pending($0)
+        }
         for one in pending { edits.replace(one, with: nil) }
         out.integer(pending.count)
         _ = apply(edits, groupAt: 2, keyAt: 1)
@@ -150,16 +153,16 @@ extension Call {
         var claim = Claim(consumer: bytes(at: 3), idleMsMin: idleMs, deliveredMs: store.wallMs)
         guard readOptions(&claim, from: 5 + ids.count) != nil, isName(at: 3) else { return }
         var edits = GroupEdits()
-        var position = group.position
+        var position = unsafe group.position
         var count = 0
         position.lastID = max(position.lastID, claim.lastID)
-        edits.replace(group.position, with: position)
+        unsafe edits.replace(group.position, with: position)
         // An id may be named twice.
         var changed: [LogID: Pending?] = [:]
         var lastSearch: LogCursor?
         for id in ids where !out.isFull {
             guard let found = entry(id, of: log, &lastSearch) else { return }
-            let old = changed[id] ?? group.pending(id)
+            let old = unsafe changed[id] ?? group.pending(id)
             var new: Pending?
             if let found {
                 if old != nil || claim.isForced { new = take(old, found, claim) }
@@ -234,7 +237,7 @@ extension Call {
         var hasFailed = false
         var deleted: [LogID] = []
         var lastSearch: LogCursor?
-        group.eachPending(group.pendingRanks(from: first)) { old in
+        unsafe group.eachPending(group.pendingRanks(from: first)) { old in
             guard left.isLeft, attempts > 0 else {
                 next = old.id
                 return false

@@ -74,7 +74,7 @@ extension Call {
 
     /// Without `edits`, the side record is deleted.
     private func change(_ side: [UInt8], _ edits: GroupEdits?, keyAt place: Int) -> Bool {
-        let key = unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing)
+        let key = unsafe storeKey(words[place])
         let reply = store.changeGroup(side, of: key, edits)
         switch reply.status {
         case .created, .updated, .deleted: store.revealedWrite = reply.position
@@ -88,7 +88,7 @@ extension Call {
 
     func note(_ event: KeyEvent, keyAt place: Int) {
         store.noteOfGroup(
-            event, unsafe Key(context.table, words[place].unsafeBuffer, store.keyspace.hashing))
+            event, unsafe storeKey(words[place]))
     }
 
     // MARK: XGROUP
@@ -115,21 +115,21 @@ extension Call {
         if isWord(1, "setid") {
             guard words.count <= 7 else { return refuseSubcommand() }
             guard let id = isWord(4, "$") ? log.lastID : groupStart() else { return }
-            edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
+            unsafe edits.replace(group.position, with: .init(lastID: id, entriesRead: entriesRead))
             event = .xgroupSetID
             out.ok()
         } else if isWord(1, "createconsumer") {
             guard isName(at: 4) else { return }
-            guard group.consumer(bytes(at: 4)) == nil else { return out.integer(0) }
+            guard unsafe group.consumer(bytes(at: 4)) == nil else { return out.integer(0) }
             let consumer = ConsumerGroup.Consumer(name: bytes(at: 4), seenMs: store.wallMs)
             edits.replace(nil, with: consumer)
             event = .xgroupCreateConsumer
             out.integer(1)
         } else {
-            guard let consumer = group.consumer(bytes(at: 4)) else { return out.integer(0) }
-            let ranks = group.pendingRanks(of: consumer.name)
+            guard let consumer = unsafe group.consumer(bytes(at: 4)) else { return out.integer(0) }
+            let ranks = unsafe group.pendingRanks(of: consumer.name)
             edits.replace(consumer, with: nil)
-            group.eachPending(ranks) {
+            unsafe group.eachPending(ranks) {
                 edits.replace($0, with: nil)
                 return true
             }

@@ -30,7 +30,7 @@ extension Call {
             return Self.pendingUs * min(count, group?.memberCount ?? 0) + 1
         case .xpending: return group.map { call.effortOfPending($0) } ?? 1
         case .xgroup where isWord(1, "delconsumer") && words.count > 4:
-            return Self.pendingUs * (group?.pendingRanks(of: bytes(at: 4)).count ?? 0) + 1
+            return unsafe Self.pendingUs * (group?.pendingRanks(of: bytes(at: 4)).count ?? 0) + 1
         case .xinfo: return call.effortOfInfo(log, group)
         case .dump: return 2 * log.count + log.bytes / 32 + effortOfGroups(of: log, .max)
         default: return Self.pendingUs
@@ -68,7 +68,7 @@ extension Call {
             let id = LogID(words[place + read.keys.count])
             var count = min(most, group?.memberCount ?? 1)
             var after = id
-            if let group { after = id == nil ? group.position.lastID : nil }
+            if let group { after = unsafe id == nil ? group.position.lastID : nil }
             if let after {
                 count = reach(in: log, from: after.next ?? .max, through: .max, most)
             }
@@ -79,15 +79,16 @@ extension Call {
     }
 
     private func effortOfPending(_ group: ConsumerGroup) -> Int {
-        guard words.count > 3 else { return Self.pendingUs * group.consumerCount + 1 }
+        guard words.count > 3 else { return unsafe Self.pendingUs * group.consumerCount + 1 }
         guard let range = pendingRange() else { return 1 }
-        let ranks = group.pendingRanks(of: range.consumer, from: range.first, through: range.last)
+        let ranks = unsafe group.pendingRanks(
+            of: range.consumer, from: range.first, through: range.last)
         let count = range.idleMsMin > 0 ? ranks.count : min(ranks.count, range.count)
         return count * (range.consumer == nil ? 1 : Self.pendingUs) + 1
     }
 
     private func effortOfInfo(_ log: Log, _ group: ConsumerGroup?) -> Int {
-        if isWord(1, "consumers") { return Self.pendingUs * (group?.consumerCount ?? 0) + 1 }
+        if isWord(1, "consumers") { return unsafe Self.pendingUs * (group?.consumerCount ?? 0) + 1 }
         if isWord(1, "groups") { return Self.pendingUs * groupCount(of: log) + 1 }
         guard words.count > 3, let count = fullCount() else { return copyUs(2, of: log) }
         return copyUs(count, of: log) + effortOfGroups(of: log, count)
@@ -96,7 +97,7 @@ extension Call {
     /// To go through all groups and consumers, and at most `count` pending entries of each.
     private func effortOfGroups(of log: Log, _ count: Int) -> Int {
         store.groups(of: log).reduce(0) { effort, one in
-            let lists = 1 + one.group.consumerCount
+            let lists = unsafe 1 + one.group.consumerCount
             let shown = lists * (1 + min(count, one.group.memberCount))
             return effort + Self.pendingUs * min(shown, one.group.memberCount + 1)
         }

@@ -38,9 +38,10 @@ extension Call {
         guard let range = pendingRange(),
             let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1)
         else { return }
-        let ranks = group.pendingRanks(of: range.consumer, from: range.first, through: range.last)
+        let ranks = unsafe group.pendingRanks(
+            of: range.consumer, from: range.first, through: range.last)
         var count = 0
-        group.eachPending(ranks) { one in
+        unsafe group.eachPending(ranks) { one in
             guard count < range.count else { return false }
             let idleMs = idleMs(since: one.deliveredMs)
             guard idleMs >= range.idleMsMin else { return true }
@@ -57,7 +58,7 @@ extension Call {
 
     private func summarisePending() {
         guard let (_, group) = group(at: 2, of: lookStream(at: 1), keyAt: 1) else { return }
-        let ranks = group.pendingRanks()
+        let ranks = unsafe group.pendingRanks()
         out.array(4)
         out.integer(ranks.count)
         guard !ranks.isEmpty else {
@@ -66,12 +67,14 @@ extension Call {
             return out.nullArray()
         }
         for end in [ranks.prefix(1), ranks.suffix(1)] {
-            group.eachPending(end) {
+            unsafe group.eachPending(end) {
                 out.bulk($0.id)
                 return false
             }
         }
-        let owners = group.consumers.map { ($0.name, group.pendingRanks(of: $0.name).count) }
+        let owners = unsafe group.consumers.map {
+            unsafe ($0.name, group.pendingRanks(of: $0.name).count)
+        }
         out.array(owners.count { $0.1 > 0 })
         for (name, count) in owners where count > 0 {
             out.array(2)
@@ -126,10 +129,10 @@ extension Call {
     }
 
     private func describeConsumers(of group: ConsumerGroup) {
-        out.array(group.consumerCount)
-        for one in group.consumers {
+        unsafe out.array(group.consumerCount)
+        for one in unsafe group.consumers {
             beginMap(4, name: one.name)
-            field("pending", group.pendingRanks(of: one.name).count)
+            unsafe field("pending", group.pendingRanks(of: one.name).count)
             field("idle", idleMs(since: one.seenMs))
             field("inactive", one.activeMs < 0 ? -1 : idleMs(since: one.activeMs))
         }
@@ -140,9 +143,9 @@ extension Call {
         out.array(groups.count)
         for (name, group) in groups {
             beginMap(6, name: name)
-            field("consumers", group.consumerCount)
-            field("pending", group.pendingRanks().count)
-            describe(group.position, counts)
+            unsafe field("consumers", group.consumerCount)
+            unsafe field("pending", group.pendingRanks().count)
+            unsafe describe(group.position, counts)
         }
     }
 
@@ -194,11 +197,11 @@ extension Call {
         out.array(groups.count)
         for (name, group) in groups {
             beginMap(7, name: name)
-            describe(group.position, counts)
+            unsafe describe(group.position, counts)
             describePending(of: nil, in: group, most)
             out.bulk("consumers")
-            out.array(group.consumerCount)
-            for one in group.consumers {
+            unsafe out.array(group.consumerCount)
+            for one in unsafe group.consumers {
                 beginMap(5, name: one.name)
                 field("seen-time", one.seenMs)
                 field("active-time", one.activeMs)
@@ -208,11 +211,11 @@ extension Call {
     }
 
     private func describePending(of consumer: [UInt8]?, in group: ConsumerGroup, _ most: Int) {
-        let ranks = group.pendingRanks(of: consumer)
+        let ranks = unsafe group.pendingRanks(of: consumer)
         field("pel-count", ranks.count)
         out.bulk("pending")
         out.array(min(most, ranks.count))
-        group.eachPending(ranks.prefix(most)) { one in
+        unsafe group.eachPending(ranks.prefix(most)) { one in
             out.array(consumer == nil ? 4 : 3)
             out.bulk(one.id)
             if consumer == nil { out.bulk(one.consumer) }

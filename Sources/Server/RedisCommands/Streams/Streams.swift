@@ -110,7 +110,7 @@ extension Call {
     func logWrite(at place: Int, creates: Bool = false) -> LogWrite {
         let key = words[place]
         var write = unsafe LogWrite(
-            Key(context.table, key.unsafeBuffer, store.keyspace.hashing), by: context.asker.author,
+            storeKey(key), by: context.asker.author,
             reach: store.writing(context.table, context.asker).reach(at: key))
         write.creates = creates
         return write

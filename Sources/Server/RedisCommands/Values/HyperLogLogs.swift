@@ -67,8 +67,7 @@ extension Call {
         // may not change the key still gets the count.
         guard !context.ownsLocks, !scratch.isInTransaction,
             mayOverwrite(words[1]),
-            unsafe store.keyspace.get(
-                Key(context.table, words[1].unsafeBuffer, store.keyspace.hashing), at: store.wallMs)?
+            stored(words[1])?
                 .kind
                 == .bytes
         else { return }

@@ -88,8 +88,7 @@ extension Call {
         for element in elements {
             unsafe at += ListForm.write(element.bytes.unsafeBuffer, to: room, at: at)
         }
-        let value = unsafe Value(.list, UnsafeRawBufferPointer(room))
-        if unsafe write(command(.put, key, value: value), event: .sortstore) {
+        if unsafe put(key, .list, room.bytes, event: .sortstore) {
             out.integer(elements.count)
         }
     }

@@ -80,12 +80,12 @@ extension RDBStream {
 
 extension RDBStream.Group {
     fileprivate init(_ name: [UInt8], _ group: ConsumerGroup) {
-        self.init(
+        unsafe self.init(
             name: name, lastID: group.position.lastID, entriesRead: group.position.entriesRead)
-        for one in group.consumers {
+        for one in unsafe group.consumers {
             var consumer = RDBStream.Consumer(
                 name: one.name, seenMs: one.seenMs, activeMs: one.activeMs)
-            group.eachPending(group.pendingRanks(of: one.name)) {
+            unsafe group.eachPending(group.pendingRanks(of: one.name)) {
                 consumer.pending.append(
                     .init(id: $0.id, deliveredMs: $0.deliveredMs, deliveries: $0.deliveries))
                 return true
