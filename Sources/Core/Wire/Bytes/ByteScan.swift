@@ -11,8 +11,7 @@ import CBytes
 #endif
 
 extension RawSpan {
-    /// Loads one byte, without a bounds check at -O. The scans check their indices first, and the
-    /// fuzz targets run with the assertions on.
+    /// Loads one byte. Every build has its assertions on, so these loads check their bounds.
     @inlinable @inline(__always)
     func byte(_ index: Int) -> UInt8 {
         assert(index >= 0 && index < byteCount)

@@ -4,18 +4,42 @@ public import Safety
 ///
 /// The caller knows the maximum length of its reply, so running out of room is our own bug and
 /// stops the process. If the length depends on a peer, the caller checks `hasRoom` first.
+///
+/// It is safe because each write checks its bounds, only unsafe code can make a writer, and code that
+/// is lent one can't keep it. A function that returns a writer must be `@unsafe`.
 @safe
-public struct ByteWriter: BitwiseCopyable {
+public struct ByteWriter: ~Escapable, BitwiseCopyable {
     @usableFromInline let base: UnsafeMutablePointer<UInt8>
     public let capacity: Int
     @usableFromInline var used: Int
 
     /// Writes from `base` on. The memory has to outlive the writer.
     @inlinable @inline(__always)
+    @_lifetime(immortal)
     public init(_ base: UnsafeMutablePointer<UInt8>, capacity: Int, count: Int = 0) {
         unsafe self.base = base
         self.capacity = capacity
         self.used = count
+    }
+
+    @inlinable @inline(__always) @_lifetime(immortal)
+    public init(over room: UnsafeMutableRawBufferPointer) {
+        // An empty buffer may have no address. It is never written, so any address serves.
+        let start = unsafe room.baseAddress ?? UnsafeMutableRawPointer(bitPattern: 1)!
+        unsafe base = start.assumingMemoryBound(to: UInt8.self)
+        capacity = room.count
+        used = 0
+    }
+
+    /// Lends `body` a writer with temporary memory.
+    @inlinable
+    public static func withScratch<Result>(capacity: Int, _ body: (inout ByteWriter) -> Result)
+        -> Result
+    {
+        unsafe withUnsafeTemporaryAllocation(byteCount: capacity, alignment: 8) { room in
+            var writer = unsafe ByteWriter(over: room)
+            return body(&writer)
+        }
     }
 
     @inlinable public var count: Int { used }
@@ -27,6 +51,13 @@ public struct ByteWriter: BitwiseCopyable {
     /// The bytes written so far.
     public var written: UnsafeBufferPointer<UInt8> {
         unsafe UnsafeBufferPointer(start: base, count: count)
+    }
+
+    /// The bytes written from `start` on. They change if the writer is rewound and writes again.
+    @inlinable @inline(__always) @_lifetime(copy self)
+    public func bytes(from start: Int = 0) -> RawSpan {
+        checkIndex(start, count: used &+ 1)
+        return unsafe RawSpan(unsafeBuffer: .init(start: base + start, count: used &- start))
     }
 
     /// Forgets everything after the first `count` bytes.
@@ -197,5 +228,18 @@ public struct ByteWriter: BitwiseCopyable {
             rest /= 10
         }
         return digits
+    }
+}
+
+extension [UInt8] {
+    /// The bytes that `write` writes, which are at most `capacity`.
+    @inlinable
+    public init(capacity: Int, writing write: (inout ByteWriter) -> Void) {
+        unsafe self.init(unsafeUninitializedCapacity: capacity) { room, count in
+            var writer = unsafe ByteWriter(over: UnsafeMutableRawBufferPointer(room))
+            write(&writer)
+            invariant(writer.count <= room.count, "a writer was replaced")
+            count = writer.count
+        }
     }
 }

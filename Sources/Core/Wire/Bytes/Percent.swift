@@ -24,7 +24,7 @@ public enum Percent {
         var index = 0
         while index < end {
             let stop = ByteScan.first(of: 0x25, or: plus, in: bytes, from: index, to: end)
-            copy(bytes, from: index, to: stop, into: &writer)
+            writer.write(bytes.extracting(index..<stop))
             if stop == end { break }
             index = stop
             if bytes.byte(index) == 0x25 {
@@ -46,6 +46,13 @@ public enum Percent {
             }
         }
         return writer.count - before
+    }
+
+    /// The same into an array.
+    public static func decoded(_ bytes: RawSpan, as part: Part) -> [UInt8]? {
+        var count: Int?
+        let text = [UInt8](capacity: bytes.count) { count = decode(bytes, as: part, into: &$0) }
+        return count == nil ? nil : text
     }
 
     /// True if the bytes need no decoding and can be used in place.
@@ -74,17 +81,4 @@ public enum Percent {
         nibble < 10 ? 0x30 + nibble : 0x37 + nibble
     }
 
-    /// Source and target may be the same memory, which `copyMemory` allows.
-    @inline(__always)
-    private static func copy(
-        _ bytes: RawSpan, from start: Int, to end: Int, into writer: inout ByteWriter
-    ) {
-        let size = end &- start
-        if size == 0 { return }
-        let target = unsafe writer.reserve(size)
-        unsafe bytes.withUnsafeBytes { source in
-            unsafe UnsafeMutableRawPointer(target).copyMemory(
-                from: source.baseAddress! + start, byteCount: size)
-        }
-    }
 }

@@ -189,13 +189,14 @@ extension Shard {
         _ fields: [(StaticString, String)],
         length: Int?
     ) {
-        var writer = startHead(exchange, line, status, fields)
+        var writer = unsafe startHead(exchange, line, status, fields)
         if let length { HTTPReplyHead.framing(.length(UInt64(length)), into: &writer) }
         if exchange.shape.contains(.withToken) { writeToken(exchange.shape, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
     }
 
+    @unsafe @_lifetime(immortal)
     private mutating func startHead(
         _ exchange: FileExchange, _ line: Line, _ status: HTTPStatus,
         _ fields: [(StaticString, String)]
@@ -203,7 +204,7 @@ extension Shard {
         if exchange.keepsAlive, exchange.hasWholeBody, !acceptsNoMoreRequests {
             exchange.shape.remove(.closes)
         }
-        var writer = beginReply(line, exchange.shape, status)
+        var writer = unsafe beginReply(line, exchange.shape, status)
         for (name, value) in fields + exchange.fields {
             let bytes = Array(value.utf8)
             unsafe HTTPReplyHead.field(name, bytes.span.bytes, into: &writer)
@@ -233,7 +234,7 @@ extension Shard {
             case .tooLarge, .overQuota, .diskFull, .noRoom: .insufficientStorage
             case .unavailable: .serviceUnavailable
             }
-        let writer = startHead(
+        let writer = unsafe startHead(
             exchange, line, status, status == .serviceUnavailable ? [("Retry-After", "1")] : [])
         let sentence = failure == .signedOut ? exchange.tokenRefusal : nil
         if status.isTrouble, let request = exchange.request { expectRefusal(of: request, on: line) }

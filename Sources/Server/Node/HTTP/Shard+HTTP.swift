@@ -242,6 +242,7 @@ extension Shard {
     }
 
     /// Writes the status line and the fields that every reply has. The caller adds its own.
+    @unsafe @_lifetime(immortal)
     mutating func beginReply(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus
     ) -> ByteWriter {

@@ -60,6 +60,7 @@ extension Mailbox.Writer {
     /// Begins a message with room for `partBytes` of parts; nil: the mailbox is full. Trim it to
     /// the writer's count before the next message begins.
     @inline(always)
+    @unsafe @_lifetime(immortal)
     func begin<Head: BitwiseCopyable>(_ head: Head, partBytes: Int) -> ByteWriter? {
         let headBytes = MemoryLayout<Head>.size
         guard let place = unsafe reserve(headBytes &+ partBytes) else { return nil }

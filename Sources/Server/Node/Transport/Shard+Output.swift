@@ -72,6 +72,7 @@ extension Shard {
     ///
     /// If earlier requests of the connection still wait for their answers, the writer uses a buffer
     /// of the shard, and `commit` keeps the reply until its turn comes.
+    @unsafe @_lifetime(immortal)
     mutating func writer(_ line: Line) -> ByteWriter {
         if line.flags.contains(.defersReplies) {
             return unsafe ByteWriter(mail.deferBuffer, capacity: BlockPool.blockBytes)
@@ -80,10 +81,11 @@ extension Shard {
             let added = addBlock(line)
             invariant(added, "a reply was begun without room for it")
         }
-        return restOfLastBlock(line)
+        return unsafe restOfLastBlock(line)
     }
 
     @inline(always)
+    @unsafe @_lifetime(immortal)
     mutating func restOfLastBlock(_ line: Line) -> ByteWriter {
         let last = line.lastBlock
         let end = Int(transport.pool[link: last].end)
@@ -95,7 +97,7 @@ extension Shard {
     @inline(__always)
     mutating func commit(_ line: Line, _ writer: ByteWriter) {
         if line.flags.contains(.defersReplies) {
-            return unsafe deferReply(line, UnsafeRawBufferPointer(writer.written).bytes)
+            return deferReply(line, writer.bytes())
         }
         commitToLastBlock(line, writer)
     }
@@ -106,7 +108,7 @@ extension Shard {
         guard bytes.count > 0, line.blockCount < ShardSettings.outputBlocksMax,
             lastBlockHasRoom(line, for: bytes.count) || addFirstBlock(line, for: bytes.count)
         else { return false }
-        var writer = restOfLastBlock(line)
+        var writer = unsafe restOfLastBlock(line)
         writer.write(bytes)
         commitToLastBlock(line, writer)
         return true
@@ -151,7 +153,7 @@ extension Shard {
                 return appendCopy(
                     line, bytes.extracting(droppingFirst: at), isNeeded)
             }
-            var writer = restOfLastBlock(line)
+            var writer = unsafe restOfLastBlock(line)
             let count = min(writer.remaining, bytes.count - at)
             writer.write(bytes.extracting(at..<at + count))
             commit(line, writer)

@@ -23,7 +23,8 @@ extension Shard {
     mutating func routeOwnKey(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        var work = unsafe TableWork(kind: .get, form: .value, table: 0, hash: 0, key: path.key)
+        var work = unsafe TableWork(
+            kind: .get, form: .value, table: 0, hash: 0, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
         case .put: work.kind = .put
@@ -93,10 +94,11 @@ extension Shard {
 
     /// Writes the head of a reply whose body is user data. The data comes from our origin, so
     /// browsers must neither run it as one of our pages nor sniff its type.
+    @unsafe @_lifetime(immortal)
     mutating func beginValue(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, type: UInt16, count: Int
     ) -> ByteWriter {
-        var writer = beginReply(line, shape, status)
+        var writer = unsafe beginReply(line, shape, status)
         HTTPReplyHead.begin("Content-Type", into: &writer)
         writer.write(store.contentTypes.text(type))
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)

@@ -18,7 +18,7 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         var shape = request.shapeOfLongReply(shape)
-        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: path.key)
+        var work = unsafe TableWork(kind: .get, table: 0, hash: 0, key: path.key.unsafeBuffer)
         switch request.method {
         case .get, .head: work.kind = .get
         case .put: work.kind = .put
@@ -42,17 +42,19 @@ extension Shard {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
         guard
-            let table = unsafe store.table(
-                path.table.bytes, for: work.asker, writes: work.kind == .put)
+            let table = store.table(
+                path.table, for: work.asker, writes: work.kind == .put)
         else {
-            if work.kind != .put, unsafe pass(work, inUnknown: path.table, line, request, shape) {
+            if work.kind != .put,
+                unsafe pass(work, inUnknown: path.table.unsafeBuffer, line, request, shape)
+            {
                 return
             }
             if work.kind != .put, needsAgreement(nil, consistency, isRead: work.kind == .get) {
-                if unsafe propose(work, inUnknown: path.table, line, shape) { return }
+                if unsafe propose(work, inUnknown: path.table.unsafeBuffer, line, shape) { return }
                 return replyError(line, shape, .serviceUnavailable, .tooBusy)
             }
-            return unsafe replyOutcome(
+            return replyOutcome(
                 line, shape,
                 work.kind == .put ? tableRefusal(Array(path.table), work) : .keyNotFound
             )
@@ -65,7 +67,7 @@ extension Shard {
         }
         // The fast path does not count requests, so it is off when `--rate` applies to all of them.
         if !accounts.rates.countsAll {
-            unsafe http.plainTable.remember(request.rawPath, key: path.key, table)
+            unsafe http.plainTable.remember(request.rawPath, key: path.key.unsafeBuffer, table)
         }
         work.table = table
         // On one node 'strong' means that the write is on the disk.
@@ -143,12 +145,12 @@ extension Shard {
         if work.kind == .patch {
             unsafe work.value = unsafe request.body
         } else {
-            switch unsafe BodyMember.value.find(in: request.body) {
+            switch unsafe BodyMember.value.find(in: request.body.bytes) {
             case .found(let place):
                 unsafe work.value = unsafe UnsafeRawBufferPointer(rebasing: request.body[place])
             case .refused(let fault):
                 return unsafe (
-                    .badRequest, BodyMember.value.sentence(fault, in: request.body)
+                    .badRequest, BodyMember.value.sentence(fault, in: request.body.bytes)
                 )
             }
         }
@@ -168,7 +170,7 @@ extension Shard {
         }
         if outcome.status.isRefusal { reportRefusal(line, outcome.status, outcome.error) }
         let count = outcome.bodyCount(store.owners)
-        var writer = beginAnswer(
+        var writer = unsafe beginAnswer(
             line, shape, outcome.status, tag: outcome.tag, outcome.extras, count: count)
         guard !shape.contains(.headOnly), count > 0 else { return commit(line, writer) }
         if writer.hasRoom(count) {
@@ -229,7 +231,7 @@ extension Shard {
     ) {
         if status.isRefusal { reportRefusal(line, status, body.error) }
         let bytes = body.bytes
-        let writer = beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
+        let writer = unsafe beginAnswer(line, shape, status, tag: nil, extras, count: bytes.count)
         commit(line, writer)
         if shape.contains(.headOnly) { return }
         if unsafe !bytes.withUnsafeBytes({ unsafe append(line, $0.bytes) }) { close(line) }
@@ -239,11 +241,12 @@ extension Shard {
     mutating func replyText(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ text: LongText
     ) {
-        let writer = beginAnswer(line, shape, status, tag: nil, .none, count: text.count)
+        let writer = unsafe beginAnswer(line, shape, status, tag: nil, .none, count: text.count)
         commit(line, writer)
         if !shape.contains(.headOnly), !append(line, text) { close(line) }
     }
 
+    @unsafe @_lifetime(immortal)
     private mutating func beginAnswer(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
         tag: (version: UInt64, stamp: Stamp)?, _ extras: AnswerExtras, count: Int
@@ -255,11 +258,11 @@ extension Shard {
             extras.isCompressible && shape.coding != .identity && status == .ok
             && count > ReplyMemory.inlineBytesMax
         if let type = extras.valueType {
-            writer = beginValue(line, shape, status, type: type, count: count)
+            writer = unsafe beginValue(line, shape, status, type: type, count: count)
         } else if status == .ok || status == .created, !isCoded,
             shape.isDisjoint(with: [.closes, .version10, .crossOrigin])
         {
-            writer = self.writer(line)
+            writer = unsafe self.writer(line)
             metrics.counters.answers2xx &+= 1
             if status == .ok {
                 http.okHead.write(contentLength: count, into: &writer)
@@ -267,7 +270,7 @@ extension Shard {
                 http.createdHead.write(contentLength: count, into: &writer)
             }
         } else {
-            writer = beginReply(line, shape, status)
+            writer = unsafe beginReply(line, shape, status)
             if status.allowsBody {
                 HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
                 HTTPReplyHead.framing(
