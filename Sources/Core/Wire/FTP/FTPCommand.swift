@@ -1,3 +1,4 @@
+import Safety
 /// One line of FTP's control connection (RFC 959 5.3): a verb, and perhaps a space and an argument.
 public struct FTPCommand: Equatable, Sendable {
     public enum Verb: String, CaseIterable, Sendable {
@@ -47,13 +48,13 @@ public struct FTPCommand: Equatable, Sendable {
     }
 
     /// Reads the first line. It ends with CR LF, or with LF alone.
-    public static func parse(_ bytes: UnsafeRawBufferPointer) -> Parsed {
-        guard let end = unsafe bytes.prefix(lineBytesMax).firstIndex(of: 0x0A) else {
+    public static func parse(_ bytes: RawSpan) -> Parsed {
+        guard let end = bytes.extracting(first: lineBytesMax).firstIndex(of: 0x0A) else {
             return bytes.count < lineBytesMax
                 ? .needMore : .violation(FTPReply(500, "The line is too long"))
         }
         // Clients send Telnet's "interrupt" and "synch" before ABOR (RFC 959 4.1.3).
-        var line = unsafe Array(bytes[..<end]).drop { $0 >= 0xF0 }
+        var line = Array(bytes.extracting(first: end)).drop { $0 >= 0xF0 }
         if line.last == 0x0D { line.removeLast() }
         let word = line.prefix { $0 != 0x20 }
         let argument = Array(line.dropFirst(word.count + 1))
@@ -139,6 +140,6 @@ public struct FTPCommand: Equatable, Sendable {
 
     private static func isText(_ bytes: [UInt8]) -> Bool {
         bytes.allSatisfy { $0 >= 0x20 && $0 != 0x7F }
-            && (unsafe bytes.withUnsafeBytes { unsafe UTF8Text.isValid($0) })
+            && UTF8Text.isValid(bytes.bytes)
     }
 }

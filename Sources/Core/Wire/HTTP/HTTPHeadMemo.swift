@@ -1,5 +1,6 @@
 internal import CBytes
 internal import Glibc
+import Safety
 
 /// A cache of parsed header sections. Repeated bytes are compared instead of parsed again.
 ///
@@ -10,6 +11,9 @@ internal import Glibc
 /// A connection's entry is its number modulo the entry count. The most recent section of any
 /// connection is tried first. If sections keep changing, the cache stops storing them, except for
 /// an occasional trial.
+///
+/// It is safe because it owns its memory, makes all entry numbers itself, and checks the length of
+/// a section against both the entry and the bytes.
 @safe
 public struct HTTPHeadMemo: ~Copyable {
     /// A longer section is parsed each time.
@@ -137,10 +141,8 @@ public struct HTTPHeadMemo: ~Copyable {
         unsafe counts[entry] =
             UInt16(truncatingIfNeeded: count) | (head.fieldsArePlain ? Self.plainMark : 0)
         unsafe self.head(entry).initialize(to: head)
-        unsafe bytes.withUnsafeBytes { source in
-            unsafe section(entry).copyMemory(
-                from: source.baseAddress.unsafelyUnwrapped + place, byteCount: count)
-        }
+        let room = unsafe UnsafeMutableRawBufferPointer(start: section(entry), count: Self.bytesMax)
+        unsafe room.copyMemory(from: bytes.extracting(place..<place + count).unsafeBuffer)
     }
 
     /// The value of a field in a section that was just recalled.

@@ -1,3 +1,4 @@
+import Safety
 /// Base64 (RFC 4648): the padded standard alphabet for bytes shown in JSON, the same without
 /// padding for password hashes, and the URL-safe one without padding for tokens (RFC 7515 §2).
 ///
@@ -31,7 +32,7 @@ public enum Base64 {
 
     /// Returns the number of characters written, or nil if they don't fit.
     public static func encode(
-        _ bytes: UnsafeRawBufferPointer, _ alphabet: Alphabet,
+        _ bytes: RawSpan, _ alphabet: Alphabet,
         into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
         let count = encodedCount(bytes.count, alphabet)
@@ -39,7 +40,7 @@ public enum Base64 {
         var at = 0
         var written = 0
         while at + 8 <= bytes.count {
-            let word = unsafe bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+            let word = bytes.integer(at: at, as: UInt64.self)
             let characters = characters(UInt64(bigEndian: word) >> 16, alphabet)
             unsafe output.storeBytes(
                 of: characters.bigEndian, toByteOffset: written, as: UInt64.self)
@@ -49,7 +50,7 @@ public enum Base64 {
         while at < bytes.count {
             let left = min(6, bytes.count - at)
             var bits: UInt64 = 0
-            for i in 0..<left { bits |= unsafe UInt64(bytes[at + i]) << (40 - 8 * UInt64(i)) }
+            for i in 0..<left { bits |= UInt64(bytes[at + i]) << (40 - 8 * UInt64(i)) }
             let characters = characters(bits, alphabet)
             for i in 0..<((left * 8 + 5) / 6) {
                 unsafe output[written] = UInt8(truncatingIfNeeded: characters >> (56 - 8 * i))
@@ -67,14 +68,14 @@ public enum Base64 {
     /// Returns the number of bytes written. Returns nil if `text` is not canonical or the bytes
     /// don't fit; the content of `output` is then undefined.
     public static func decode(
-        _ text: UnsafeRawBufferPointer, _ alphabet: Alphabet,
+        _ text: RawSpan, _ alphabet: Alphabet,
         into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
         var length = text.count
         if alphabet == .standard {
             guard length % 4 == 0 else { return nil }
             for _ in 0..<2 where length > 0 {
-                if unsafe text[length - 1] == 0x3D { length -= 1 }
+                if text[length - 1] == 0x3D { length -= 1 }
             }
         }
         let left = length % 4
@@ -85,7 +86,7 @@ public enum Base64 {
         var at = 0
         var written = 0
         while at + 8 <= length {
-            let word = unsafe text.loadUnaligned(fromByteOffset: at, as: UInt64.self)
+            let word = text.integer(at: at, as: UInt64.self)
             let bits = bits(UInt64(bigEndian: word), alphabet, &wrong)
             unsafe output.storeBytes(
                 of: UInt32(truncatingIfNeeded: bits >> 16).bigEndian, toByteOffset: written,
@@ -101,7 +102,7 @@ public enum Base64 {
             var word: UInt64 = 0x4141_4141_4141_4141
             for i in 0..<(length - at) {
                 let shift = 56 - 8 * UInt64(i)
-                word = unsafe word & ~(0xFF << shift) | UInt64(text[at + i]) << shift
+                word = word & ~(0xFF << shift) | UInt64(text[at + i]) << shift
             }
             let bits = bits(word, alphabet, &wrong)
             for i in 0..<(count - written) {
@@ -115,13 +116,26 @@ public enum Base64 {
 
     public static func append(_ bytes: RawSpan, _ alphabet: Alphabet, to output: inout [UInt8]) {
         let start = output.count
-        output.append(contentsOf: repeatElement(0, count: encodedCount(bytes.byteCount, alphabet)))
+        output.append(contentsOf: repeatElement(0, count: encodedCount(bytes.count, alphabet)))
         _ = unsafe output.withUnsafeMutableBytes { output in
-            unsafe bytes.withUnsafeBytes {
-                unsafe encode(
-                    $0, alphabet, into: UnsafeMutableRawBufferPointer(rebasing: output[start...]))
-            }
+            unsafe encode(
+                bytes, alphabet, into: UnsafeMutableRawBufferPointer(rebasing: output[start...]))
         }
+    }
+
+    public static func write(_ bytes: RawSpan, _ alphabet: Alphabet, into writer: inout ByteWriter)
+    {
+        let count = encodedCount(bytes.count, alphabet)
+        _ = unsafe encode(bytes, alphabet, into: .init(start: writer.reserve(count), count: count))
+    }
+
+    /// Nil if `text` is not canonical.
+    public static func decoded(_ text: RawSpan, _ alphabet: Alphabet) -> [UInt8]? {
+        var bytes = [UInt8](repeating: 0, count: decodedCountMax(text.count))
+        let count = unsafe bytes.withUnsafeMutableBytes { unsafe decode(text, alphabet, into: $0) }
+        guard let count else { return nil }
+        bytes.removeLast(bytes.count - count)
+        return bytes
     }
 
     /// Decodes a part of `text` into the start of `output`.
@@ -129,10 +143,8 @@ public enum Base64 {
         _ text: RawSpan, _ range: Range<Int>, _ alphabet: Alphabet,
         into output: inout MutableRawSpan
     ) -> Int? {
-        unsafe output.withUnsafeMutableBytes { output in
-            unsafe text.withUnsafeBytes {
-                unsafe decode(UnsafeRawBufferPointer(rebasing: $0[range]), alphabet, into: output)
-            }
+        unsafe output.withUnsafeMutableBytes {
+            unsafe decode(text.extracting(range), alphabet, into: $0)
         }
     }
 

@@ -1,17 +1,17 @@
 import CBytes
+import Safety
 
 /// A cursor in JSON text. It advances by one whole token or value at a time, and stops at the first
 /// byte that RFC 8259 does not allow.
 ///
 /// All JSON readers here use this cursor, so there is one grammar: a search for a member checks the
-/// skipped text just as the validator does. The cursor is marked safe because it never reads out of
-/// bounds, whatever the input. It does not recurse, so nesting costs no stack.
+/// skipped text just as the validator does. It does not recurse, so nesting costs no stack.
+///
+/// The private loads check no bounds, so each one must follow a comparison with `end`.
 ///
 /// The methods that are not inlined take the cursor by value. So it stays in registers.
-@safe
-struct JSONCursor {
-    let base: UnsafeRawPointer
-    let end: Int
+struct JSONCursor: ~Escapable {
+    let bytes: RawSpan
     /// The next byte to read; after a failure, the byte that is at fault.
     var at: Int
     /// Why the last call returned false.
@@ -20,10 +20,11 @@ struct JSONCursor {
     /// byte by byte.
     var sawEscape: Bool
 
-    init(_ bytes: UnsafeRawBufferPointer, at start: Int = 0) {
-        // An empty buffer may have no address; it is never read, so any address serves.
-        unsafe base = bytes.baseAddress ?? UnsafeRawPointer(bitPattern: 1).unsafelyUnwrapped
-        end = bytes.count
+    @inline(__always) var end: Int { bytes.byteCount }
+
+    @_lifetime(copy bytes)
+    init(_ bytes: RawSpan, at start: Int = 0) {
+        self.bytes = bytes
         at = start
         fault = .unexpectedEnd
         sawEscape = false
@@ -37,8 +38,13 @@ struct JSONCursor {
     var byte: UInt8? { at < end ? self[at] : nil }
 
     @inline(__always)
-    subscript(_ offset: Int) -> UInt8 {
-        unsafe base.load(fromByteOffset: offset, as: UInt8.self)
+    private subscript(_ offset: Int) -> UInt8 {
+        unsafe bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: offset, as: UInt8.self)
+    }
+
+    @inline(__always)
+    private func lanes(_ offset: Int) -> SIMD16<UInt8> {
+        unsafe bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: offset, as: SIMD16<UInt8>.self)
     }
 
     @inline(__always)
@@ -69,7 +75,7 @@ struct JSONCursor {
     private func spaceEnd(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            let block = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self)
+            let block = lanes(i)
             let blanks =
                 block.marking(0x20) | block.marking(0x0A) | block.marking(0x0D)
                 | block.marking(0x09)
@@ -104,7 +110,9 @@ struct JSONCursor {
             return true
         }
         let rest = afterString(from: i)
-        (at, fault, sawEscape) = (rest.at, rest.fault, rest.sawEscape)
+        at = rest.at
+        fault = rest.fault
+        sawEscape = rest.sawEscape
         return rest.isValid
     }
 
@@ -135,7 +143,7 @@ struct JSONCursor {
             } else {
                 // Non-ASCII characters usually come in runs, so validate the whole run here.
                 repeat {
-                    let length = unsafe UTF8Text.sequenceLength(base, i, end)
+                    let length = UTF8Text.sequenceLength(bytes, at: i)
                     guard length > 0 else { return fail(.badUTF8, at: i) }
                     i = i &+ length
                 } while i < end && self[i] >= 0x80
@@ -150,12 +158,12 @@ struct JSONCursor {
     private func stringStop(from start: Int) -> Int {
         var i = start
         while i &+ 16 <= end {
-            let stops = unsafe (base + i).loadUnaligned(as: SIMD16<UInt8>.self).stringStops
+            let stops = lanes(i).stringStops
             if !stops.isUnmarked { return i &+ stops.firstMarked }
             i = i &+ 16
         }
         if end >= 16, i < end {
-            let last = unsafe (base + (end &- 16)).loadUnaligned(as: SIMD16<UInt8>.self)
+            let last = lanes(end &- 16)
             return i &+ last.stringStops.firstMarked(inLast: end &- i)
         }
         while i < end {
@@ -220,7 +228,7 @@ struct JSONCursor {
 
     /// Skips the number at the cursor (RFC 8259 §6).
     @inline(always)
-    mutating func skipNumber() -> Bool {
+    private mutating func skipNumber() -> Bool {
         var i = at
         if self[i] == 0x2D { i = i &+ 1 }
         guard i < end, isDigit(self[i]) else { return fail(.badNumber, at: i) }
@@ -258,7 +266,9 @@ struct JSONCursor {
     @inline(__always)
     private mutating func skipLiteral(_ literal: StaticString) -> Bool {
         let count = literal.utf8CodeUnitCount
-        guard count <= end &- at, unsafe nt_same(base + at, literal.utf8Start, count) else {
+        guard count <= end &- at,
+            unsafe nt_same(bytes.unsafeBuffer.baseAddress! + at, literal.utf8Start, count)
+        else {
             return fail(.badLiteral, at: firstDifference(from: literal))
         }
         at &+= count
@@ -269,7 +279,7 @@ struct JSONCursor {
     @inline(never)
     private func firstDifference(from literal: StaticString) -> Int {
         var i = at
-        while i < end, unsafe self[i] == literal.utf8Start[i - at] { i += 1 }
+        while i < end, self[i] == literal.bytes[i - at] { i += 1 }
         return i
     }
 
@@ -282,7 +292,9 @@ struct JSONCursor {
     @inline(__always)
     mutating func skipValue(depthMax: Int) -> Bool {
         let rest = afterValue(depthMax: depthMax)
-        (at, fault, sawEscape) = (rest.at, rest.fault, rest.sawEscape)
+        at = rest.at
+        fault = rest.fault
+        sawEscape = rest.sawEscape
         return rest.isValid
     }
 

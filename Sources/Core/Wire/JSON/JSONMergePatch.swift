@@ -1,3 +1,4 @@
+public import Safety
 /// JSON merge patch, RFC 7396: what PATCH does to a stored value.
 ///
 /// No tree is built for the target. It is walked twice: once to find the last occurrence of each
@@ -23,7 +24,7 @@ public enum JSONMergePatch {
     /// An upper bound for the result: each of its bytes comes from the patch or the target.
     @inlinable
     public static func countMax(
-        patch: UnsafeRawBufferPointer, target: UnsafeRawBufferPointer
+        patch: RawSpan, target: RawSpan
     ) -> Int { patch.count + target.count }
 
     /// Writes `target` with `patch` applied to `output`, which must not overlap either.
@@ -32,12 +33,12 @@ public enum JSONMergePatch {
     /// not an object counts as an empty object. The target is then read only as far as needed. To
     /// refuse these cases, check `JSONKind(of:)` first.
     public static func apply(
-        _ patch: UnsafeRawBufferPointer, to target: UnsafeRawBufferPointer,
+        _ patch: RawSpan, to target: RawSpan,
         into output: UnsafeMutableRawBufferPointer
     ) -> Outcome {
-        var writer = unsafe JSONMergeWriter(output)
-        guard unsafe JSONKind(of: patch) == .object else {
-            var cursor = unsafe JSONCursor(patch)
+        var writer = unsafe JSONMergeWriter(ByteWriter(over: output))
+        guard JSONKind(of: patch) == .object else {
+            var cursor = JSONCursor(patch)
             cursor.skipSpace()
             let start = cursor.at
             var passed = cursor.skipValue(depthMax: JSONValidator.depthMax)
@@ -47,27 +48,27 @@ public enum JSONMergePatch {
                 passed = cursor.fail(.trailingBytes, at: cursor.at)
             }
             guard passed else { return .invalidPatch(offset: cursor.at, reason: cursor.fault) }
-            unsafe writer.put(patch, value)
+            writer.put(patch, value)
             return writer.outcome
         }
-        var table = unsafe JSONPatchTable(patch)
-        switch table.read() {
+        var table = JSONPatchTable()
+        switch table.read(patch) {
         case .read: break
         case .tooManyMembers: return .tooManyMembers
         case .invalid(let offset, let reason):
             return .invalidPatch(offset: offset, reason: reason)
         }
-        if unsafe JSONKind(of: target) == .object {
-            var cursor = unsafe JSONCursor(target)
-            guard unsafe findPlaces(in: target, &cursor, &table) else {
+        if JSONKind(of: target) == .object {
+            var cursor = JSONCursor(target)
+            guard findPlaces(in: target, &cursor, &table) else {
                 return .invalidTarget(offset: cursor.at, reason: cursor.fault)
             }
             cursor.at = 0
-            guard unsafe merge(target, &cursor, patch, table, &writer) else {
+            guard merge(target, &cursor, patch, table, &writer) else {
                 return .invalidTarget(offset: cursor.at, reason: cursor.fault)
             }
         } else {
-            unsafe writeFresh(JSONPatchTable.none, patch, table, &writer)
+            writeFresh(JSONPatchTable.none, patch, table, &writer)
         }
         return writer.outcome
     }
@@ -80,10 +81,9 @@ public enum JSONMergePatch {
     /// If the target repeats a name, members inside an earlier occurrence record offsets too. The
     /// second walk recognises these offsets because they are smaller than their parent's.
     private static func findPlaces(
-        in target: UnsafeRawBufferPointer, _ cursor: inout JSONCursor,
+        in target: RawSpan, _ cursor: inout JSONCursor,
         _ table: inout JSONPatchTable
     ) -> Bool {
-        var scratch = JSONNameScratch()
         var parent = JSONPatchTable.none
         var depth = 1
         guard cursor.skip(0x7B, else: .notAnObject) else { return false }
@@ -107,9 +107,8 @@ public enum JSONMergePatch {
             guard cursor.byte == 0x22 else { return cursor.fail(.missingName, at: cursor.at) }
             let nameStart = cursor.at
             guard cursor.skipString() else { return false }
-            let name = unsafe scratch.name(
-                nameStart..<cursor.at, in: target, hasEscapes: cursor.sawEscape)
-            let found = table.find(name, in: parent)
+            let name = target.extracting(nameStart..<cursor.at)
+            let found = table.find(name, hasEscapes: cursor.sawEscape, in: parent)
             guard cursor.skip(0x3A, else: .missingColon) else { return false }
             cursor.skipSpace()
             if found != JSONPatchTable.none {
@@ -134,11 +133,10 @@ public enum JSONMergePatch {
     /// Writes the target with the patch's members merged in. Returns false only if the target
     /// changed between the two passes.
     private static func merge(
-        _ target: UnsafeRawBufferPointer, _ cursor: inout JSONCursor,
-        _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,
+        _ target: RawSpan, _ cursor: inout JSONCursor,
+        _ patch: RawSpan, _ table: borrowing JSONPatchTable,
         _ writer: inout JSONMergeWriter
     ) -> Bool {
-        var scratch = JSONNameScratch()
         var parent = JSONPatchTable.none
         guard cursor.skip(0x7B, else: .notAnObject) else { return false }
         writer.put(0x7B)
@@ -150,7 +148,7 @@ public enum JSONMergePatch {
             }
             if cursor.byte == 0x7D {
                 cursor.at += 1
-                unsafe writeNew(in: parent, patch, table, &writer)
+                writeNew(in: parent, patch, table, &writer)
                 writer.put(0x7D)
                 if parent == JSONPatchTable.none { return true }
                 parent = Int(table.members[parent].parent)
@@ -160,15 +158,15 @@ public enum JSONMergePatch {
             let nameStart = cursor.at
             guard cursor.skipString() else { return false }
             let name = nameStart..<cursor.at
-            let found = unsafe table.find(
-                scratch.name(name, in: target, hasEscapes: cursor.sawEscape), in: parent)
+            let found = table.find(
+                target.extracting(name), hasEscapes: cursor.sawEscape, in: parent)
             guard cursor.skip(0x3A, else: .missingColon) else { return false }
             cursor.skipSpace()
             let place = cursor.at
             if found != JSONPatchTable.none, table.members[found].place == place,
                 table.members[found].kind == .object, cursor.byte == 0x7B
             {
-                unsafe writer.putName(target, name)
+                writer.putName(target, name)
                 writer.put(0x7B)
                 cursor.at += 1
                 parent = found
@@ -178,10 +176,10 @@ public enum JSONMergePatch {
             guard cursor.skipValue(depthMax: JSONValidator.depthMax) else { return false }
             if found == JSONPatchTable.none {
                 writer.putComma()
-                unsafe writer.put(target, nameStart..<cursor.at)
+                writer.put(target, nameStart..<cursor.at)
             } else if table.members[found].place == place, table.members[found].kind != .null {
-                unsafe writer.putName(target, name)
-                unsafe writeValue(found, patch, table, &writer)
+                writer.putName(target, name)
+                writeValue(found, patch, table, &writer)
             }
         }
         return true
@@ -189,7 +187,7 @@ public enum JSONMergePatch {
 
     /// Appends those members of the patch's `parent` that the target's object of that name lacks.
     private static func writeNew(
-        in parent: Int, _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,
+        in parent: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
         _ writer: inout JSONMergeWriter
     ) {
         let parentPlace = parent == JSONPatchTable.none ? 0 : table.members[parent].place
@@ -197,28 +195,28 @@ public enum JSONMergePatch {
         while index != JSONPatchTable.none {
             let isNew = table.members[index].place <= parentPlace
             if isNew, table.members[index].kind != .null, !table.members[index].isOverridden {
-                unsafe writer.putName(patch, table.members[index].name)
-                unsafe writeValue(index, patch, table, &writer)
+                writer.putName(patch, table.members[index].name)
+                writeValue(index, patch, table, &writer)
             }
             index = Int(table.members[index].nextSibling)
         }
     }
 
     private static func writeValue(
-        _ index: Int, _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,
+        _ index: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
         _ writer: inout JSONMergeWriter
     ) {
         if table.members[index].kind == .object {
-            unsafe writeFresh(index, patch, table, &writer)
+            writeFresh(index, patch, table, &writer)
         } else {
-            unsafe writer.put(patch, table.members[index].value)
+            writer.put(patch, table.members[index].value)
         }
     }
 
     /// Writes a patch object that has no counterpart in the target. Omits null members at every
     /// level.
     private static func writeFresh(
-        _ top: Int, _ patch: UnsafeRawBufferPointer, _ table: borrowing JSONPatchTable,
+        _ top: Int, _ patch: RawSpan, _ table: borrowing JSONPatchTable,
         _ writer: inout JSONMergeWriter
     ) {
         var parent = top
@@ -237,13 +235,13 @@ public enum JSONMergePatch {
                 index = next
                 continue
             }
-            unsafe writer.putName(patch, table.members[index].name)
+            writer.putName(patch, table.members[index].name)
             if table.members[index].kind == .object {
                 writer.put(0x7B)
                 parent = index
                 index = table.firstChild(of: index)
             } else {
-                unsafe writer.put(patch, table.members[index].value)
+                writer.put(patch, table.members[index].value)
                 index = next
             }
         }
@@ -251,46 +249,42 @@ public enum JSONMergePatch {
 }
 
 /// Writes the result. When the output is full, it only records the overflow.
-@safe
-private struct JSONMergeWriter {
-    private let output: UnsafeMutableRawBufferPointer
-    private var count = 0
+private struct JSONMergeWriter: ~Escapable {
+    private var output: ByteWriter
     private(set) var isFull = false
 
-    init(_ output: UnsafeMutableRawBufferPointer) {
-        unsafe self.output = output
+    @_lifetime(copy output)
+    init(_ output: ByteWriter) {
+        self.output = output
     }
 
-    var outcome: JSONMergePatch.Outcome { isFull ? .tooLarge : .merged(count: count) }
+    var outcome: JSONMergePatch.Outcome { isFull ? .tooLarge : .merged(count: output.count) }
 
     mutating func put(_ byte: UInt8) {
-        guard unsafe count < output.count else {
+        guard output.hasRoom(1) else {
             isFull = true
             return
         }
-        unsafe output[count] = byte
-        count += 1
+        output.write(byte: byte)
     }
 
-    mutating func put(_ text: UnsafeRawBufferPointer, _ range: Range<Int>) {
-        guard unsafe output.count - count >= range.count else {
+    mutating func put(_ text: RawSpan, _ range: Range<Int>) {
+        guard output.hasRoom(range.count) else {
             isFull = true
             return
         }
-        unsafe UnsafeMutableRawBufferPointer(rebasing: output[count...])
-            .copyMemory(from: UnsafeRawBufferPointer(rebasing: text[range]))
-        count += range.count
+        output.write(text.extracting(range))
     }
 
     /// Writes a comma, unless the next member is the first of its object. Checking the last byte is
     /// enough, because no value ends in an opening brace.
     mutating func putComma() {
-        if count > 0, unsafe output[count - 1] != 0x7B { put(0x2C) }
+        if let last = output.bytes().last, last != 0x7B { put(0x2C) }
     }
 
-    mutating func putName(_ text: UnsafeRawBufferPointer, _ name: Range<Int>) {
+    mutating func putName(_ text: RawSpan, _ name: Range<Int>) {
         putComma()
-        unsafe put(text, name)
+        put(text, name)
         put(0x3A)
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 /// Parses JSON integers exactly. Counters need this: a double loses precision above 2^53.
 public enum JSONNumber {
     @frozen
@@ -10,17 +11,17 @@ public enum JSONNumber {
     }
 
     /// Reads the whole of `raw`, which may have no white space around it. `-0` is 0.
-    public static func integer(_ raw: UnsafeRawBufferPointer) -> Integer {
+    public static func integer(_ raw: RawSpan) -> Integer {
         var at = 0
-        let isNegative = unsafe raw.first == 0x2D
+        let isNegative = raw.first == 0x2D
         if isNegative { at = 1 }
         guard at < raw.count else { return .notInteger }
-        if unsafe raw[at] == 0x30, at + 1 < raw.count { return .notInteger }
+        if raw[at] == 0x30, at + 1 < raw.count { return .notInteger }
         // Accumulates a negative sum, because the negative range is larger by one.
         var sum: Int64 = 0
         var overflowed = false
         while at < raw.count {
-            let digit = unsafe raw[at] &- 0x30
+            let digit = raw[at] &- 0x30
             guard digit < 10 else { return .notInteger }
             let (tens, lost) = sum.multipliedReportingOverflow(by: 10)
             let (next, lostToo) = tens.subtractingReportingOverflow(Int64(digit))

@@ -1,11 +1,10 @@
-import Glibc
+import Safety
 
 /// The members of a merge patch, all levels of it, in one flat table that is looked up by name.
 ///
 /// A patch and its target may each have a hundred thousand members, and comparing all pairs would
 /// take hours. So names are hashed, sorted and searched. The hash only saves comparisons. If all
 /// hashes collide, the lookup is still a binary search over the names.
-@safe
 struct JSONPatchTable: ~Copyable {
     /// The most members of a patch, over all levels. It limits a patch's memory to about 20 MB.
     /// Real patches have a handful.
@@ -17,8 +16,8 @@ struct JSONPatchTable: ~Copyable {
     struct Member {
         /// The name as sent, with its quotes.
         var name: Range<Int>
-        /// The decoded name. It points into the patch or into `decoded`.
-        var text: JSONName
+        /// The decoded name. It is a range of `names`.
+        var text: Range<Int>
         /// The value as sent. For an object, only the first byte: objects are never copied whole.
         var value: Range<Int>
         var hash: UInt64
@@ -38,11 +37,8 @@ struct JSONPatchTable: ~Copyable {
     private(set) var members: [Member] = []
     /// Member indices, sorted by parent, hash, name and position in the patch.
     private var order: [Int32] = []
-    private let patch: UnsafeRawBufferPointer
-    /// Holds the decoded form of names that have escapes. The buffer never moves, because members
-    /// point into it. It is as large as the patch, because decoding never lengthens a name.
-    private var decoded: UnsafeMutableRawBufferPointer?
-    private var decodedCount = 0
+    /// The names of all members, so that each is decoded once and not at each comparison.
+    private var names: [UInt8] = []
     private var rootFirstChild: Int32 = -1
     private var rootEnd = 0
 
@@ -52,17 +48,9 @@ struct JSONPatchTable: ~Copyable {
         case invalid(offset: Int, reason: JSONFault)
     }
 
-    init(_ patch: UnsafeRawBufferPointer) {
-        unsafe self.patch = patch
-    }
-
-    deinit {
-        unsafe decoded?.deallocate()
-    }
-
     /// Reads the patch, which must be an object. Call it once, before any other method.
-    mutating func read() -> Reading {
-        var cursor = unsafe JSONCursor(patch)
+    mutating func read(_ patch: RawSpan) -> Reading {
+        var cursor = JSONCursor(patch)
         guard cursor.skip(0x7B, else: .notAnObject) else { return Self.invalid(cursor) }
         var parent = Self.none
         var previous = Self.none
@@ -142,25 +130,16 @@ struct JSONPatchTable: ~Copyable {
         } else {
             guard cursor.skipValue(depthMax: JSONValidator.depthMax - depth) else { return nil }
         }
-        let text = nameHasEscapes ? decode(name) : unsafe JSONName(plain: patch, name)
-        return Member(
-            name: name, text: text, value: valueStart..<cursor.at, hash: text.hash,
-            parent: Int32(parent), kind: kind)
-    }
-
-    private mutating func decode(_ name: Range<Int>) -> JSONName {
-        let space: UnsafeMutableRawBufferPointer
-        if let decoded = unsafe decoded {
-            unsafe space = decoded
-        } else {
-            unsafe space = .allocate(byteCount: patch.count, alignment: 1)
-            unsafe decoded = space
+        let start = names.count
+        let hash = Self.withText(of: cursor.bytes.extracting(name), hasEscapes: nameHasEscapes) {
+            text in
+            names.append(bytes: text)
+            return Self.hash(text)
         }
-        let text = unsafe JSONName(
-            escaped: patch, name,
-            into: UnsafeMutableRawBufferPointer(rebasing: space[decodedCount...]))
-        decodedCount += unsafe text.bytes.count
-        return text
+        let text = start..<names.count
+        return Member(
+            name: name, text: text, value: valueStart..<cursor.at, hash: hash,
+            parent: Int32(parent), kind: kind)
     }
 
     private static func invalid(_ cursor: JSONCursor) -> Reading {
@@ -174,11 +153,15 @@ struct JSONPatchTable: ~Copyable {
     }
 
     /// The member of `parent` with this name. If the patch repeats the name, the last one.
-    func find(_ name: JSONName, in parent: Int) -> Int {
+    func find(_ quoted: RawSpan, hasEscapes: Bool, in parent: Int) -> Int {
+        Self.withText(of: quoted, hasEscapes: hasEscapes) { find($0, in: parent) }
+    }
+
+    private func find(_ name: RawSpan, in parent: Int) -> Int {
         var low = parent == Self.none ? 0 : Int(members[parent].childrenStart)
         let end = parent == Self.none ? rootEnd : Int(members[parent].childrenEnd)
         if low == end { return Self.none }
-        let hash = name.hash
+        let hash = Self.hash(name)
         var high = end
         // Finds the first entry that is greater than `name`.
         while low < high {
@@ -188,14 +171,14 @@ struct JSONPatchTable: ~Copyable {
             if members[index].hash != hash {
                 isGreater = members[index].hash > hash
             } else {
-                isGreater = members[index].text.compare(name) > 0
+                isGreater = compareName(of: index, with: name) > 0
             }
             if isGreater { high = middle } else { low = middle + 1 }
         }
         let start = parent == Self.none ? 0 : Int(members[parent].childrenStart)
         guard low > start else { return Self.none }
         let index = Int(order[low - 1])
-        guard members[index].hash == hash, members[index].text.compare(name) == 0 else {
+        guard members[index].hash == hash, compareName(of: index, with: name) == 0 else {
             return Self.none
         }
         return index
@@ -203,6 +186,34 @@ struct JSONPatchTable: ~Copyable {
 
     mutating func note(place: Int, of member: Int) {
         members[member].place = place
+    }
+
+    // MARK: Names
+
+    /// Lends the decoded form of a valid name in quotes.
+    private static func withText<Result>(
+        of quoted: RawSpan, hasEscapes: Bool, _ body: (RawSpan) -> Result
+    ) -> Result {
+        guard hasEscapes else { return body(quoted.extracting(1..<quoted.count - 1)) }
+        let text = JSONString.decoded(quoted) ?? []
+        return body(text.bytes)
+    }
+
+    /// FNV-1a.
+    private static func hash(_ name: RawSpan) -> UInt64 {
+        var hash: UInt64 = 0xCBF2_9CE4_8422_2325
+        for i in 0..<name.count { hash = (hash ^ UInt64(name[i])) &* 0x100_0000_01B3 }
+        return hash
+    }
+
+    private func compareName(of member: Int, with name: RawSpan) -> Int {
+        let names = names
+        return names.bytes.extracting(members[member].text).compare(name)
+    }
+
+    private func compareNames(_ one: Int, _ other: Int) -> Int {
+        let names = names
+        return compareName(of: one, with: names.bytes.extracting(members[other].text))
     }
 
     // MARK: Sorting
@@ -220,7 +231,7 @@ struct JSONPatchTable: ~Copyable {
                 if at > start {
                     let before = Int(order[at - 1])
                     if members[before].hash == members[index].hash,
-                        members[before].text.compare(members[index].text) == 0
+                        compareNames(before, index) == 0
                     {
                         members[before].isOverridden = true
                     }
@@ -239,84 +250,14 @@ struct JSONPatchTable: ~Copyable {
     private func precedes(_ a: Int, _ b: Int) -> Bool {
         if members[a].parent != members[b].parent { return members[a].parent < members[b].parent }
         if members[a].hash != members[b].hash { return members[a].hash < members[b].hash }
-        let compared = members[a].text.compare(members[b].text)
+        let compared = compareNames(a, b)
         return compared == 0 ? a < b : compared < 0
-    }
-}
-
-/// A decoded member name, used for lookups. A name without escapes points into the source text. A
-/// name with escapes is decoded once, not at each comparison.
-@safe
-struct JSONName {
-    let bytes: UnsafeRawBufferPointer
-
-    /// A name without escapes. `name` is its range in `text`, quotes included.
-    init(plain text: UnsafeRawBufferPointer, _ name: Range<Int>) {
-        unsafe bytes = UnsafeRawBufferPointer(
-            rebasing: text[(name.lowerBound + 1)..<(name.upperBound - 1)])
-    }
-
-    /// Decodes the name in the range `name` into `space`, which must outlive the result.
-    /// `name.count` bytes of space are always enough.
-    init(
-        escaped text: UnsafeRawBufferPointer, _ name: Range<Int>,
-        into space: UnsafeMutableRawBufferPointer
-    ) {
-        let count = unsafe JSONString.decode(
-            UnsafeRawBufferPointer(rebasing: text[name]), into: space)
-        unsafe bytes = UnsafeRawBufferPointer(rebasing: space[..<(count ?? 0)])
-    }
-
-    /// FNV-1a.
-    var hash: UInt64 {
-        var hash: UInt64 = 0xCBF2_9CE4_8422_2325
-        for i in unsafe 0..<bytes.count {
-            unsafe hash = (hash ^ UInt64(bytes[i])) &* 0x100_0000_01B3
-        }
-        return hash
-    }
-
-    /// Returns a negative number, 0 or a positive number if this name sorts before, with or after
-    /// `other`.
-    func compare(_ other: JSONName) -> Int {
-        let length = unsafe bytes.count
-        let otherLength = unsafe other.bytes.count
-        guard let mine = unsafe bytes.baseAddress, let theirs = unsafe other.bytes.baseAddress
-        else { return length - otherLength }
-        let compared = unsafe memcmp(mine, theirs, min(length, otherLength))
-        return compared != 0 ? Int(compared) : length - otherLength
-    }
-}
-
-/// Room for one decoded name at a time, which the next one overwrites.
-@safe
-struct JSONNameScratch: ~Copyable {
-    private var space: UnsafeMutableRawBufferPointer?
-
-    init() { unsafe space = nil }
-
-    deinit {
-        unsafe space?.deallocate()
-    }
-
-    mutating func name(
-        _ name: Range<Int>, in text: UnsafeRawBufferPointer, hasEscapes: Bool
-    ) -> JSONName {
-        if !hasEscapes { return unsafe JSONName(plain: text, name) }
-        if let space = unsafe space, space.count >= name.count {
-            return unsafe JSONName(escaped: text, name, into: space)
-        }
-        unsafe space?.deallocate()
-        let grown = UnsafeMutableRawBufferPointer.allocate(
-            byteCount: name.count * 2, alignment: 1)
-        unsafe space = grown
-        return unsafe JSONName(escaped: text, name, into: grown)
     }
 }
 
 extension JSONCursor {
     /// The kind of the value at the cursor, judged by its first byte.
     var kind: JSONKind? {
-        unsafe JSONKind(of: UnsafeRawBufferPointer(start: base + at, count: min(1, end - at)))
+        JSONKind(of: bytes.extracting(droppingFirst: at).extracting(first: 1))
     }
 }

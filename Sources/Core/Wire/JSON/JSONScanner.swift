@@ -1,4 +1,4 @@
-import CBytes
+import Safety
 
 /// Returns the members of an object, or the elements of an array, as ranges of a request's body. It
 /// builds no tree, so values are stored and forwarded as they were sent.
@@ -11,14 +11,14 @@ public enum JSONScanner {
     ///
     /// A repeated `name` returns `.repeated`. Parsers disagree on which duplicate counts, so one
     /// could check a different value than another uses. Other names are not checked for duplicates.
-    public static func find(_ name: StaticString, in bytes: UnsafeRawBufferPointer) -> JSONFound {
-        var members = unsafe JSONMembers(bytes)
+    public static func find(_ name: StaticString, in bytes: RawSpan) -> JSONFound {
+        var members = JSONMembers(bytes)
         var found: Range<Int>?
         var repeated = false
         while true {
             switch members.next() {
             case .member(let member):
-                guard unsafe member.isNamed(name, in: bytes) else { continue }
+                guard member.isNamed(name, in: bytes) else { continue }
                 if found != nil { repeated = true }
                 found = member.value
             case .end:
@@ -52,24 +52,17 @@ public struct JSONMember: Equatable, Sendable {
     public let nameHasEscapes: Bool
 
     /// Whether the name, once decoded, is `text`: `"\u0076alue"` is named `value` too.
-    public func isNamed(_ text: StaticString, in bytes: UnsafeRawBufferPointer) -> Bool {
-        let wanted = unsafe UnsafeRawBufferPointer(
-            start: text.utf8Start, count: text.utf8CodeUnitCount)
-        if !nameHasEscapes {
-            guard name.count == wanted.count + 2, let start = bytes.baseAddress else {
-                return false
-            }
-            return unsafe nt_same(start + name.lowerBound + 1, text.utf8Start, wanted.count)
-        }
-        return unsafe JSONString.decodes(UnsafeRawBufferPointer(rebasing: bytes[name]), to: wanted)
+    public func isNamed(_ text: StaticString, in bytes: RawSpan) -> Bool {
+        if nameHasEscapes { return JSONString.decodes(bytes.extracting(name), to: text.bytes) }
+        guard name.count == text.utf8CodeUnitCount + 2 else { return false }
+        return bytes.extracting(name.lowerBound + 1..<name.upperBound - 1).equals(text)
     }
 }
 
 /// The members of an object, in the order they were sent.
-@safe
-public struct JSONMembers {
+public struct JSONMembers: ~Escapable {
     private var cursor: JSONCursor
-    private var place = Place.start
+    private var place: Place
 
     @frozen
     public enum Step: Equatable, Sendable {
@@ -78,9 +71,14 @@ public struct JSONMembers {
         case invalid(offset: Int, reason: JSONFault)
     }
 
-    public init(_ bytes: UnsafeRawBufferPointer) {
-        cursor = unsafe JSONCursor(bytes)
+    @_lifetime(copy bytes)
+    public init(_ bytes: RawSpan, from position: JSONPosition = JSONPosition()) {
+        cursor = JSONCursor(bytes, at: position.at)
+        cursor.fault = position.fault
+        place = position.place
     }
+
+    public var position: JSONPosition { JSONPosition(cursor, place) }
 
     /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
@@ -114,10 +112,9 @@ public struct JSONMembers {
 }
 
 /// The elements of an array, in order.
-@safe
-public struct JSONElements {
+public struct JSONElements: ~Escapable {
     private var cursor: JSONCursor
-    private var place = Place.start
+    private var place: Place
 
     @frozen
     public enum Step: Equatable, Sendable {
@@ -127,9 +124,14 @@ public struct JSONElements {
         case invalid(offset: Int, reason: JSONFault)
     }
 
-    public init(_ bytes: UnsafeRawBufferPointer) {
-        cursor = unsafe JSONCursor(bytes)
+    @_lifetime(copy bytes)
+    public init(_ bytes: RawSpan, from position: JSONPosition = JSONPosition()) {
+        cursor = JSONCursor(bytes, at: position.at)
+        cursor.fault = position.fault
+        place = position.place
     }
+
+    public var position: JSONPosition { JSONPosition(cursor, place) }
 
     /// After `.end` or `.invalid`, further calls return the same result.
     public mutating func next() -> Step {
@@ -145,6 +147,21 @@ public struct JSONElements {
             return .invalid(offset: cursor.at, reason: cursor.fault)
         }
         return .element(start..<cursor.at)
+    }
+}
+
+/// Where a walk stands. It can be kept without the text, so that a later call goes on from there.
+public struct JSONPosition: Sendable {
+    fileprivate var at = 0
+    fileprivate var fault = JSONFault.unexpectedEnd
+    fileprivate var place = Place.start
+
+    public init() {}
+
+    fileprivate init(_ cursor: JSONCursor, _ place: Place) {
+        at = cursor.at
+        fault = cursor.fault
+        self.place = place
     }
 }
 

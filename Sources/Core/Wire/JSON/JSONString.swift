@@ -1,10 +1,11 @@
+public import Safety
 /// Decodes and encodes JSON strings. HTTP shows a value of UTF-8 bytes as a JSON string, RESP sees
 /// a JSON string as its raw characters, and member names are compared decoded.
 public enum JSONString {
     /// An upper bound on the decoded size of `raw`, a quoted JSON string. Decoding never lengthens
     /// the text.
     @inlinable
-    public static func decodedCountMax(_ raw: UnsafeRawBufferPointer) -> Int {
+    public static func decodedCountMax(_ raw: RawSpan) -> Int {
         max(0, raw.count - 2)
     }
 
@@ -12,45 +13,65 @@ public enum JSONString {
     /// one quoted JSON string, or if the result doesn't fit. An escaped surrogate pair becomes one
     /// character.
     public static func decode(
-        _ raw: UnsafeRawBufferPointer, into output: UnsafeMutableRawBufferPointer
+        _ raw: RawSpan, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
-        var pieces = unsafe JSONStringPieces(raw)
-        var written = 0
-        while let piece = pieces.next() {
-            let count = piece.count
-            guard written + count <= output.count else { return nil }
-            if count == 0 { continue }
-            unsafe piece.write(to: output.baseAddress.unsafelyUnwrapped + written)
-            written += count
+        var writer = unsafe ByteWriter(over: output)
+        return writeDecoded(raw, bytesMax: output.count, into: &writer) ? writer.count : nil
+    }
+
+    /// The same into an array.
+    public static func decoded(_ raw: RawSpan) -> [UInt8]? {
+        guard raw.first == 0x22 else { return nil }
+        var isWhole = false
+        let room = decodedCountMax(raw)
+        let text = [UInt8](capacity: room) {
+            isWhole = writeDecoded(raw, bytesMax: room, into: &$0)
         }
-        return pieces.isWhole ? written : nil
+        return isWhole ? text : nil
+    }
+
+    /// The same into a writer with room for `bytesMax` bytes. After a failure, nothing counts as written.
+    public static func writeDecoded(_ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter)
+        -> Bool
+    {
+        let before = writer.count
+        var pieces = JSONStringPieces(raw)
+        while let piece = pieces.next(), writer.count - before + piece.count <= bytesMax {
+            if let start = piece.start {
+                writer.write(raw.extracting(start..<start + piece.count))
+            } else {
+                for i in 0..<piece.count { writer.write(byte: piece.byte(i, in: raw)) }
+            }
+        }
+        if !pieces.isWhole { writer.rewind(to: before) }
+        return pieces.isWhole
     }
 
     /// Whether `raw`, a JSON string with its quotes, stands for exactly `text`.
     public static func decodes(
-        _ raw: UnsafeRawBufferPointer, to text: UnsafeRawBufferPointer
+        _ raw: RawSpan, to text: RawSpan
     ) -> Bool {
-        var pieces = unsafe JSONStringPieces(raw)
+        var pieces = JSONStringPieces(raw)
         var matched = 0
         while let piece = pieces.next() {
             let count = piece.count
             guard matched + count <= text.count else { return false }
-            for i in 0..<count where unsafe piece[i] != text[matched + i] { return false }
+            for i in 0..<count where piece.byte(i, in: raw) != text[matched + i] { return false }
             matched += count
         }
         return pieces.isWhole && matched == text.count
     }
 
     /// How many bytes `encode` writes for `text`, quotes included.
-    public static func encodedCount(_ text: UnsafeRawBufferPointer) -> Int {
+    public static func encodedCount(_ text: RawSpan) -> Int {
         var count = text.count + 2
         var at = 0
         while true {
-            at = unsafe nextEscaped(in: text, from: at)
+            at = nextEscaped(in: text, from: at)
             guard at < text.count else { return count }
             // Escapes come in crowds, and a search for each of them costs more than this loop.
             let end = min(at + 16, text.count)
-            for place in at..<end { count &+= unsafe extraCount(text[place]) }
+            for place in at..<end { count &+= extraCount(text[place]) }
             at = end
         }
     }
@@ -59,57 +80,62 @@ public enum JSONString {
     /// Returns the byte count, or nil if it doesn't fit. Escapes only what RFC 8259 §7 requires:
     /// the quote, the backslash and control characters.
     public static func encode(
-        _ text: UnsafeRawBufferPointer, into output: UnsafeMutableRawBufferPointer
+        _ text: RawSpan, into output: UnsafeMutableRawBufferPointer
     ) -> Int? {
-        guard output.count >= text.count + 2 else { return nil }
-        let out = unsafe output.baseAddress.unsafelyUnwrapped
-        unsafe out.storeBytes(of: 0x22, as: UInt8.self)
-        var written = 1
+        var writer = unsafe ByteWriter(over: output)
+        return writeIfItFits(text, into: &writer) ? writer.count : nil
+    }
+
+    /// The same into a writer with room for `encodedCount` bytes.
+    public static func write(_ text: RawSpan, into writer: inout ByteWriter) {
+        let fits = writeIfItFits(text, into: &writer)
+        invariant(fits, "a string longer than its reserved room")
+    }
+
+    /// The same at the end of an array.
+    public static func append(_ text: [UInt8], to output: inout [UInt8]) {
+        output += [UInt8](capacity: encodedCount(text.bytes)) { write(text.bytes, into: &$0) }
+    }
+
+    private static func writeIfItFits(_ text: RawSpan, into writer: inout ByteWriter) -> Bool {
+        guard writer.hasRoom(text.count + 2) else { return false }
+        writer.write(byte: 0x22)
         var at = 0
         while true {
-            let stop = unsafe nextEscaped(in: text, from: at)
-            let run = stop - at
-            guard written + run < output.count else { return nil }
-            if run > 0 {
-                unsafe (out + written).copyMemory(
-                    from: text.baseAddress.unsafelyUnwrapped + at, byteCount: run)
-                written += run
-            }
+            let stop = nextEscaped(in: text, from: at)
+            // Each check leaves room for the closing quote.
+            guard stop - at < writer.remaining else { return false }
+            if stop > at { writer.write(text.extracting(at..<stop)) }
             guard stop < text.count else { break }
-            let byte = unsafe text[stop]
+            let byte = text[stop]
             let short = shortEscape(byte)
-            guard written + (short == 0 ? 6 : 2) < output.count else { return nil }
-            unsafe output[written] = 0x5C
+            guard (short == 0 ? 6 : 2) < writer.remaining else { return false }
             if short != 0 {
-                unsafe output[written + 1] = short
-                written += 2
+                writer.write(byte: 0x5C)
+                writer.write(byte: short)
             } else {
-                unsafe output[written + 1] = 0x75
-                unsafe output[written + 2] = 0x30
-                unsafe output[written + 3] = 0x30
-                unsafe output[written + 4] = 0x30 + byte >> 4
-                unsafe output[written + 5] = hexDigit(byte & 15)
-                written += 6
+                writer.write("\\u00")
+                writer.writeHex(UInt64(byte), digits: 2)
             }
             at = stop + 1
         }
-        unsafe output[written] = 0x22
-        return written + 1
+        writer.write(byte: 0x22)
+        return true
     }
 
     // MARK: Escapes
 
     /// The index of the next byte that needs escaping, or the end if there is none.
-    static func nextEscaped(in text: UnsafeRawBufferPointer, from start: Int) -> Int {
+    static func nextEscaped(in text: RawSpan, from start: Int) -> Int {
         var at = start
         while at + 16 <= text.count {
-            let block = unsafe text.loadUnaligned(fromByteOffset: at, as: SIMD16<UInt8>.self)
+            let block = text.lanes(at)
             let stops = block.stringStops & ~block
             if !stops.isUnmarked { return at + stops.firstMarked }
             at += 16
         }
         while at < text.count {
-            let byte = unsafe text[at]
+            let byte = text[at]
             if byte < 0x20 || byte == 0x22 || byte == 0x5C { break }
             at += 1
         }
@@ -138,46 +164,33 @@ public enum JSONString {
         }
     }
 
-    private static func hexDigit(_ digit: UInt8) -> UInt8 { digit + (digit < 10 ? 0x30 : 0x57) }
 }
 
 /// Decodes a JSON string piece by piece. A piece is a run of literal bytes, or the one to four
 /// bytes of an escape.
-@safe
-struct JSONStringPieces {
+struct JSONStringPieces: ~Escapable {
     private var cursor: JSONCursor
     /// Whether the closing quote was reached and is the last byte of the input.
     private(set) var isWhole = false
 
-    @safe
     struct Piece {
-        let start: UnsafeRawPointer?
+        /// Where a run begins in the string; nil for an escape.
+        let start: Int?
         let count: Int
         /// The bytes of an escape, the first lowest.
         let packed: UInt32
 
         @inline(__always)
-        subscript(_ i: Int) -> UInt8 {
-            if let start = unsafe start {
-                return unsafe start.load(fromByteOffset: i, as: UInt8.self)
-            }
+        func byte(_ i: Int, in raw: RawSpan) -> UInt8 {
+            if let start { return raw[start + i] }
             return UInt8(truncatingIfNeeded: packed &>> (UInt32(i) &* 8))
         }
 
-        @inline(__always)
-        func write(to output: UnsafeMutableRawPointer) {
-            if let start = unsafe start {
-                unsafe output.copyMemory(from: start, byteCount: count)
-                return
-            }
-            for i in 0..<count {
-                unsafe output.storeBytes(of: self[i], toByteOffset: i, as: UInt8.self)
-            }
-        }
     }
 
-    init(_ raw: UnsafeRawBufferPointer) {
-        cursor = unsafe JSONCursor(raw)
+    @_lifetime(copy raw)
+    init(_ raw: RawSpan) {
+        cursor = JSONCursor(raw)
         // Skips the opening quote. If it is missing, moves to the end.
         cursor.at = cursor.byte == 0x22 ? 1 : cursor.end
     }
@@ -186,20 +199,19 @@ struct JSONStringPieces {
         guard let byte = cursor.byte else { return nil }
         if byte == 0x5C { return escape() }
         let start = cursor.at
-        let text = unsafe UnsafeRawBufferPointer(start: cursor.base, count: cursor.end)
-        cursor.at = unsafe JSONString.nextEscaped(in: text, from: start)
+        cursor.at = JSONString.nextEscaped(in: cursor.bytes, from: start)
         if cursor.at == start {
             // The closing quote, or a bare control character, which no JSON string has.
             isWhole = byte == 0x22 && start + 1 == cursor.end
             return nil
         }
-        return unsafe Piece(start: cursor.base + start, count: cursor.at - start, packed: 0)
+        return Piece(start: start, count: cursor.at - start, packed: 0)
     }
 
     private mutating func escape() -> Piece? {
         let start = cursor.at
         guard cursor.skipEscape() else { return nil }
-        switch cursor[start + 1] {
+        switch cursor.bytes[start + 1] {
         case 0x62: return one(0x08)
         case 0x66: return one(0x0C)
         case 0x6E: return one(0x0A)
@@ -217,22 +229,22 @@ struct JSONStringPieces {
     }
 
     private func one(_ byte: UInt8) -> Piece {
-        unsafe Piece(start: nil, count: 1, packed: UInt32(byte))
+        Piece(start: nil, count: 1, packed: UInt32(byte))
     }
 
     private func utf8(_ scalar: UInt32) -> Piece {
         let last = 0x80 | scalar & 0x3F
-        if scalar < 0x80 { return unsafe Piece(start: nil, count: 1, packed: scalar) }
+        if scalar < 0x80 { return Piece(start: nil, count: 1, packed: scalar) }
         if scalar < 0x800 {
-            return unsafe Piece(start: nil, count: 2, packed: (0xC0 | scalar >> 6) | last << 8)
+            return Piece(start: nil, count: 2, packed: (0xC0 | scalar >> 6) | last << 8)
         }
         let third = 0x80 | scalar >> 6 & 0x3F
         if scalar < 0x10000 {
-            return unsafe Piece(
+            return Piece(
                 start: nil, count: 3, packed: (0xE0 | scalar >> 12) | third << 8 | last << 16)
         }
         let second = 0x80 | scalar >> 12 & 0x3F
-        return unsafe Piece(
+        return Piece(
             start: nil, count: 4,
             packed: (0xF0 | scalar >> 18) | second << 8 | third << 16 | last << 24)
     }

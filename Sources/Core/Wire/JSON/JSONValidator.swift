@@ -10,8 +10,8 @@ public enum JSONValidator {
     public static let depthMax = 128
 
     /// White space around the value is allowed, anything else is not. Allocates nothing.
-    public static func validate(_ bytes: UnsafeRawBufferPointer) -> JSONVerdict {
-        var cursor = unsafe JSONCursor(bytes)
+    public static func validate(_ bytes: RawSpan) -> JSONVerdict {
+        var cursor = JSONCursor(bytes)
         guard cursor.skipValue(depthMax: depthMax) else {
             return .invalid(offset: cursor.at, reason: cursor.fault)
         }
@@ -75,8 +75,8 @@ public enum JSONKind: UInt8, Equatable, Sendable {
 
     /// Nil if the text is only white space or its first byte starts no value. Later bytes are not
     /// checked.
-    public init?(of bytes: UnsafeRawBufferPointer) {
-        var cursor = unsafe JSONCursor(bytes)
+    public init?(of bytes: RawSpan) {
+        var cursor = JSONCursor(bytes)
         cursor.skipSpace()
         switch cursor.byte {
         case 0x7B: self = .object

@@ -15,9 +15,9 @@ public enum EventStream {
     public static let idOverhead = 4 + 1
 
     @inlinable
-    public static func data(_ text: UnsafeRawBufferPointer, into writer: inout ByteWriter) {
+    public static func data(_ text: RawSpan, into writer: inout ByteWriter) {
         writer.write("data: ")
-        unsafe writer.write(text)
+        writer.write(text)
         writer.write("\n\n")
     }
 

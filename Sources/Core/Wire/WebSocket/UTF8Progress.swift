@@ -1,3 +1,4 @@
+import Safety
 /// Whether bytes that arrive in pieces are UTF-8 so far, by the table of RFC 3629 §4.
 ///
 /// RFC 6455 8.1 requires that a text message fails if it is not UTF-8. Frames and reads can split a
@@ -15,19 +16,18 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
     public var isBetweenCharacters: Bool { missing == 0 }
 
     /// Validates the next bytes. Returns false if the text cannot be UTF-8, whatever follows.
-    public mutating func take(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        guard let base = bytes.baseAddress else { return true }
+    public mutating func take(_ bytes: RawSpan) -> Bool {
         let end = bytes.count
         var at = 0
         while at < end {
             if missing == 0 {
-                at = unsafe Self.asciiEnd(base, from: at, to: end)
+                at = Self.asciiEnd(bytes, from: at, to: end)
                 if at == end { break }
-                guard unsafe begin(base.load(fromByteOffset: at, as: UInt8.self)) else {
+                guard begin(bytes[at]) else {
                     return false
                 }
             } else {
-                let byte = unsafe base.load(fromByteOffset: at, as: UInt8.self)
+                let byte = bytes[at]
                 guard byte >= low, byte <= high else { return false }
                 low = 0x80
                 high = 0xBF
@@ -58,15 +58,15 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
 
     /// The first byte that is not ASCII, or the end.
     @inline(__always)
-    private static func asciiEnd(_ base: UnsafeRawPointer, from start: Int, to end: Int) -> Int {
+    private static func asciiEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
         var at = start
         while at &+ 16 <= end {
-            let block = unsafe (base + at).loadUnaligned(as: SIMD16<UInt8>.self)
+            let block = bytes.lanes(at)
             let marks = block & SIMD16(repeating: 0x80)
             if !marks.isUnmarked { return at &+ marks.firstMarked }
             at &+= 16
         }
-        while at < end, unsafe base.load(fromByteOffset: at, as: UInt8.self) < 0x80 { at &+= 1 }
+        while at < end, bytes[at] < 0x80 { at &+= 1 }
         return at
     }
 }

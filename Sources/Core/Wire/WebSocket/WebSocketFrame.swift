@@ -41,11 +41,11 @@ public enum WebSocketFrame {
 
     /// A control frame that echoes the payload of a received one.
     public static func control(
-        _ kind: Kind, _ payload: UnsafeRawBufferPointer, into writer: inout ByteWriter
+        _ kind: Kind, _ payload: RawSpan, into writer: inout ByteWriter
     ) {
         invariant(payload.count <= WebSocketReader.controlBytesMax, "a control frame too long")
         head(kind, payload.count, into: &writer)
-        unsafe writer.write(payload)
+        writer.write(payload)
     }
 
     /// A Close frame. Without a code it is empty, as the reply to an empty Close must be.

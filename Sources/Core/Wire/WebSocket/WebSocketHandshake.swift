@@ -42,16 +42,10 @@ public enum WebSocketHandshake {
         for index in 0..<keyCount { message[index] = key.byte(index) }
         let suffix: StaticString = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
         for index in 0..<suffix.utf8CodeUnitCount {
-            message[keyCount + index] = unsafe suffix.utf8Start[index]
+            message[keyCount + index] = suffix.bytes[index]
         }
         let digest = unsafe SHA1.digest(of: message.span.bytes)
-        let count = Base64.encodedCount(20, .standard)
-        let place = unsafe UnsafeMutableRawBufferPointer(
-            start: writer.reserve(count), count: count)
-        let written = unsafe digest.span.withUnsafeBytes {
-            unsafe Base64.encode($0, .standard, into: place)
-        }
-        invariant(written == count, "twenty bytes are 28 characters of base64")
+        unsafe Base64.write(digest.span.bytes, .standard, into: &writer)
     }
 
     // MARK: Parts

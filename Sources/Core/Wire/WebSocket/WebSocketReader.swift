@@ -1,3 +1,4 @@
+import Safety
 /// The result of reading the next bytes of a WebSocket connection.
 public enum WebSocketStep: Equatable, Sendable, BitwiseCopyable {
     /// Keep these bytes and read again when more have arrived. At most
@@ -56,11 +57,12 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     /// Reads the next step from `bytes`, which begin where the last step ended. Unmasking is in
     /// place, so a part must be read only once. After `needMore` the bytes are unchanged.
     public mutating func read(
-        _ bytes: UnsafeMutableRawBufferPointer, messageBytesMax: Int
+        _ buffer: UnsafeMutableRawBufferPointer, messageBytesMax: Int
     ) -> WebSocketStep {
+        let bytes = RawSpan(unsafeBuffer: UnsafeRawBufferPointer(buffer))
         if isInFrame {
             if bytes.count == 0 { return .needMore }
-            return unsafe part(bytes, from: 0)
+            return part(buffer, from: 0)
         }
         guard bytes.count > 0 else { return .needMore }
         let first = unsafe bytes[0]
@@ -82,9 +84,14 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         let short = second & 0x7F
         if opcode >= 8 {
             if Int(short) > Self.controlBytesMax { return .violation(.longControl) }
-            return unsafe control(opcode, bytes, count: Int(short))
+            return control(opcode, buffer, count: Int(short))
         }
-        let lengthCount = short < 126 ? 0 : short == 126 ? 2 : 8
+        let lengthCount =
+            switch short {
+            case 126: 2
+            case 127: 8
+            default: 0
+            }
         if let fault = unsafe longLengthFault(bytes, lengthCount) { return .violation(fault) }
         guard bytes.count >= 2 + lengthCount else { return .needMore }
         let length = unsafe lengthCount == 0 ? UInt64(short) : number(bytes, lengthCount)
@@ -98,16 +105,16 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         unsafe begin(opcode, isFinal, bytes, headCount)
         frameBytes = length
         messageBytes = before + length
-        return unsafe part(bytes, from: headCount)
+        return part(buffer, from: headCount)
     }
 
     // MARK: Data
 
     private mutating func begin(
-        _ opcode: UInt8, _ isFinal: Bool, _ bytes: UnsafeMutableRawBufferPointer, _ headCount: Int
+        _ opcode: UInt8, _ isFinal: Bool, _ bytes: RawSpan, _ headCount: Int
     ) {
         mask = unsafe WebSocketMask(
-            key: bytes.loadUnaligned(fromByteOffset: headCount - 4, as: UInt32.self))
+            key: bytes.integer(at: headCount - 4))
         isInFrame = true
         isLastFrame = isFinal
         if opcode == 0 { return }
@@ -127,7 +134,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
             let payload = unsafe UnsafeMutableRawBufferPointer(
                 rebasing: bytes[start..<start + count])
             unsafe mask.remove(from: payload.baseAddress.unsafelyUnwrapped, count: count)
-            if isText, unsafe !text.take(UnsafeRawBufferPointer(payload)) {
+            if isText, unsafe !text.take(UnsafeRawBufferPointer(payload).bytes) {
                 return .violation(.badText)
             }
         }
@@ -172,7 +179,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
             rawValue: UInt16(bytes[headCount]) << 8 | UInt16(bytes[headCount + 1]))
         guard code.mayBeSent else { return .violation(.badCode) }
         let reason = unsafe UnsafeRawBufferPointer(start: start + 2, count: count - 2)
-        guard unsafe UTF8Text.isValid(reason) else { return .violation(.badReason) }
+        guard unsafe UTF8Text.isValid(reason.bytes) else { return .violation(.badReason) }
         return .close(code, reason: ByteRange(headCount + 2, upTo: end), consumed: end)
     }
 
@@ -180,7 +187,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
 
     /// Validates an extended length field of `count` bytes, as far as it has arrived.
     private func longLengthFault(
-        _ bytes: UnsafeMutableRawBufferPointer, _ count: Int
+        _ bytes: RawSpan, _ count: Int
     ) -> WebSocketViolation? {
         guard count > 0, bytes.count > 2 else { return nil }
         if count == 8, unsafe bytes[2] & 0x80 != 0 { return .lengthTooLong }
@@ -189,7 +196,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         return unsafe number(bytes, count) < least ? .lengthNotMinimal : nil
     }
 
-    private func number(_ bytes: UnsafeMutableRawBufferPointer, _ count: Int) -> UInt64 {
+    private func number(_ bytes: RawSpan, _ count: Int) -> UInt64 {
         var number: UInt64 = 0
         for index in 0..<count { number = unsafe number << 8 | UInt64(bytes[2 + index]) }
         return number
