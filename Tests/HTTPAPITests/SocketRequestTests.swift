@@ -10,7 +10,7 @@ import Wire
         withExact(message) { message in
             withScratch(SocketRequest.scratchBytesMin) { scratch in
                 let size = SocketRequest.scratchBytesMin
-                switch SocketRequest.parse(message, scratch: scratch, scratchBytes: size) {
+                switch SocketRequest.parse(message, scratch: ByteWriter(scratch, capacity: size)) {
                 case .refused(let id, let sentence): return "! \(text(id)): \(sentence.text)"
                 case .request(let request): return words(request)
                 }

@@ -21,26 +21,28 @@ import Wire
     private func walk(_ form: Form, _ body: [UInt8]) -> [String] {
         withExact(body) { body in
             withScratch(ManyBody.scratchBytesMin) { scratch in
-                let size = ManyBody.scratchBytesMin
+                let scratch = ByteWriter(scratch, capacity: ManyBody.scratchBytesMin)
                 var walk =
                     form == .store
-                    ? ManyBody.store(body, scratch: scratch, scratchBytes: size)
-                    : ManyBody.keys(body, scratch: scratch, scratchBytes: size)
-                let checked = walk.check()
+                    ? ManyBody.store(body.bytes)
+                    : ManyBody.keys(body.bytes)
+                let checked = walk.check(body.bytes, scratch: scratch)
                 var steps: [String] = []
                 while true {
-                    switch walk.next() {
+                    switch walk.next(in: body.bytes, scratch: scratch) {
                     case .item(let key, let value):
                         steps.append(text(key) + (value.isEmpty ? "" : "=" + text(value)))
                         continue
                     case .end:
                         if checked != .success(steps.count) { steps.append("check disagrees") }
-                        if case .end = walk.next() { return steps }
+                        if case .end = walk.next(in: body.bytes, scratch: scratch) { return steps }
                         return steps + ["goes on"]
                     case .refused(let refusal):
                         if checked != .failure(refusal) { steps.append("check disagrees") }
                         steps.append("! \(refusal.sentence(in: body).text)")
-                        if case .refused(refusal) = walk.next() { return steps }
+                        if case .refused(refusal) = walk.next(in: body.bytes, scratch: scratch) {
+                            return steps
+                        }
                         return steps + ["goes on"]
                     }
                 }
@@ -102,13 +104,16 @@ import Wire
         func overridden(_ form: Form, _ body: String) -> [Int] {
             withExact(bytes(body)) { body in
                 withScratch(ManyBody.scratchBytesMin) { scratch in
-                    let size = ManyBody.scratchBytesMin
+                    let scratch = ByteWriter(scratch, capacity: ManyBody.scratchBytesMin)
                     let walk =
                         form == .store
-                        ? ManyBody.store(body, scratch: scratch, scratchBytes: size)
-                        : ManyBody.keys(body, scratch: scratch, scratchBytes: size)
-                    guard case .success(let count) = walk.check() else { return [-1] }
-                    return walk.overridden(count: count, hashing: KeyHash(seed: 7))
+                        ? ManyBody.store(body.bytes)
+                        : ManyBody.keys(body.bytes)
+                    guard case .success(let count) = walk.check(body.bytes, scratch: scratch) else {
+                        return [-1]
+                    }
+                    return walk.overridden(
+                        in: body.bytes, count: count, hashing: KeyHash(seed: 7), scratch: scratch)
                 }
             }
         }

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import TestBytes
 import Testing
 import Wire
@@ -19,8 +20,8 @@ struct Listed: Equatable {
             withScratch(ListQuery.scratchBytesMin) { scratch in
                 let range = ByteRange(start: 0, count: UInt32(query.count))
                 let parsed = ListQuery.parse(
-                    QueryItems(range), query, scratch: scratch,
-                    scratchBytes: ListQuery.scratchBytesMin)
+                    QueryItems(range), query,
+                    scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                 switch parsed {
                 case .query(let query):
                     return Listed(
@@ -42,10 +43,11 @@ struct Listed: Equatable {
         withExact(cursor) { cursor in
             withScratch(2048) { scratch in
                 var writer = ByteWriter(scratch, capacity: 2048)
-                return Cursor.parse(cursor, into: &writer).map { key in
-                    #expect(writer.count == key.count)
-                    return [UInt8](key)
-                }
+                guard let key = Cursor.parse(cursor.bytes, into: &writer) else { return nil }
+                let count = writer.count
+                let bytes = [UInt8](key)
+                #expect(count == bytes.count)
+                return bytes
             }
         }
     }
@@ -136,8 +138,8 @@ struct Listed: Equatable {
                         withScratch(ListQuery.scratchBytesMin) { scratch in
                             let range = ByteRange(start: 0, count: UInt32(query.count))
                             let parsed = ListQuery.parse(
-                                QueryItems(range), query, scratch: scratch,
-                                scratchBytes: ListQuery.scratchBytesMin)
+                                QueryItems(range), query,
+                                scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                             guard case .query(let list) = parsed else { return "refused" }
                             return written(HTTPLimits.headBytesCeiling) {
                                 list.writeLink(path: path, last: last, into: &$0)

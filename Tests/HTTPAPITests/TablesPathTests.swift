@@ -1,6 +1,7 @@
 import Keyspace
 import TestBytes
 import Testing
+import Wire
 
 @testable import HTTPAPI
 
@@ -97,7 +98,7 @@ struct Led: Equatable {
         self = withExact(path) { path in
             withScratch(TablePath.scratchBytesMin) { scratch in
                 let found = TablePath.parse(
-                    path, scratch: scratch, scratchBytes: TablePath.scratchBytesMin)
+                    path, scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
                 return Led(found.kind, text(found.table), text(found.key))
             }
         }
@@ -142,7 +143,7 @@ struct Led: Equatable {
             let (kind, isReserved) = withExact(bytes(path)) { path in
                 withScratch(TablePath.scratchBytesMin) { scratch in
                     let found = TablePath.parse(
-                        path, scratch: scratch, scratchBytes: TablePath.scratchBytesMin)
+                        path, scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
                     return (found.kind, found.isReserved)
                 }
             }

@@ -26,7 +26,7 @@ final class EngineAdminClient {
         if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
         let info = socket.bytes(range)
         serverID = unsafe info.withUnsafeBytes {
-            unsafe JetStreamAnswer.string("server_id", in: $0) ?? ""
+            unsafe JetStreamAnswer.string("server_id", in: $0.bytes) ?? ""
         }
         NATSWriter.connect(
             user: address.user, password: address.password, name: "needletail supervisor",
@@ -97,17 +97,17 @@ final class EngineAdminClient {
         let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
         (health.isHealthy, health.why) = unsafe state.withUnsafeBytes { bytes in
             guard let data = unsafe Self.member("data", of: bytes) else { return (false, "") }
-            let isHealthy = unsafe JetStreamAnswer.string("status", in: data) == "ok"
-            return unsafe (isHealthy, JetStreamAnswer.string("error", in: data) ?? "")
+            let isHealthy = unsafe JetStreamAnswer.string("status", in: data.bytes) == "ok"
+            return unsafe (isHealthy, JetStreamAnswer.string("error", in: data.bytes) ?? "")
         }
         let figures = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", "")
         (health.leader, health.storedBytes) = unsafe figures.withUnsafeBytes { bytes in
             guard let data = unsafe Self.member("data", of: bytes) else { return ("", 0) }
             let leader = unsafe Self.member("meta_cluster", of: data).flatMap {
-                unsafe JetStreamAnswer.string("leader", in: $0)
+                unsafe JetStreamAnswer.string("leader", in: $0.bytes)
             }
             return unsafe (
-                leader ?? "", Int(clamping: JetStreamAnswer.number("storage", in: data) ?? 0)
+                leader ?? "", Int(clamping: JetStreamAnswer.number("storage", in: data.bytes) ?? 0)
             )
         }
     }
@@ -138,7 +138,9 @@ final class EngineAdminClient {
     private static func member(
         _ name: StaticString, of bytes: UnsafeRawBufferPointer
     ) -> UnsafeRawBufferPointer? {
-        guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes) else { return nil }
+        guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes.bytes) else {
+            return nil
+        }
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[range])
     }
 }

@@ -440,7 +440,8 @@ public final class EngineLink {
 
     private static func wantsTLS(_ info: [UInt8]) -> Bool {
         unsafe info.withUnsafeBytes { bytes in
-            guard case .found(let range) = unsafe JSONScanner.find("tls_required", in: bytes) else {
+            guard case .found(let range) = unsafe JSONScanner.find("tls_required", in: bytes.bytes)
+            else {
                 return false
             }
             return unsafe bytes[range].elementsEqual("true".utf8)

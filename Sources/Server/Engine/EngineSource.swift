@@ -42,9 +42,9 @@ public enum EngineSource: Sendable {
 
     private static func isUsable(_ greeting: UnsafeRawBufferPointer) -> Bool {
         // A server without JetStream omits the field `jetstream`.
-        guard case .found = unsafe JSONScanner.find("jetstream", in: greeting),
-            let version = unsafe JetStreamAnswer.string("version", in: greeting),
-            let bytes = unsafe JetStreamAnswer.number("max_payload", in: greeting)
+        guard case .found = unsafe JSONScanner.find("jetstream", in: greeting.bytes),
+            let version = unsafe JetStreamAnswer.string("version", in: greeting.bytes),
+            let bytes = unsafe JetStreamAnswer.number("max_payload", in: greeting.bytes)
         else { return false }
         return EngineBinary.isRecent(version) && bytes >= EngineConfiguration.messageBytesMax
     }

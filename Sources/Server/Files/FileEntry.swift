@@ -27,14 +27,14 @@ public struct FileEntry: Sendable, Equatable {
     /// nil: the value is neither a file nor a folder.
     public init?(json: UnsafeRawBufferPointer) {
         name = []
-        var members = unsafe JSONMembers(json)
+        var members = unsafe JSONMembers(json.bytes)
         while case .member(let member) = members.next() {
             let raw = unsafe UnsafeRawBufferPointer(rebasing: json[member.value])
             let isString = unsafe raw.first == UInt8(ascii: "\"")
             var value = unsafe Array(raw)
             if isString {
                 let count = unsafe value.withUnsafeMutableBytes {
-                    unsafe JSONString.decode(raw, into: $0)
+                    unsafe JSONString.decode(raw.bytes, into: $0)
                 }
                 value.removeLast(value.count - (count ?? 0))
             }

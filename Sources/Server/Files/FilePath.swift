@@ -19,7 +19,7 @@ public struct FilePath: Hashable, Sendable {
     public init?(_ bytes: [UInt8]) {
         let names = bytes.split(separator: Self.slash, omittingEmptySubsequences: false)
         guard bytes.count <= Self.bytesMax, bytes.isEmpty || names.allSatisfy(Self.isName),
-            unsafe bytes.withUnsafeBytes({ unsafe UTF8Text.isValid($0) })
+            unsafe bytes.withUnsafeBytes({ unsafe UTF8Text.isValid($0.bytes) })
         else { return nil }
         self.bytes = bytes
     }

@@ -6,16 +6,16 @@ import Wire
 public enum AccountBody {
     /// The value of the body's only member, `name`. nil: the body has another member, or the value
     /// is not a boolean.
-    public static func flag(_ name: StaticString, in body: UnsafeRawBufferPointer) -> Bool? {
-        var members = unsafe JSONMembers(body)
+    public static func flag(_ name: StaticString, in body: RawSpan) -> Bool? {
+        var members = JSONMembers(body)
         var found: Bool?
         while true {
             switch members.next() {
             case .end: return found
             case .invalid: return nil
             case .member(let member):
-                guard unsafe member.isNamed(name, in: body), found == nil else { return nil }
-                let value = unsafe UnsafeRawBufferPointer(rebasing: body[member.value]).bytes
+                guard member.isNamed(name, in: body), found == nil else { return nil }
+                let value = body.extracting(member.value)
                 guard value.equals("true") || value.equals("false") else { return nil }
                 found = value.equals("true")
             }
@@ -25,72 +25,67 @@ public enum AccountBody {
     /// Whether the request is `POST /auth/admin` with `{}` or without a body.
     public static func isAdminWithoutSecret(_ request: borrowing Request) -> Bool {
         guard request.path.equals("/auth/admin") else { return false }
-        var members = unsafe JSONMembers(request.body)
+        var members = JSONMembers(request.bodySpan)
         if case .end = members.next() { return true }
-        return unsafe request.body.isEmpty
+        return request.bodySpan.isEmpty
     }
 
     /// The name and the secret of `POST /auth/{user}`, decoded one after the other into `scratch`.
     public static func login(
         _ request: borrowing Request, _ scratch: UnsafeMutablePointer<UInt8>, _ scratchBytes: Int
     ) throws(RequestRefusal) -> (name: UnsafeRawBufferPointer, secret: UnsafeRawBufferPointer) {
-        let user = unsafe UnsafeRawBufferPointer(
-            rebasing: request.rawPath.dropFirst("/auth/".utf8.count))
-        if let type = unsafe request.field(.contentType), unsafe !Request.isJSON(type.bytes) {
+        let user = request.path.extracting(droppingFirst: "/auth/".utf8.count)
+        if let type = request.value(of: .contentType), !Request.isJSON(type) {
             throw RequestRefusal(status: .unsupportedMediaType, sentence: .notSentAsJSON)
         }
-        var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
-        guard unsafe Percent.decode(user.bytes, as: .path, into: &room) != nil else {
+        var room = ByteWriter(scratch, capacity: scratchBytes)
+        guard Percent.decode(user, as: .path, into: &room) != nil else {
             throw .bad(.badEscape)
         }
-        let name = unsafe UnsafeRawBufferPointer(room.written)
-        let raw: UnsafeRawBufferPointer
-        switch unsafe BodyMember.secret.find(in: request.body) {
+        let name = room.bytes()
+        let raw: RawSpan
+        switch BodyMember.secret.find(in: request.bodySpan) {
         case .found(let range):
-            unsafe raw = unsafe UnsafeRawBufferPointer(rebasing: request.body[range])
+            raw = request.bodySpan.extracting(range)
         case .refused(let fault):
-            throw unsafe .bad(BodyMember.secret.sentence(fault, in: request.body))
+            throw .bad(BodyMember.secret.sentence(fault, in: request.bodySpan))
         }
-        guard unsafe JSONKind(of: raw) == .string else {
+        guard JSONKind(of: raw) == .string else {
             throw .bad("The secret has to be a string")
         }
-        let place = unsafe UnsafeMutableRawBufferPointer(
-            start: scratch + name.count, count: scratchBytes - name.count)
+
         guard raw.count <= secretTextBytesMax,
-            let count = unsafe JSONString.decode(raw, into: place)
+            JSONString.writeDecoded(raw, bytesMax: room.remaining, into: &room)
         else { throw .bad("A secret must be 1 to 1024 bytes") }
-        return unsafe (name, UnsafeRawBufferPointer(rebasing: place[..<count]))
+        return (name.unsafeBuffer, room.bytes(from: name.count).unsafeBuffer)
     }
 
     /// `secret` and `new_secret`, decoded into `room`.
     public static func secrets(
-        in body: UnsafeRawBufferPointer, _ room: UnsafeMutableRawBufferPointer
+        in body: RawSpan, _ room: UnsafeMutableRawBufferPointer
     ) -> (UnsafeRawBufferPointer, UnsafeRawBufferPointer)? {
-        var members = unsafe JSONMembers(body)
+        var members = JSONMembers(body)
         var present: Range<Int>?
         var new: Range<Int>?
-        var used = 0
+        var writer = ByteWriter(over: room)
         while true {
             switch members.next() {
             case .invalid: return nil
             case .end:
                 guard let present, let new else { return nil }
-                return unsafe (
-                    UnsafeRawBufferPointer(rebasing: room[present]),
-                    UnsafeRawBufferPointer(rebasing: room[new])
-                )
+                let text = writer.bytes()
+                return (text.extracting(present).unsafeBuffer, text.extracting(new).unsafeBuffer)
             case .member(let member):
-                let raw = unsafe UnsafeRawBufferPointer(rebasing: body[member.value])
-                let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: room[used...])
-                guard unsafe JSONKind(of: raw) == .string, raw.count <= secretTextBytesMax,
-                    let count = unsafe JSONString.decode(raw, into: rest),
-                    (1...Secret.bytesMax).contains(count)
+                let raw = body.extracting(member.value)
+                let start = writer.count
+                guard JSONKind(of: raw) == .string, raw.count <= secretTextBytesMax,
+                    JSONString.writeDecoded(raw, bytesMax: writer.remaining, into: &writer),
+                    (1...Secret.bytesMax).contains(writer.count - start)
                 else { return nil }
-                let place = used..<used + count
-                used += count
-                if unsafe member.isNamed("secret", in: body), present == nil {
+                let place = start..<writer.count
+                if member.isNamed("secret", in: body), present == nil {
                     present = place
-                } else if unsafe member.isNamed("new_secret", in: body), new == nil {
+                } else if member.isNamed("new_secret", in: body), new == nil {
                     new = place
                 } else {
                     return nil
@@ -111,7 +106,7 @@ public enum AccountBody {
             throw .bad("The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
         }
         let keep = object.text("keep") ?? object["keep"] ?? Array("30d".utf8)
-        guard let keepMs = unsafe TTL.parse(keep.span.bytes) else {
+        guard let keepMs = TTL.parse(keep.bytes) else {
             throw .bad("keep must be a duration such as 90d")
         }
         let untilS = nowS + 1 + UInt64(keepMs + 999) / 1000
@@ -152,9 +147,6 @@ public enum AccountBody {
     }
 
     private static func unknownMember(_ name: [UInt8]) -> ErrorText {
-        unsafe name.withUnsafeBytes { name in
-            let sent = unsafe SentText(name)
-            return "Unknown field \(sent)"
-        }
+        "Unknown field \(SentText(name.bytes))"
     }
 }

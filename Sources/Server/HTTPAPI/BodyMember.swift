@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// The one member that a request body must have, such as `value` in `{"value":V}`. Other members
@@ -32,17 +33,17 @@ public enum BodyMember: Equatable {
         }
     }
 
-    public func find(in body: UnsafeRawBufferPointer) -> Found {
-        var members = unsafe JSONMembers(body)
+    public func find(in body: RawSpan) -> Found {
+        var members = JSONMembers(body)
         var found: Range<Int>? = nil
         var fault: Fault? = nil
         while true {
             switch members.next() {
             case .member(let member):
-                if unsafe member.isNamed(name, in: body) {
+                if member.isNamed(name, in: body) {
                     if found != nil { fault = fault ?? .repeated }
                     found = member.value
-                } else if fault == nil, unsafe !isShown(member, in: body) {
+                } else if fault == nil, !isShown(member, in: body) {
                     fault = .unknown(member.name)
                 }
             case .end:
@@ -55,19 +56,19 @@ public enum BodyMember: Equatable {
         }
     }
 
-    private func isShown(_ member: JSONMember, in body: UnsafeRawBufferPointer) -> Bool {
-        unsafe self == .value
+    private func isShown(_ member: JSONMember, in body: RawSpan) -> Bool {
+        self == .value
             && (member.isNamed("version", in: body) || member.isNamed("timestamp", in: body)
                 || member.isNamed("owner", in: body))
     }
 
     /// The error for the client.
-    public func sentence(_ fault: Fault, in body: UnsafeRawBufferPointer) -> ErrorText {
+    public func sentence(_ fault: Fault, in body: RawSpan) -> ErrorText {
         switch fault {
         case .missing: return "The body has no field '\(name)': it should look like \(example)"
         case .repeated: return "The body has more than one field '\(name)'"
         case .unknown(let place):
-            let name = unsafe SentText(member: place, in: body)
+            let name = SentText(member: place, in: body)
             let hint: StaticString =
                 self == .value ? ", and ?ttl=30s in the URL makes a record expire" : ""
             return "Unknown field \(name): the body should look like \(example)\(hint)"

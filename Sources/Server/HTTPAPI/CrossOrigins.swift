@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// The web origins of `--cors-origin`.
@@ -16,22 +17,21 @@ public struct CrossOrigins: Sendable {
     }
 
     /// The place of an origin in the list, from 1; 0 if it is not named.
-    public func number(of origin: UnsafeRawBufferPointer?) -> UInt8 {
-        guard let origin = unsafe origin,
-            let place = named.firstIndex(where: { unsafe origin.elementsEqual($0) })
+    public func number(of origin: RawSpan?) -> UInt8 {
+        guard let origin,
+            let place = named.firstIndex(where: { origin.equals($0.bytes) })
         else { return 0 }
         return UInt8(place + 1)
     }
 
     /// The same for a head that could not be parsed, so that its page can read the refusal.
-    public func number(inHead bytes: UnsafeRawBufferPointer) -> UInt8 {
+    public func number(inHead bytes: RawSpan) -> UInt8 {
         if named.isEmpty { return 0 }
-        let lines = unsafe Array(bytes.prefix(16 * 1024)).split(separator: 0x0A)
+        let lines = Array(bytes.extracting(first: 16 * 1024)).split(separator: 0x0A)
         for line in lines.prefix(while: { $0.count > 1 })
         where line.lazy.map({ $0 | 0x20 }).starts(with: "origin:".utf8) {
-            return unsafe line.dropFirst(7).filter { $0 > 0x20 }.withUnsafeBytes {
-                unsafe number(of: $0)
-            }
+            let origin = line.dropFirst(7).filter { $0 > 0x20 }
+            return number(of: origin.bytes)
         }
         return 0
     }
@@ -40,7 +40,8 @@ public struct CrossOrigins: Sendable {
     public func allowTiming(_ number: UInt8, into writer: inout ByteWriter) {
         if number > 0 {
             HTTPReplyHead.begin("Timing-Allow-Origin", into: &writer)
-            unsafe named[Int(number) - 1].withUnsafeBytes { unsafe writer.write($0) }
+            let origin = named[Int(number) - 1]
+            writer.write(origin.bytes)
         } else if allowsAny {
             HTTPReplyHead.field("Timing-Allow-Origin", "*", into: &writer)
         }
@@ -50,7 +51,8 @@ public struct CrossOrigins: Sendable {
     public func allow(_ number: UInt8, into writer: inout ByteWriter) {
         if number > 0 {
             HTTPReplyHead.begin("Access-Control-Allow-Origin", into: &writer)
-            unsafe named[Int(number) - 1].withUnsafeBytes { unsafe writer.write($0) }
+            let origin = named[Int(number) - 1]
+            writer.write(origin.bytes)
             HTTPReplyHead.field("Access-Control-Allow-Credentials", "true", into: &writer)
         } else if allowsAny {
             HTTPReplyHead.field("Access-Control-Allow-Origin", "*", into: &writer)

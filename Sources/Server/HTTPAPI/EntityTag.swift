@@ -1,5 +1,6 @@
 public import Compression
 public import Keyspace
+import Safety
 public import Wire
 
 /// A record's entity tag, `"version-stamp"` in quotes, and the header fields that contain tags (RFC
@@ -83,21 +84,19 @@ public enum EntityTag {
     public static func matches(
         _ field: RawSpan, version: UInt64, stamp: Stamp, allowsWeak: Bool = true
     ) -> Bool? {
-        unsafe field.withUnsafeBytes { field in
-            var tags = unsafe Tags(field)
-            var isMatch = false
-            while true {
-                switch tags.next() {
-                case .tag(let tag):
-                    if tag.isWeak && !allowsWeak { continue }
-                    switch tag.named {
-                    case .exactly(version, stamp), .version(version): isMatch = true
-                    default: break
-                    }
-                case .any: return true
-                case .malformed: return nil
-                case .end: return isMatch
+        var tags = Tags(field)
+        var isMatch = false
+        while true {
+            switch tags.next() {
+            case .tag(let tag):
+                if tag.isWeak && !allowsWeak { continue }
+                switch tag.named {
+                case .exactly(version, stamp), .version(version): isMatch = true
+                default: break
                 }
+            case .any: return true
+            case .malformed: return nil
+            case .end: return isMatch
             }
         }
     }
@@ -108,20 +107,17 @@ extension EntityTag {
     /// matches the record.
     public static func heldCoding(_ field: RawSpan, version: UInt64, stamp: Stamp) -> ContentCoding
     {
-        unsafe field.withUnsafeBytes { field in
-            var tags = unsafe Tags(field)
-            while case .tag(let tag) = tags.next() {
-                if tag.named == .exactly(version, stamp) { return tag.coding }
-            }
-            return .identity
+        var tags = Tags(field)
+        while case .tag(let tag) = tags.next() {
+            if tag.named == .exactly(version, stamp) { return tag.coding }
         }
+        return .identity
     }
 }
 
 /// The entity tags of a field value, one after the other. Empty elements are skipped (RFC 9110
 /// 5.6.1.2), but there must be at least one tag.
-@safe
-private struct Tags {
+private struct Tags: ~Escapable {
     enum Step {
         case tag(Tag)
         /// The whole field is `*`.
@@ -136,50 +132,49 @@ private struct Tags {
         var coding = ContentCoding.identity
     }
 
-    private let field: UnsafeRawBufferPointer
+    private let field: RawSpan
     private var at = 0
     private var count = 0
 
-    init(_ field: UnsafeRawBufferPointer) { unsafe self.field = unsafe field }
+    @_lifetime(copy field)
+    init(_ field: RawSpan) { self.field = field }
 
     mutating func next() -> Step {
-        while unsafe at < field.count, unsafe isBlank(field[at]) || field[at] == 0x2C { at += 1 }
-        guard unsafe at < field.count else { return count > 0 ? .end : .malformed }
-        if unsafe field[at] == 0x2A { return isOnlyStar() ? .any : .malformed }
-        let isWeak = unsafe at + 1 < field.count && field[at] == 0x57 && field[at + 1] == 0x2F
+        while at < field.count, isBlank(field[at]) || field[at] == 0x2C { at += 1 }
+        guard at < field.count else { return count > 0 ? .end : .malformed }
+        if field[at] == 0x2A { return isOnlyStar() ? .any : .malformed }
+        let isWeak = at + 1 < field.count && field[at] == 0x57 && field[at + 1] == 0x2F
         if isWeak { at += 2 }
-        guard unsafe at < field.count, unsafe field[at] == 0x22 else { return .malformed }
+        guard at < field.count, field[at] == 0x22 else { return .malformed }
         let start = at + 1
         at = start
-        while unsafe at < field.count, unsafe isOpaque(field[at]) { at += 1 }
-        guard unsafe at < field.count, unsafe field[at] == 0x22 else { return .malformed }
-        var opaque = unsafe UnsafeRawBufferPointer(rebasing: field[start..<at])
+        while at < field.count, isOpaque(field[at]) { at += 1 }
+        guard at < field.count, field[at] == 0x22 else { return .malformed }
+        var opaque = field.extracting(start..<at)
         at += 1
-        while unsafe at < field.count, unsafe isBlank(field[at]) { at += 1 }
-        guard unsafe at == field.count || field[at] == 0x2C else { return .malformed }
+        while at < field.count, isBlank(field[at]) { at += 1 }
+        guard at == field.count || field[at] == 0x2C else { return .malformed }
         count += 1
         var coding = ContentCoding.identity
-        if unsafe Self.ends(opaque, with: ContentCoding.gzip.name) { coding = .gzip }
-        if unsafe Self.ends(opaque, with: ContentCoding.zstd.name) { coding = .zstd }
+        if Self.ends(opaque, with: ContentCoding.gzip.name) { coding = .gzip }
+        if Self.ends(opaque, with: ContentCoding.zstd.name) { coding = .zstd }
         if coding != .identity {
-            unsafe opaque = UnsafeRawBufferPointer(
-                rebasing: opaque.dropLast(1 + coding.name.utf8CodeUnitCount))
+            opaque = opaque.extracting(droppingLast: 1 + coding.name.utf8CodeUnitCount)
         }
-        return unsafe .tag(Tag(isWeak: isWeak, named: understand(opaque), coding: coding))
+        return .tag(Tag(isWeak: isWeak, named: understand(opaque), coding: coding))
     }
 
     /// Whether a tag ends with a dash and this name. A bare version does not.
-    private static func ends(_ tag: UnsafeRawBufferPointer, with name: StaticString) -> Bool {
+    private static func ends(_ tag: RawSpan, with name: StaticString) -> Bool {
         let count = name.utf8CodeUnitCount
-        guard tag.count > count + 17, unsafe tag[tag.count - count - 1] == 0x2D else {
+        guard tag.count > count + 17, tag[tag.count - count - 1] == 0x2D else {
             return false
         }
-        return unsafe tag.suffix(count).elementsEqual(
-            UnsafeBufferPointer(start: name.utf8Start, count: count))
+        return tag.extracting(last: count).equals(name)
     }
 
     private func isOnlyStar() -> Bool {
-        for index in unsafe 0..<field.count where unsafe index != at && !isBlank(field[index]) {
+        for index in 0..<field.count where index != at && !isBlank(field[index]) {
             return false
         }
         return true
@@ -192,20 +187,20 @@ private struct Tags {
 
     /// Accepts only the spelling that `write` uses. A tag in another spelling is not from this
     /// node, so it matches nothing.
-    private func understand(_ opaque: UnsafeRawBufferPointer) -> EntityTag.Named {
+    private func understand(_ opaque: RawSpan) -> EntityTag.Named {
         var version: UInt64 = 0
         var at = 0
         // 19 digits fit 64 bits; a version has 12 at most.
-        while at < opaque.count, at < 19, unsafe opaque[at] &- 0x30 < 10 {
-            version = unsafe version * 10 + UInt64(opaque[at] &- 0x30)
+        while at < opaque.count, at < 19, opaque[at] &- 0x30 < 10 {
+            version = version * 10 + UInt64(opaque[at] &- 0x30)
             at += 1
         }
-        guard at > 0, unsafe opaque[0] != 0x30 else { return .foreign }
+        guard at > 0, opaque[0] != 0x30 else { return .foreign }
         if at == opaque.count { return .version(version) }
-        guard opaque.count == at + 17, unsafe opaque[at] == 0x2D else { return .foreign }
+        guard opaque.count == at + 17, opaque[at] == 0x2D else { return .foreign }
         var stamp: UInt64 = 0
         for index in (at + 1)..<opaque.count {
-            let byte = unsafe opaque[index]
+            let byte = opaque[index]
             let digit: UInt8
             switch byte {
             case 0x30...0x39: digit = byte - 0x30

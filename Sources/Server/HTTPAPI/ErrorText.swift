@@ -1,22 +1,25 @@
+import Safety
 public import Wire
 
-/// A name or another word that the client sent, to be quoted in an error. It is valid as long as
-/// the request's bytes are.
-@safe public struct SentText {
-    fileprivate let bytes: UnsafeRawBufferPointer
+/// A name or another word that the client sent, to be quoted in an error.
+public struct SentText {
+    /// What is shown, and one more byte to tell whether and where the text must be cut.
+    fileprivate let bytes: [UInt8]
 
-    public init(_ bytes: UnsafeRawBufferPointer) { unsafe self.bytes = unsafe bytes }
+    public init(_ bytes: RawSpan) {
+        self.bytes = Array(bytes.extracting(first: ErrorText.nameBytesMax + 1))
+    }
 
     /// A part of a query.
-    public init(_ range: ByteRange, in bytes: UnsafeRawBufferPointer) {
-        unsafe self.init(
-            UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)]))
+    public init(_ range: ByteRange, in bytes: RawSpan) {
+        self.init(
+            bytes.slice(range))
     }
 
     /// The name of a member of a body, without its quotes.
-    public init(member name: Range<Int>, in body: UnsafeRawBufferPointer) {
-        unsafe self.init(
-            UnsafeRawBufferPointer(rebasing: body[(name.lowerBound + 1)..<(name.upperBound - 1)]))
+    public init(member name: Range<Int>, in body: RawSpan) {
+        self.init(
+            body.extracting((name.lowerBound + 1)..<(name.upperBound - 1)))
     }
 }
 
@@ -30,7 +33,7 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     /// Longer than our longest sentence with the longest name in it.
     static let bytesMax = 400
     /// How many bytes of a client's name are shown.
-    private static let nameBytesMax = 64
+    fileprivate static let nameBytesMax = 64
 
     /// This stays small, however long the sentence is. Every request returns an optional error, so
     /// a large type would slow down successful requests. Only a sentence that quotes the client
@@ -47,8 +50,8 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     @_disfavoredOverload
     public init(_ sentence: String) { content = .built(Array(sentence.utf8.prefix(Self.bytesMax))) }
 
-    public init(copying sentence: UnsafeRawBufferPointer) {
-        content = .built(unsafe Array(sentence))
+    public init(copying sentence: RawSpan) {
+        content = .built(Array(sentence))
     }
 
     public init(stringLiteral sentence: StaticString) { content = .fixed(sentence) }
@@ -62,18 +65,11 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
     public mutating func appendInterpolation(_ part: StaticString) { append(part) }
 
     public mutating func appendInterpolation(_ part: ErrorText) {
-        unsafe part.withBytes { unsafe append($0) }
+        part.withBytes { append($0) }
     }
 
     public mutating func appendInterpolation(_ number: Int) {
-        var digits = InlineArray<20, UInt8>(repeating: 0)
-        var span = digits.mutableSpan
-        unsafe span.withUnsafeMutableBufferPointer { place in
-            var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            writer.write(decimal: number)
-            unsafe append(UnsafeRawBufferPointer(writer.written))
-        }
+        String(number).withBytes { append($0) }
     }
 
     /// In single quotes: double ones would need escapes in JSON.
@@ -85,95 +81,84 @@ public struct ErrorText: ExpressibleByStringInterpolation, StringInterpolationPr
 
     /// A part of a path or of an example, without quotes.
     public mutating func appendInterpolation(part: SentText) {
-        let name = unsafe part.bytes
+        let name = part.bytes
         var end = min(name.count, Self.nameBytesMax)
         // Do not cut in the middle of a character.
-        while end > 0, end < name.count, unsafe name[end] & 0xC0 == 0x80 { end -= 1 }
-        unsafe append(UnsafeRawBufferPointer(rebasing: name[..<end]))
+        while end > 0, end < name.count, name[end] & 0xC0 == 0x80 { end -= 1 }
+        append(name.bytes.extracting(0..<end))
         if end < name.count { append("…") }
     }
 
     private mutating func append(_ text: StaticString) {
-        unsafe append(
-            UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+        append(
+            text.bytes)
     }
 
-    private mutating func append(_ text: UnsafeRawBufferPointer) {
+    private mutating func append(_ text: RawSpan) {
         // Copies a literal into a buffer, so that text can be appended.
-        if case .fixed = content { content = .built(unsafe withBytes { unsafe Array($0) }) }
+        if case .fixed = content { content = .built(withBytes { Array($0) }) }
         guard case .built(var bytes) = content else { return }
         content = .built([])
         let room = Self.bytesMax - bytes.count
-        unsafe bytes.append(contentsOf: UnsafeRawBufferPointer(rebasing: text.prefix(room)))
+        bytes.append(bytes: text.extracting(first: room))
         content = .built(bytes)
     }
 
-    public var string: String { unsafe withBytes { unsafe String(decoding: $0, as: UTF8.self) } }
+    public var string: String { withBytes { String(decoding: $0) } }
 
     /// The sentence in an error's body that another node has sent. nil: the body is no error.
     public init?(foreignBody body: [UInt8]) {
-        let sentence: [UInt8]? = unsafe body.withUnsafeBytes { body in
-            guard case .found(let range) = unsafe JSONScanner.find("error", in: body) else {
-                return nil
-            }
-            return unsafe decoded(UnsafeRawBufferPointer(rebasing: body[range]))
-        }
-        guard let sentence else { return nil }
+        guard case .found(let range) = JSONScanner.find("error", in: body.bytes),
+            let sentence = JSONString.decoded(body.bytes.extracting(range))
+        else { return nil }
         content = .built(sentence)
     }
 
     // MARK: The body
 
     /// How many bytes `write` writes.
-    public var bodyCount: Int { unsafe withBytes { unsafe Self.bodyCount($0) } }
+    public var bodyCount: Int { withBytes { Self.bodyCount($0) } }
 
     public func write(into writer: inout ByteWriter) {
-        unsafe withBytes { unsafe Self.write($0, into: &writer) }
+        withBytes { Self.write($0, into: &writer) }
     }
 
     /// The body's length for a fixed sentence, computed without a copy.
     public static func bodyCount(_ sentence: StaticString) -> Int {
-        unsafe bodyCount(
-            UnsafeRawBufferPointer(start: sentence.utf8Start, count: sentence.utf8CodeUnitCount))
+        bodyCount(
+            sentence.bytes)
     }
 
     public static func write(_ sentence: StaticString, into writer: inout ByteWriter) {
-        unsafe write(
-            UnsafeRawBufferPointer(start: sentence.utf8Start, count: sentence.utf8CodeUnitCount),
+        write(
+            sentence.bytes,
             into: &writer)
     }
 
     /// The whole body, for a caller that keeps it and sends it later.
     public var body: [UInt8] {
-        let count = bodyCount
-        return unsafe Array(unsafeUninitializedCapacity: count) { place, written in
-            var writer = unsafe ByteWriter(
-                place.baseAddress.unsafelyUnwrapped, capacity: place.count)
-            write(into: &writer)
-            written = writer.count
-        }
+        [UInt8](capacity: bodyCount, writing: write)
     }
 
     private static let opening: StaticString = "{\"error\":"
 
-    public static func bodyCount(_ sentence: UnsafeRawBufferPointer) -> Int {
-        unsafe opening.utf8CodeUnitCount + LooseText.byteCount(sentence) + 1
+    public static func bodyCount(_ sentence: RawSpan) -> Int {
+        opening.utf8CodeUnitCount + LooseText.byteCount(sentence) + 1
     }
 
-    public static func write(_ sentence: UnsafeRawBufferPointer, into writer: inout ByteWriter) {
+    public static func write(_ sentence: RawSpan, into writer: inout ByteWriter) {
         writer.write(opening)
-        unsafe LooseText.write(sentence, into: &writer)
+        LooseText.write(sentence, into: &writer)
         writer.write(byte: UInt8(ascii: "}"))
     }
 
     /// Lends the sentence itself, without JSON.
-    public func withBytes<Result>(_ body: (UnsafeRawBufferPointer) -> Result) -> Result {
+    public func withBytes<Result>(_ body: (RawSpan) -> Result) -> Result {
         switch content {
         case .fixed(let sentence):
-            unsafe body(
-                UnsafeRawBufferPointer(
-                    start: sentence.utf8Start, count: sentence.utf8CodeUnitCount))
-        case .built(let bytes): unsafe bytes.withUnsafeBytes { unsafe body($0) }
+            body(
+                sentence.bytes)
+        case .built(let bytes): body(bytes.bytes)
         }
     }
 }

@@ -35,17 +35,15 @@ public struct FileTarget {
         guard request.path.begins(with: "/file/"),
             Percent.decode(request.path, as: .path, into: &writer) != nil
         else { return nil }
-        let rest = unsafe Array(writer.written.dropFirst("/file/".utf8.count))
+        let rest = Array(writer.bytes(from: "/file/".utf8.count))
         isFolder = rest.isEmpty || rest.last == UInt8(ascii: "/")
         path = isFolder ? Array(rest.dropLast()) : rest
-        ifMatch = unsafe request.field(.ifMatch).map { unsafe Array($0) }
-        ifNoneMatch = unsafe request.field(.ifNoneMatch).map { unsafe Array($0) }
+        ifMatch = request.copiedValue(of: .ifMatch)
+        ifNoneMatch = request.copiedValue(of: .ifNoneMatch)
         var lines = request.fieldLines
-        while let line = unsafe lines.next(in: request.bytes.bytes) {
+        while let line = lines.next(in: request.span) {
             for name in Self.fieldNames where request.slice(line.name).equalsIgnoringCase(name) {
-                fields["\(name)"] = unsafe String(
-                    decoding: request.bytes[Int(line.value.start)..<Int(line.value.end)],
-                    as: UTF8.self)
+                fields["\(name)"] = String(decoding: request.slice(line.value))
             }
         }
         let writes = request.method == .put || request.method == .delete
@@ -63,7 +61,7 @@ public struct FileTarget {
     }
 
     private mutating func readUpload(_ request: borrowing Request) -> ErrorText? {
-        switch unsafe TTL.find(in: request.queryItems, request.bytes.bytes) {
+        switch TTL.find(in: request.queryItems, request.span) {
         case .absent: break
         case .lasts(let milliseconds): ttlMs = milliseconds
         case .malformed: return .badTTL
@@ -76,13 +74,13 @@ public struct FileTarget {
         if isFolder, length != 0 || ttlMs > 0 || ifMatch != nil {
             return "A path that ends in / makes a folder, which takes no body, ttl or If-Match"
         }
-        if let given = unsafe request.field(.contentType), unsafe !given.isEmpty {
-            guard given.count <= 255, unsafe given.allSatisfy({ (0x20..<0x7F).contains($0) }) else {
+        if let given = request.value(of: .contentType), !given.isEmpty {
+            guard given.count <= 255, given.allSatisfy({ (0x20..<0x7F).contains($0) }) else {
                 return "A content type must be at most 255 ASCII characters"
             }
-            type = unsafe String(decoding: given, as: UTF8.self)
+            type = String(decoding: given)
         }
-        if unsafe request.field(.contentEncoding) != nil {
+        if request.value(of: .contentEncoding) != nil {
             return "A file is stored as it is sent: leave out Content-Encoding"
         }
         guard let range = fields["content-range"] else { return nil }
@@ -102,15 +100,12 @@ public struct FileTarget {
     private mutating func readList(_ request: borrowing Request, _ scratch: ByteWriter)
         -> ErrorText?
     {
-        var writer = scratch
-        let room = writer.remaining
-        switch unsafe ListQuery.parse(
-            request.queryItems, request.bytes, scratch: writer.reserve(room), scratchBytes: room)
+        switch ListQuery.parse(request.queryItems, request.span, scratch: scratch)
         {
         case .malformed(let sentence): return ErrorText(sentence)
         case .query(let query):
             if query.limit != ListQuery.unlimited { limit = query.limit }
-            after = unsafe Array(query.after)
+            after = Array(query.after)
             return nil
         }
     }
@@ -154,11 +149,9 @@ public struct FileTarget {
     }
 
     public static func date(_ timeMs: Int64) -> String {
-        unsafe String(unsafeUninitializedCapacity: 2 * HTTPDate.byteCount) { room in
-            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
-            writer.write(HTTPDate(epochSeconds: min(max(0, timeMs / 1000), lastSecond)))
-            return writer.count
-        }
+        let date = HTTPDate(epochSeconds: min(max(0, timeMs / 1000), lastSecond))
+        let text = [UInt8](capacity: HTTPDate.byteCount) { $0.write(date) }
+        return String(decoding: text, as: UTF8.self)
     }
 
     /// The end of the year 9999.
@@ -187,7 +180,7 @@ public struct FileTarget {
         _ field: [UInt8]?, _ version: UInt64, _ stamp: Stamp, allowsWeak: Bool = true
     ) -> Bool? {
         guard let field else { return nil }
-        return unsafe EntityTag.matches(
-            field.span.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
+        return EntityTag.matches(
+            field.bytes, version: version, stamp: stamp, allowsWeak: allowsWeak)
     }
 }

@@ -5,8 +5,7 @@ public import Wire
 /// The query of a list: `?prefix= &limit= &cursor=`.
 ///
 /// A parameter that appears twice is refused, because either value might be meant.
-@safe
-public struct ListQuery {
+public struct ListQuery: ~Escapable {
     /// The most records on one page. Clients request the next page to get more.
     static let limitMax = 10_000
     /// Without a limit the whole table is streamed.
@@ -15,73 +14,76 @@ public struct ListQuery {
     public static let scratchBytesMin = 3 * Key.bytesMax + 3 * Cursor.bytesMax + Key.bytesMax
 
     /// Decoded; empty for all keys.
-    public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var prefix: RawSpan
     /// The query has `prefix=`, even with nothing after it. A bare `prefix` does not count.
     public private(set) var hasPrefix = false
     public var limit = unlimited
     /// The last key of the page before; empty for the first page.
-    public var after = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var after: RawSpan
 
-    public init() {}
+    @_lifetime(immortal)
+    public init() {
+        prefix = RawSpan()
+        after = RawSpan()
+    }
 
-    @safe
-    public enum Parsed {
+    public enum Parsed: ~Escapable {
         case query(ListQuery)
         /// The error for the client (400).
         case malformed(StaticString)
     }
 
     /// `items` is the query in `bytes`. The result points into `bytes` and `scratch`.
+    @_lifetime(copy bytes, copy scratch)
     public static func parse(
-        _ items: QueryItems, _ bytes: UnsafeRawBufferPointer,
-        scratch: UnsafeMutablePointer<UInt8>, scratchBytes: Int
+        _ items: QueryItems, _ bytes: RawSpan,
+        scratch: ByteWriter
     ) -> Parsed {
-        invariant(scratchBytes >= scratchBytesMin, "no room to decode the query of a list")
-        var writer = unsafe ByteWriter(scratch, capacity: scratchBytes)
+        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode the query of a list")
+        var writer = scratch
         var items = items
         var query = ListQuery()
         var namesPrefix = false
         var hasLimit = false
         var hasCursor = false
-        while let item = unsafe items.next(in: bytes.bytes) {
-            let name = unsafe bytes.bytes.slice(item.name)
-            let raw = unsafe UnsafeRawBufferPointer(
-                rebasing: bytes[Int(item.value.start)..<Int(item.value.end)])
+        while let item = items.next(in: bytes) {
+            let name = bytes.slice(item.name)
+            let raw = bytes.slice(item.value)
             if QueryName.isNamed(name, "prefix") {
                 if namesPrefix { return .malformed("prefix is given more than once") }
                 namesPrefix = true
                 query.hasPrefix = item.hasValue
-                guard let prefix = unsafe decode(raw, bytesMax: Key.bytesMax, &writer) else {
+                guard let prefix = decode(raw, bytesMax: Key.bytesMax, &writer) else {
                     return .malformed("prefix must be at most 1024 bytes, percent-encoded")
                 }
-                unsafe query.prefix = unsafe prefix
+                query.prefix = prefix
             } else if QueryName.isNamed(name, "limit") {
                 if hasLimit { return .malformed("limit is given more than once") }
                 hasLimit = true
-                guard let limit = unsafe limit(raw) else {
+                guard let limit = limit(raw) else {
                     return .malformed("limit must be a number from 1 to 10000")
                 }
                 query.limit = limit
             } else if QueryName.isNamed(name, "cursor") {
                 if hasCursor { return .malformed("cursor is given more than once") }
                 hasCursor = true
-                guard let text = unsafe decode(raw, bytesMax: Cursor.bytesMax, &writer),
-                    let after = unsafe Cursor.parse(text, into: &writer)
+                guard let text = decode(raw, bytesMax: Cursor.bytesMax, &writer),
+                    let after = Cursor.parse(text, into: &writer)
                 else {
                     return .malformed(
                         "cursor is not valid: take it from the Link header of the previous page")
                 }
-                unsafe query.after = unsafe after
+                query.after = after
             }
         }
         return .query(query)
     }
 
-    private static func limit(_ text: UnsafeRawBufferPointer) -> Int? {
+    private static func limit(_ text: RawSpan) -> Int? {
         guard text.count >= 1, text.count <= 5 else { return nil }
         var number = 0
         for index in 0..<text.count {
-            let byte = unsafe text[index]
+            let byte = text[index]
             guard byte &- 0x30 < 10 else { return nil }
             number = number * 10 + Int(byte &- 0x30)
         }
@@ -89,20 +91,20 @@ public struct ListQuery {
     }
 
     /// Nil if the encoding is broken or the text is longer than `bytesMax`.
+    @_lifetime(copy raw, copy writer)
     private static func decode(
-        _ raw: UnsafeRawBufferPointer, bytesMax: Int, _ writer: inout ByteWriter
-    ) -> UnsafeRawBufferPointer? {
+        _ raw: RawSpan, bytesMax: Int, _ writer: inout ByteWriter
+    ) -> RawSpan? {
         if raw.count > 3 * bytesMax { return nil }
-        var text = unsafe raw
-        if unsafe !Percent.isPlain(raw.bytes, as: .query) {
+        var text = raw
+        if !Percent.isPlain(raw, as: .query) {
             let before = writer.count
-            guard unsafe Percent.decode(raw.bytes, as: .query, into: &writer) != nil else {
+            guard Percent.decode(raw, as: .query, into: &writer) != nil else {
                 return nil
             }
-            unsafe text = unsafe UnsafeRawBufferPointer(
-                rebasing: UnsafeRawBufferPointer(writer.written)[before...])
+            text = writer.bytes(from: before)
         }
-        return unsafe text.count <= bytesMax ? text : nil
+        return text.count <= bytesMax ? text : nil
     }
 }
 
@@ -110,14 +112,14 @@ extension ListQuery {
     /// Writes the value of a `Link` field that leads to the page after the key `last`. `path` is
     /// the request's path, as it was sent. `writer` needs as much room as the longest request head.
     public func writeLink(
-        path: UnsafeRawBufferPointer, last: UnsafeRawBufferPointer, into writer: inout ByteWriter
+        path: RawSpan, last: RawSpan, into writer: inout ByteWriter
     ) {
         writer.write("<")
-        unsafe writer.write(path)
+        writer.write(path)
         writer.write("?")
-        if unsafe !prefix.isEmpty {
+        if !prefix.isEmpty {
             writer.write("prefix=")
-            unsafe Percent.encode(prefix.bytes, into: &writer)
+            Percent.encode(prefix, into: &writer)
             writer.write("&")
         }
         if limit != ListQuery.unlimited {
@@ -126,7 +128,7 @@ extension ListQuery {
             writer.write("&")
         }
         writer.write("cursor=")
-        unsafe Cursor.write(last, into: &writer)
+        Cursor.write(last, into: &writer)
         writer.write(">; rel=\"next\"")
     }
 }
@@ -137,21 +139,20 @@ public enum Cursor {
     /// The size of the longest key in base64url.
     public static let bytesMax = Base64.encodedCount(Key.bytesMax, .urlSafe)
 
-    public static func byteCount(_ key: UnsafeRawBufferPointer) -> Int {
+    public static func byteCount(_ key: RawSpan) -> Int {
         Base64.encodedCount(key.count, .urlSafe)
     }
 
-    public static func write(_ key: UnsafeRawBufferPointer, into writer: inout ByteWriter) {
-        let count = unsafe byteCount(key)
-        let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
-        _ = unsafe Base64.encode(key, .urlSafe, into: room)
+    public static func write(_ key: RawSpan, into writer: inout ByteWriter) {
+        Base64.write(key, .urlSafe, into: &writer)
     }
 
     /// The key, decoded into `writer`. Nil if the text can't come from `write`.
+    @_lifetime(copy writer)
     public static func parse(
-        _ text: UnsafeRawBufferPointer, into writer: inout ByteWriter
-    ) -> UnsafeRawBufferPointer? {
-        guard unsafe !text.isEmpty, text.count <= bytesMax else { return nil }
+        _ text: RawSpan, into writer: inout ByteWriter
+    ) -> RawSpan? {
+        guard !text.isEmpty, text.count <= bytesMax else { return nil }
         let before = writer.count
         let roomCount = Base64.decodedCountMax(text.count)
         let room = unsafe UnsafeMutableRawBufferPointer(
@@ -161,7 +162,7 @@ public enum Cursor {
             return nil
         }
         writer.rewind(to: before + count)
-        return unsafe UnsafeRawBufferPointer(rebasing: room[..<count])
+        return writer.bytes(from: before)
     }
 }
 
@@ -172,22 +173,20 @@ public enum QueryName {
         if raw.equals(name) { return true }
         let count = name.utf8CodeUnitCount
         guard raw.byteCount > count, raw.byteCount <= 3 * count else { return false }
-        return unsafe raw.withUnsafeBytes { raw in
-            var at = 0
-            for index in 0..<count {
-                guard at < raw.count else { return false }
-                var byte = unsafe raw[at]
-                at += 1
-                if byte == 0x25 {
-                    guard at + 1 < raw.count, let high = unsafe raw[at].hexDigit,
-                        let low = unsafe raw[at + 1].hexDigit
-                    else { return false }
-                    byte = high << 4 | low
-                    at += 2
-                }
-                if unsafe byte != name.utf8Start[index] { return false }
+        var at = 0
+        for index in 0..<count {
+            guard at < raw.count else { return false }
+            var byte = raw[at]
+            at += 1
+            if byte == 0x25 {
+                guard at + 1 < raw.count, let high = raw[at].hexDigit,
+                    let low = raw[at + 1].hexDigit
+                else { return false }
+                byte = high << 4 | low
+                at += 2
             }
-            return at == raw.count
+            if byte != name.bytes[index] { return false }
         }
+        return at == raw.count
     }
 }

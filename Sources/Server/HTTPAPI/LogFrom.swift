@@ -12,14 +12,14 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     /// The last entries are found by walking back from the end, in one turn.
     static let lastMax = 10_000
 
-    public init?(_ text: UnsafeRawBufferPointer) {
-        if unsafe text.bytes.equals("start") {
+    public init?(_ text: RawSpan) {
+        if text.equals("start") {
             self = .start
-        } else if unsafe text.bytes.equals("end") {
+        } else if text.equals("end") {
             self = .end
-        } else if unsafe text.first == UInt8(ascii: "-") {
-            let digits = unsafe UnsafeRawBufferPointer(rebasing: text[1...])
-            guard let count = unsafe WholeNumber.parse(digits.bytes), count <= Self.lastMax
+        } else if text.first == UInt8(ascii: "-") {
+            let digits = text.extracting(droppingFirst: 1)
+            guard let count = WholeNumber.parse(digits), count <= Self.lastMax
             else { return nil }
             self = .last(count)
         } else {
@@ -31,28 +31,29 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     public var offset: LogOffset? { if case .after(let offset) = self { offset } else { nil } }
 
     /// The offset of `?after=`, from a text that begins with the equals sign.
-    public static func counted(_ text: UnsafeRawBufferPointer) -> LogOffset? {
-        guard unsafe text.first == UInt8(ascii: "=") else { return nil }
-        let value = unsafe UnsafeRawBufferPointer(rebasing: text[1...])
-        return unsafe value.bytes.equals("start") ? .zero : LogOffset(value.bytes)
+    public static func counted(_ text: RawSpan) -> LogOffset? {
+        guard text.first == UInt8(ascii: "=") else { return nil }
+        let value = text.extracting(droppingFirst: 1)
+        return unsafe value.equals("start") ? .zero : LogOffset(value.unsafeBuffer)
     }
 
     /// The parameter of a query that has only `from` or `after`, as it was sent. The equals sign in
     /// front of the value of `after` tells the two apart.
-    public static func text(in items: QueryItems, _ bytes: UnsafeRawBufferPointer)
-        throws(RequestRefusal) -> UnsafeRawBufferPointer?
+    @_lifetime(copy bytes)
+    public static func text(in items: QueryItems, _ bytes: RawSpan)
+        throws(RequestRefusal) -> RawSpan?
     {
         var items = items
-        guard let item = unsafe items.next(in: bytes.bytes) else { return nil }
-        guard unsafe items.next(in: bytes.bytes) == nil else {
+        guard let item = items.next(in: bytes) else { return nil }
+        guard items.next(in: bytes) == nil else {
             throw .bad("Give either from or after, once")
         }
-        let isAfter = unsafe QueryName.isNamed(bytes.bytes.slice(item.name), "after")
+        let isAfter = QueryName.isNamed(bytes.slice(item.name), "after")
         let start = Int(item.value.start) - (isAfter ? 1 : 0)
-        let text = unsafe UnsafeRawBufferPointer(rebasing: bytes[start..<Int(item.value.end)])
-        if isAfter, unsafe counted(text) == nil { throw .bad("after must be an offset, or start") }
-        if !isAfter, unsafe LogFrom(text) == nil { throw .bad(.badFrom) }
-        return unsafe text
+        let text = bytes.extracting(start..<Int(item.value.end))
+        if isAfter, counted(text) == nil { throw .bad("after must be an offset, or start") }
+        if !isAfter, LogFrom(text) == nil { throw .bad(.badFrom) }
+        return text
     }
 }
 

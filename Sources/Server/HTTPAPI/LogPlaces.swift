@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// The part of an event id that resumes logs on any node: for each log `~`, a hash of its table and
@@ -41,12 +42,12 @@ public struct LogPlaces: Equatable, Sendable {
 
     /// FNV-1a, which is the same on every node. If two logs of a stream share a name, one of them
     /// gets an offset that it does not have, and a `reset`.
-    public static func name(table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer) -> UInt32 {
+    public static func name(table: RawSpan, key: RawSpan) -> UInt32 {
         var hash: UInt32 = 0x811C_9DC5
         func add(_ byte: UInt8) { hash = (hash ^ UInt32(byte)) &* 0x0100_0193 }
-        unsafe table.forEach(add)
+        for index in 0..<table.count { add(table[index]) }
         add(UInt8(ascii: "/"))
-        unsafe key.forEach(add)
+        for index in 0..<key.count { add(key[index]) }
         return hash
     }
 

@@ -2,6 +2,8 @@ public import Keyspace
 
 /// The table of the last request, recognised by the raw path up to the key: `/{t}/key/`. A table
 /// that was ever written to keeps its number, so the number stays valid.
+///
+/// It is safe because it owns the prefix, and each member that reads a request takes a pointer.
 @safe public struct PlainTable: ~Copyable {
     private static let bytesMax = 160
 

@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 import Wire
 
 /// `?hold=` and `?linger=`: the records that a stream keeps alive.
@@ -20,8 +21,8 @@ public struct PresenceQuery: Sendable {
         if keys.count > Self.keysMax { throw .bad(Self.tooMany) }
     }
 
-    static func linger(_ text: UnsafeRawBufferPointer) -> Int64? {
-        unsafe TTL.parse(text.bytes).flatMap { $0 <= 3_600_000 ? $0 : nil }
+    static func linger(_ text: RawSpan) -> Int64? {
+        TTL.parse(text).flatMap { $0 <= 3_600_000 ? $0 : nil }
     }
 }
 
@@ -33,9 +34,10 @@ public struct RecordPath: Equatable, Sendable {
     public init?(_ text: [UInt8]) {
         guard let slash = text.firstIndex(of: UInt8(ascii: "/")) else { return nil }
         let name = Array(text[..<slash])
-        (table, key) = (name, Array(text[(slash + 1)...]))
+        table = name
+        key = Array(text[(slash + 1)...])
         guard (1...Key.bytesMax).contains(key.count),
-            unsafe name.withUnsafeBytes({ unsafe TableName.judge($0) }) == .good
+            TableName.judge(name.bytes) == .good
         else { return nil }
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// The parameters that a request's query may have. All others are refused by name: if `?expires=5`
@@ -80,21 +81,21 @@ public struct QueryParameters: OptionSet, Sendable {
 
     /// The error for the first unknown parameter; nil if all are known.
     @inlinable
-    public func refusal(of query: QueryItems, in bytes: UnsafeRawBufferPointer) -> ErrorText? {
-        query.isEmpty || self == .any ? nil : unsafe firstUnknown(of: query, in: bytes)
+    public func refusal(of query: QueryItems, in bytes: RawSpan) -> ErrorText? {
+        query.isEmpty || self == .any ? nil : firstUnknown(of: query, in: bytes)
     }
 
-    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: UnsafeRawBufferPointer)
+    @usableFromInline func firstUnknown(of query: QueryItems, in bytes: RawSpan)
         -> ErrorText?
     {
         var items = query
-        while let item = unsafe items.next(in: bytes.bytes) {
+        while let item = items.next(in: bytes) {
             let isKnown = (0..<Self.count).contains { place in
-                unsafe contains(QueryParameters(rawValue: 1 << UInt32(place)))
-                    && QueryName.isNamed(bytes.bytes.slice(item.name), Self.name(place))
+                contains(QueryParameters(rawValue: 1 << UInt32(place)))
+                    && QueryName.isNamed(bytes.slice(item.name), Self.name(place))
             }
             if isKnown { continue }
-            let name = unsafe SentText(item.name, in: bytes)
+            let name = SentText(item.name, in: bytes)
             return "Unknown parameter \(name): this request takes \(list)"
         }
         return nil

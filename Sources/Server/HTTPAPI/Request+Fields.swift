@@ -8,14 +8,14 @@ extension Request {
     /// What `X-Consistency` asks for: `inherited` without the field, nil for an unknown word.
     @inlinable @inline(__always)
     public var consistency: TableConsistency? {
-        guard let word = unsafe field(.xConsistency) else { return .inherited }
-        return unsafe Self.consistency(word)
+        guard let word = value(of: .xConsistency) else { return .inherited }
+        return Self.consistency(word)
     }
 
     @inlinable
-    public static func consistency(_ word: UnsafeRawBufferPointer) -> TableConsistency? {
-        if unsafe word.bytes.equals("strong") { return .strong }
-        return unsafe word.bytes.equals("eventual") ? .eventual : nil
+    public static func consistency(_ word: RawSpan) -> TableConsistency? {
+        if word.equals("strong") { return .strong }
+        return word.equals("eventual") ? .eventual : nil
     }
 
     @inlinable
@@ -24,7 +24,7 @@ extension Request {
         if type.equals("application/json") { return true }
         var end = 0
         while end < type.byteCount {
-            let byte = unsafe type.unsafeLoad(fromByteOffset: end, as: UInt8.self)
+            let byte = type[end]
             if byte == UInt8(ascii: ";") || byte == 0x20 || byte == 0x09 { break }
             end += 1
         }
@@ -45,7 +45,7 @@ extension Request {
             return Int(field.start) + place.lowerBound..<Int(field.start) + place.upperBound
         }
         var items = queryItems
-        while let item = unsafe items.next(in: bytes.bytes) {
+        while let item = items.next(in: span) {
             if QueryName.isNamed(slice(item.name), "access_token") {
                 return Int(item.value.start)..<Int(item.value.end)
             }
@@ -61,7 +61,7 @@ extension Request {
     /// the `Host`.
     public var isSameOrigin: Bool {
         var rest = fieldLines
-        while let line = unsafe rest.next(in: bytes.bytes) {
+        while let line = rest.next(in: span) {
             if slice(line.name).equalsIgnoringCase("sec-fetch-site") {
                 return slice(line.value).equals("same-origin")
             }
@@ -72,7 +72,7 @@ extension Request {
     /// Whether a proxy has forwarded the request for another client.
     public var isForwarded: Bool {
         var rest = fieldLines
-        while let line = unsafe rest.next(in: bytes.bytes) {
+        while let line = rest.next(in: span) {
             let name = slice(line.name)
             if name.extracting(first: 12).equalsIgnoringCase("x-forwarded-")
                 || name.equalsIgnoringCase("forwarded") || name.equalsIgnoringCase("via")
@@ -94,7 +94,7 @@ extension Request {
         // last. So they are collected here. A request has at most a hundred.
         var lines: [(isPlain: Bool, value: ByteRange)] = []
         var rest = fieldLines
-        while let line = unsafe rest.next(in: bytes.bytes) {
+        while let line = rest.next(in: span) {
             let name = slice(line.name)
             if name.equalsIgnoringCase("x-forwarded-for") { lines.append((true, line.value)) }
             if name.equalsIgnoringCase("forwarded") { lines.append((false, line.value)) }
@@ -113,10 +113,10 @@ extension Request {
     /// Whether Host and Origin name this machine, and no proxy has forwarded the request.
     public var namesThisMachine: Bool {
         guard !isForwarded,
-            let host = unsafe field(.host), unsafe Self.isThisMachine(host.bytes)
+            let host = value(of: .host), Self.isThisMachine(host)
         else { return false }
-        if let origin = unsafe field(.origin) {
-            var rest = unsafe origin.bytes
+        if let origin = value(of: .origin) {
+            var rest = origin
             if rest.begins(with: "http://") { rest = rest.extracting(7..<rest.byteCount) }
             if rest.begins(with: "https://") { rest = rest.extracting(8..<rest.byteCount) }
             guard Self.isThisMachine(rest) else { return false }
@@ -127,11 +127,10 @@ extension Request {
     /// Whether no web page has sent the request, or one that the listener with this port has served.
     /// `namesThisMachine` also admits the pages of other programs on this machine.
     public func hasNoForeignOrigin(port: UInt16) -> Bool {
-        guard let origin = unsafe field(.origin) else { return true }
-        guard let host = unsafe field(.host) else { return false }
-        let (page, asked) = unsafe (
-            String(decoding: origin, as: UTF8.self), String(decoding: host, as: UTF8.self)
-        )
+        guard let origin = value(of: .origin) else { return true }
+        guard let host = value(of: .host) else { return false }
+        let page = String(decoding: origin)
+        let asked = String(decoding: host)
         return [("http://", 80), ("https://", 443)].contains { scheme, usualPort in
             ["localhost", "127.0.0.1", "[::1]"].contains { name in
                 page == scheme + asked && asked == (port == usualPort ? name : "\(name):\(port)")
@@ -141,7 +140,7 @@ extension Request {
 
     /// The decoded value of a query parameter; nil if it is absent. A broken escape gives "".
     public func parameter(_ name: StaticString, scratch: ByteWriter) -> String? {
-        let all = unsafe bytes.bytes
+        let all = span
         var items = queryItems
         while let item = items.next(in: all) {
             guard QueryName.isNamed(all.slice(item.name), name) else { continue }
@@ -149,7 +148,7 @@ extension Request {
             guard Percent.decode(all.slice(item.value), as: .query, into: &writer) != nil else {
                 return ""
             }
-            return unsafe String(decoding: writer.written, as: UTF8.self)
+            return String(decoding: writer.bytes())
         }
         return nil
     }
@@ -161,7 +160,7 @@ extension Request {
         var at = end
         while at > 0 {
             at -= 1
-            let byte = unsafe host.unsafeLoad(fromByteOffset: at, as: UInt8.self)
+            let byte = host[at]
             if byte == UInt8(ascii: ":") {
                 end = at
                 break

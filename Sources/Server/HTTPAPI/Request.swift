@@ -1,7 +1,10 @@
+public import Safety
 public import Wire
 
 /// One complete request, as the routes see it. Its memory belongs to the session and is valid only
 /// during the call.
+///
+/// It is safe because only unsafe code can make one, and the routes borrow it and can't copy it.
 @safe public struct Request: ~Copyable {
     /// Where the parser stored the head. It is large, so it is never copied.
     @usableFromInline let head: UnsafePointer<HTTPRequestHead>
@@ -55,6 +58,19 @@ public import Wire
         return unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
     }
 
+    /// The same as a span.
+    @inlinable @inline(__always) @_lifetime(borrow self)
+    public func value(of field: HTTPKnownField) -> RawSpan? {
+        guard let range = unsafe head.pointee.range(field) else { return nil }
+        return slice(range)
+    }
+
+    /// The same as a copy.
+    func copiedValue(of field: HTTPKnownField) -> [UInt8]? {
+        guard let value = value(of: field) else { return nil }
+        return Array(value)
+    }
+
     /// All field lines, for fields that may appear more than once.
     @inlinable var fieldLines: HTTPFieldLines { unsafe head.pointee.fieldLines }
 
@@ -87,7 +103,17 @@ public import Wire
     @_lifetime(borrow self)
     @inlinable
     public func slice(_ range: ByteRange) -> RawSpan {
-        let part = unsafe UnsafeRawBufferPointer(rebasing: bytes[Int(range.start)..<Int(range.end)])
-        return unsafe _overrideLifetime(part.bytes, borrowing: self)
+        span.slice(range)
+    }
+
+    /// `bytes` as a span.
+    @inlinable
+    public var span: RawSpan {
+        @inline(__always) @_lifetime(borrow self) get { unsafe RawSpan(unsafeBuffer: bytes) }
+    }
+
+    @inlinable
+    public var bodySpan: RawSpan {
+        @inline(__always) @_lifetime(borrow self) get { unsafe RawSpan(unsafeBuffer: body) }
     }
 }

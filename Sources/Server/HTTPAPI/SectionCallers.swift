@@ -1,9 +1,10 @@
 public import Keyspace
+public import Safety
 public import Wire
 
 /// Caches the identity for each header section in `HTTPHeadMemo`. Identical sections contain the
 /// same token, so a plain read of a non-public table can skip the token check.
-@safe public struct SectionCallers: ~Copyable {
+public struct SectionCallers: ~Copyable {
     @usableFromInline struct Caller: BitwiseCopyable {
         @usableFromInline var section = HTTPHeadMemo.Section.none
         @usableFromInline var asker = Asker.nobody
@@ -17,20 +18,18 @@ public import Wire
     /// An entry expires after this time, so that the general path updates a key's `last_used_at`.
     @inlinable public static var keptMs: Int64 { 10_000 }
 
-    @usableFromInline let callers: UnsafeMutablePointer<Caller>
+    @usableFromInline let callers: ImmortalArray<Caller>
 
+    /// Each shard makes one, and keeps it until the process ends.
     public init() {
-        unsafe callers = .allocate(capacity: HTTPHeadMemo.Section.count)
-        unsafe callers.initialize(repeating: Caller(), count: HTTPHeadMemo.Section.count)
+        callers = ImmortalArray(count: HTTPHeadMemo.Section.count) { _ in Caller() }
     }
-
-    deinit { unsafe callers.deallocate() }
 
     public mutating func remember(
         _ section: HTTPHeadMemo.Section, _ asker: Asker, endsAtMs: Int64, ends: Int,
         hasLocalHead: Bool
     ) {
-        unsafe callers[section.entry] = Caller(
+        callers[section.entry] = Caller(
             section: section, asker: asker, endsAtMs: endsAtMs, ends: ends,
             hasLocalHead: hasLocalHead)
     }
@@ -39,16 +38,16 @@ public import Wire
     /// revoked.
     @inlinable @inline(__always)
     public func asker(_ section: HTTPHeadMemo.Section, nowMs: Int64, ends: Int) -> Asker? {
-        let caller = unsafe callers + section.entry
-        guard unsafe caller.pointee.section == section, unsafe nowMs < caller.pointee.endsAtMs,
-            unsafe caller.pointee.ends == ends
+        let caller = callers[section.entry]
+        guard caller.section == section, nowMs < caller.endsAtMs,
+            caller.ends == ends
         else { return nil }
-        return unsafe caller.pointee.asker
+        return caller.asker
     }
 
     /// Valid only for a section that has an `asker`.
     @inlinable
     public func hasLocalHead(_ section: HTTPHeadMemo.Section) -> Bool {
-        unsafe callers[section.entry].hasLocalHead
+        callers[section.entry].hasLocalHead
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// An answer on `/ws`: `{"id":1,"status":200,…}`, or `{"id":1,"error":"one
@@ -5,25 +6,26 @@ public import Wire
 ///
 /// The body from a key's shard, which HTTP sends as it is, becomes a part of the answer: a record
 /// becomes the member `record`, an error becomes two members.
-@safe public struct SocketAnswer {
+public struct SocketAnswer: ~Escapable {
     /// The id of the request, as it was sent; empty if it had none.
-    public let id: UnsafeRawBufferPointer
+    public let id: RawSpan
     public let status: HTTPStatus
-    public let body: UnsafeRawBufferPointer
+    public let body: RawSpan
     private let name: StaticString
     /// The body is an object, and its members become members of the answer.
     private let isOpened: Bool
 
     /// `body` is what HTTP would send with the status: a record, another object, or nothing.
+    @_lifetime(copy id, copy body)
     public init(
-        id: UnsafeRawBufferPointer, status: HTTPStatus, body: UnsafeRawBufferPointer,
+        id: RawSpan, status: HTTPStatus, body: RawSpan,
         isRecord: Bool = false
     ) {
-        unsafe self.id = unsafe id
+        self.id = id
         self.status = status
-        unsafe self.body = unsafe body
-        isOpened = unsafe !isRecord && !body.isEmpty
-        name = unsafe body.isEmpty || isOpened ? "" : ",\"record\":"
+        self.body = body
+        isOpened = !isRecord && !body.isEmpty
+        name = body.isEmpty || isOpened ? "" : ",\"record\":"
     }
 
     /// The error for a failed precondition. The body is then the present record, and has no error
@@ -36,21 +38,21 @@ public import Wire
     public var byteCount: Int {
         var count = 6 + idCount + sentence.utf8CodeUnitCount + 10 + 3 + 1
         count += name.utf8CodeUnitCount
-        let shown = unsafe body.count - (isOpened ? 1 : 0)
+        let shown = body.count - (isOpened ? 1 : 0)
         return count + shown
     }
 
-    private var idCount: Int { unsafe id.isEmpty ? 4 : id.count }
+    private var idCount: Int { id.isEmpty ? 4 : id.count }
 
     /// Writes what comes before the record; the record and `tail` follow.
     public func writeHead(into writer: inout ByteWriter) {
         writer.write("{\"id\":")
-        if unsafe id.isEmpty { writer.write("null") } else { unsafe writer.write(id) }
+        if id.isEmpty { writer.write("null") } else { writer.write(id) }
         if isOpened {
             // `{"error":"…"}` without its braces.
             writer.write(byte: UInt8(ascii: ","))
-            let members = unsafe UnsafeRawBufferPointer(rebasing: body[1..<body.count - 1])
-            unsafe writer.write(members)
+            let members = body.extracting(1..<body.count - 1)
+            writer.write(members)
         }
         writer.write(sentence)
         writer.write(",\"status\":")
@@ -59,8 +61,8 @@ public import Wire
     }
 
     /// What follows the head unchanged; empty if the head contains everything.
-    public var rest: UnsafeRawBufferPointer {
-        isOpened ? unsafe UnsafeRawBufferPointer(start: nil, count: 0) : unsafe body
+    public var rest: RawSpan {
+        @_lifetime(copy self) get { isOpened ? RawSpan() : body }
     }
 
     public static let tail: StaticString = "}"

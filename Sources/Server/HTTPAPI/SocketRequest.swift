@@ -8,7 +8,7 @@ public import Wire
 /// docs/reference/websocket.md lists the members of each operation. Any other member is refused, because a
 /// misspelt condition must not let a write pass. A member that appears twice is refused as well.
 /// Everything points into the message, or into the scratch memory for decoded text.
-@safe public struct SocketRequest {
+public struct SocketRequest: ~Escapable {
     public enum Operation: UInt8 {
         case get, put, delete, keys, subscribe, unsubscribe, ping, auth
         case publish, hold, release, append
@@ -54,12 +54,12 @@ public import Wire
     }
 
     /// The topics of a subscription.
-    @safe public enum Topics {
-        case key(UnsafeRawBufferPointer)
+    public enum Topics: ~Escapable {
+        case key(RawSpan)
         /// An array of strings as it was sent; `KeyNames` walks it.
-        case keys(UnsafeRawBufferPointer)
+        case keys(RawSpan)
         /// All keys with this prefix; empty for the whole table.
-        case prefix(UnsafeRawBufferPointer)
+        case prefix(RawSpan)
     }
 
     /// An answer repeats the id as it was sent, so its length is bounded.
@@ -74,31 +74,45 @@ public import Wire
 
     public var operation = Operation.ping
     /// A number or a string, as sent.
-    public var id = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    public var table = unsafe UnsafeRawBufferPointer(
-        start: TableName.defaultName.utf8Start, count: TableName.defaultName.utf8CodeUnitCount)
-    public var key = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    public var value = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var id: RawSpan
+    public var table: RawSpan
+    public var key: RawSpan
+    public var value: RawSpan
     public var ttlMs: Int64 = 0
-    public var ifMatch: UnsafeRawBufferPointer? = nil
-    public var ifNoneMatch: UnsafeRawBufferPointer? = nil
-    public var prefix = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var ifMatch: Optional<RawSpan>
+    public var ifNoneMatch: Optional<RawSpan>
+    public var prefix: RawSpan
     public var limit = limitUsual
     public var lingerMs = PresenceQuery.lingerUsualMs
     /// The key after which a page of `keys` begins.
-    public var after = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-    public var topics = unsafe Topics.prefix(UnsafeRawBufferPointer(start: nil, count: 0))
+    public var after: RawSpan
+    public var topics: Topics
     /// Whether the client wants the present records first.
     public var initial = true
-    public var lastEventID: UnsafeRawBufferPointer? = nil
+    public var lastEventID: Optional<RawSpan>
     public var from: LogFrom? = nil
     public var appending = AppendOptions()
-    public var token = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    public var token: RawSpan
 
-    @safe public enum Parsed {
+    @_lifetime(immortal)
+    private init() {
+        id = RawSpan()
+        key = RawSpan()
+        value = RawSpan()
+        prefix = RawSpan()
+        after = RawSpan()
+        token = RawSpan()
+        table = TableName.defaultName.bytes
+        topics = .prefix(RawSpan())
+        ifMatch = nil
+        ifNoneMatch = nil
+        lastEventID = nil
+    }
+
+    public enum Parsed: ~Escapable {
         case request(SocketRequest)
         /// The id is empty if none could be found.
-        case refused(id: UnsafeRawBufferPointer, ErrorText)
+        case refused(id: RawSpan, ErrorText)
     }
 
     fileprivate enum Member: Int {
@@ -134,26 +148,29 @@ public import Wire
 }
 
 extension SocketRequest {
+    @_lifetime(copy message, copy scratch)
     public static func parse(
-        _ message: UnsafeRawBufferPointer, scratch: UnsafeMutablePointer<UInt8>, scratchBytes: Int
+        _ message: RawSpan, scratch: ByteWriter
     ) -> Parsed {
-        invariant(scratchBytes >= scratchBytesMin, "no room to decode a message")
-        var reading = unsafe Reading(message, ByteWriter(scratch, capacity: scratchBytes))
+        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a message")
+        var reading = Reading(message, scratch)
         let fault = reading.read()
-        if let fault { return unsafe .refused(id: reading.request.id, fault) }
+        if let fault { return .refused(id: reading.request.id, fault) }
         return .request(reading.request)
     }
 
     /// Parses one message: first its members, then their values.
-    @safe private struct Reading {
-        private let message: UnsafeRawBufferPointer
+    private struct Reading: ~Escapable {
+        private let message: RawSpan
         private var writer: ByteWriter
         private var values = InlineArray<20, Range<Int>?>(repeating: nil)
-        var request = SocketRequest()
+        var request: SocketRequest
 
-        init(_ message: UnsafeRawBufferPointer, _ writer: ByteWriter) {
-            unsafe self.message = unsafe message
+        @_lifetime(copy message, copy writer)
+        init(_ message: RawSpan, _ writer: ByteWriter) {
+            self.message = message
             self.writer = writer
+            request = SocketRequest()
         }
 
         /// What is wrong with the message; nil if `request` is complete.
@@ -184,15 +201,15 @@ extension SocketRequest {
             case .hold: return readLinger()
             case .get, .ping, .release: return nil
             case .auth:
-                guard let token = unsafe text(.token, bytesMax: ApplicationVerifier.tokenBytesMax)
+                guard let token = text(.token, bytesMax: ApplicationVerifier.tokenBytesMax)
                 else { return "The operation auth needs a token, a string" }
-                unsafe request.token = unsafe token
+                request.token = token
                 return nil
             }
         }
 
         private mutating func find() -> ErrorText? {
-            var members = unsafe JSONMembers(message)
+            var members = JSONMembers(message)
             var fault: ErrorText? = nil
             // After a fault the search goes on only for the id, which the answer needs.
             for _ in 0..<Self.membersMax {
@@ -206,13 +223,13 @@ extension SocketRequest {
                 case .member(let found):
                     guard let place = place(of: found) else {
                         if fault == nil {
-                            let name = unsafe SentText(member: found.name, in: message)
+                            let name = SentText(member: found.name, in: message)
                             fault = "Unknown field \(name)"
                         }
                         continue
                     }
                     if values[place] != nil {
-                        let name = unsafe SentText(member: found.name, in: message)
+                        let name = SentText(member: found.name, in: message)
                         fault = "The message has \(name) twice"
                     }
                     values[place] = found.value
@@ -227,245 +244,241 @@ extension SocketRequest {
         private func place(of found: JSONMember) -> Int? {
             var place = 0
             while let member = Member(rawValue: place) {
-                if unsafe found.isNamed(member.name, in: message) { return place }
+                if found.isNamed(member.name, in: message) { return place }
                 place += 1
             }
             return nil
         }
 
-        private func raw(_ member: Member) -> UnsafeRawBufferPointer? {
+        @_lifetime(copy self)
+        private func raw(_ member: Member) -> RawSpan? {
             guard let range = values[member.rawValue] else { return nil }
-            return unsafe UnsafeRawBufferPointer(rebasing: message[range])
+            return message.extracting(range)
         }
 
         // MARK: Members
 
         private mutating func readID() -> ErrorText? {
-            guard let id = unsafe raw(.id) else {
+            guard let id = raw(.id) else {
                 return
                     "The message has no id: number your messages, as in {\"id\":1,\"op\":\"ping\"}"
             }
-            let kind = unsafe JSONKind(of: id)
+            let kind = JSONKind(of: id)
             guard kind == .number || kind == .string, id.count <= SocketRequest.idBytesMax else {
                 return "id must be a number or a string of at most 64 bytes"
             }
-            unsafe request.id = unsafe id
+            request.id = id
             return nil
         }
 
         private func readOperation() -> Operation? {
-            guard let raw = unsafe raw(.op) else { return nil }
+            guard let raw = raw(.op) else { return nil }
             for number in 0..<Operation.count {
                 let operation = Operation(rawValue: number)
-                if let operation, unsafe isString(raw, operation.name) { return operation }
+                if let operation, isString(raw, operation.name) { return operation }
             }
             return nil
         }
 
         private mutating func readNames(_ operation: Operation) -> ErrorText? {
-            if unsafe raw(.table) != nil {
-                guard let table = unsafe text(.table, bytesMax: TableName.bytesMax),
-                    unsafe TableName.judge(table) == .good
+            if raw(.table) != nil {
+                guard let table = text(.table, bytesMax: TableName.bytesMax),
+                    TableName.judge(table) == .good
                 else { return .badTable }
-                unsafe request.table = unsafe table
+                request.table = table
             }
             let needsKey = operation.has(.key) && !operation.has(.keys)
-            if unsafe raw(.key) != nil {
-                guard let key = unsafe text(.key, bytesMax: Key.bytesMax), unsafe !key.isEmpty
+            if raw(.key) != nil {
+                guard let key = text(.key, bytesMax: Key.bytesMax), !key.isEmpty
                 else { return "A key must be a string of 1 to 1024 bytes" }
-                unsafe request.key = unsafe key
+                request.key = key
             } else if needsKey {
                 return "The operation \(operation.name) needs a key"
             }
-            if unsafe raw(.prefix) != nil {
-                guard let prefix = unsafe text(.prefix, bytesMax: Key.bytesMax) else {
+            if raw(.prefix) != nil {
+                guard let prefix = text(.prefix, bytesMax: Key.bytesMax) else {
                     return "A prefix must be a string of at most 1024 bytes"
                 }
-                unsafe request.prefix = unsafe prefix
+                request.prefix = prefix
             }
             return nil
         }
 
         private mutating func readWrite() -> ErrorText? {
-            guard let value = unsafe raw(.value) else {
+            guard let value = raw(.value) else {
                 return "The operation \(request.operation.name) needs a value"
             }
-            unsafe request.value = unsafe value
-            guard unsafe raw(.ttl) != nil else { return nil }
-            guard let written = unsafe word(.ttl),
-                let milliseconds = unsafe TTL.parse(written.bytes)
+            request.value = value
+            guard raw(.ttl) != nil else { return nil }
+            guard let written = word(.ttl),
+                let milliseconds = TTL.parse(written)
             else { return .badTTL }
             request.ttlMs = milliseconds
             return nil
         }
 
         private mutating func readLinger() -> ErrorText? {
-            guard let raw = unsafe raw(.linger) else { return nil }
-            let isNumber = unsafe JSONKind(of: raw) == .number
-            guard let written = unsafe isNumber ? raw : text(.linger, bytesMax: 64),
-                let milliseconds = unsafe PresenceQuery.linger(written)
+            guard raw(.linger) != nil else { return nil }
+            guard let written = word(.linger),
+                let milliseconds = PresenceQuery.linger(written)
             else { return PresenceQuery.badLinger }
             request.lingerMs = milliseconds
             return nil
         }
 
         private mutating func readRetention() -> ErrorText? {
-            if let raw = unsafe raw(.keep) {
-                guard let count = unsafe WholeNumber.parse(raw.bytes) else {
+            if let raw = raw(.keep) {
+                guard let count = WholeNumber.parse(raw) else {
                     return .badRetention
                 }
                 request.appending.count = count
             }
-            if let raw = unsafe raw(.keepBytes) {
-                guard let bytes = unsafe WholeNumber.parse(raw.bytes) else {
+            if let raw = raw(.keepBytes) {
+                guard let bytes = WholeNumber.parse(raw) else {
                     return .badRetention
                 }
                 request.appending.bytes = bytes
             }
-            guard unsafe raw(.keepFor) != nil else { return nil }
-            guard let word = unsafe word(.keepFor), let ageMs = unsafe AppendOptions.age(word.bytes)
+            guard raw(.keepFor) != nil else { return nil }
+            guard let word = word(.keepFor), let ageMs = AppendOptions.age(word)
             else { return .badRetention }
             request.appending.ageMs = ageMs
             return nil
         }
 
         private mutating func readFrom() -> ErrorText? {
-            guard unsafe raw(.from) != nil else { return nil }
-            guard let word = unsafe word(.from), let from = unsafe LogFrom(word) else {
+            guard raw(.from) != nil else { return nil }
+            guard let word = word(.from), let from = LogFrom(word) else {
                 return .badFrom
             }
             request.from = from
-            let mayBeMany = unsafe from.offset == nil && raw(.keys) != nil
-            return unsafe raw(.key) != nil || mayBeMany ? nil : .fromNeedsKey
+            let mayBeMany = from.offset == nil && raw(.keys) != nil
+            return raw(.key) != nil || mayBeMany ? nil : .fromNeedsKey
         }
 
         /// A number as it was sent, or a short string, decoded.
-        private mutating func word(_ member: Member) -> UnsafeRawBufferPointer? {
-            guard let raw = unsafe raw(member) else { return nil }
-            return unsafe JSONKind(of: raw) == .number ? raw : text(member, bytesMax: 64)
+        @_lifetime(copy self)
+        private mutating func word(_ member: Member) -> RawSpan? {
+            guard let raw = raw(member) else { return nil }
+            return JSONKind(of: raw) == .number ? raw : text(member, bytesMax: 64)
         }
 
         private mutating func readConditions() -> ErrorText? {
             let fault: ErrorText = "A condition must be a version, or a string of ETags"
-            if unsafe raw(.ifMatch) != nil {
-                guard let condition = unsafe condition(.ifMatch) else { return fault }
-                unsafe request.ifMatch = unsafe condition
+            if raw(.ifMatch) != nil {
+                guard let condition = condition(.ifMatch) else { return fault }
+                request.ifMatch = condition
             }
-            if unsafe raw(.ifNoneMatch) != nil {
-                guard let condition = unsafe condition(.ifNoneMatch) else { return fault }
-                unsafe request.ifNoneMatch = unsafe condition
+            if raw(.ifNoneMatch) != nil {
+                guard let condition = condition(.ifNoneMatch) else { return fault }
+                request.ifNoneMatch = condition
             }
             return nil
         }
 
         /// Converts a condition to the syntax of the header field of the same name. A number is a
         /// version, and gets quotes.
-        private mutating func condition(_ member: Member) -> UnsafeRawBufferPointer? {
-            guard let raw = unsafe raw(member) else { return nil }
-            guard unsafe JSONKind(of: raw) == .number else {
-                return unsafe text(member, bytesMax: SocketRequest.conditionBytesMax)
+        @_lifetime(copy self)
+        private mutating func condition(_ member: Member) -> RawSpan? {
+            guard let raw = raw(member) else { return nil }
+            guard JSONKind(of: raw) == .number else {
+                return text(member, bytesMax: SocketRequest.conditionBytesMax)
             }
-            guard case .exact(let version) = unsafe JSONNumber.integer(raw), version > 0 else {
+            guard case .exact(let version) = JSONNumber.integer(raw), version > 0 else {
                 return nil
             }
             let before = writer.count
             writer.write(byte: 0x22)
             writer.write(decimal: UInt64(version))
             writer.write(byte: 0x22)
-            return unsafe since(before)
+            return writer.bytes(from: before)
         }
 
         private mutating func readPage() -> ErrorText? {
-            if let raw = unsafe raw(.limit) {
-                guard case .exact(let limit) = unsafe JSONNumber.integer(raw), limit >= 1,
+            if let raw = raw(.limit) {
+                guard case .exact(let limit) = JSONNumber.integer(raw), limit >= 1,
                     limit <= Int64(SocketRequest.limitMax)
                 else { return "limit must be a number from 1 to 10000" }
                 request.limit = Int(limit)
             }
-            guard unsafe raw(.cursor) != nil else { return nil }
-            guard let cursor = unsafe text(.cursor, bytesMax: Cursor.bytesMax),
-                let after = unsafe Cursor.parse(cursor, into: &writer)
+            guard raw(.cursor) != nil else { return nil }
+            guard let cursor = text(.cursor, bytesMax: Cursor.bytesMax),
+                let after = Cursor.parse(cursor, into: &writer)
             else { return "cursor is not valid: take it from the reply with the previous page" }
-            unsafe request.after = unsafe after
+            request.after = after
             return nil
         }
 
         private mutating func readTopics() -> ErrorText? {
             var given = 0
-            if unsafe raw(.key) != nil { given += 1 }
-            if unsafe raw(.keys) != nil { given += 1 }
-            if unsafe raw(.prefix) != nil { given += 1 }
+            if raw(.key) != nil { given += 1 }
+            if raw(.keys) != nil { given += 1 }
+            if raw(.prefix) != nil { given += 1 }
             guard given <= 1 else { return "Only one of key, keys and prefix may be given" }
-            if let raw = unsafe raw(.keys) {
-                var names = unsafe KeyNames(raw)
+            if let raw = raw(.keys) {
+                var names = KeyNames(raw)
                 guard names.check(scratch: writer) else {
                     return "keys must be a list of strings of 1 to 1024 bytes"
                 }
-                request.topics = unsafe .keys(raw)
+                request.topics = .keys(raw)
             } else {
-                let isKey = unsafe raw(.key) != nil
-                request.topics = unsafe isKey ? .key(request.key) : .prefix(request.prefix)
+                let isKey = raw(.key) != nil
+                request.topics = isKey ? .key(request.key) : .prefix(request.prefix)
             }
-            if let raw = unsafe raw(.initial) {
-                guard unsafe JSONKind(of: raw) == .boolean else {
+            if let raw = raw(.initial) {
+                guard JSONKind(of: raw) == .boolean else {
                     return "initial must be true or false"
                 }
-                request.initial = unsafe raw.first == UInt8(ascii: "t")
+                request.initial = raw.first == UInt8(ascii: "t")
             }
-            guard unsafe raw(.lastEventID) != nil else { return nil }
-            guard let id = unsafe text(.lastEventID, bytesMax: 4096) else {
+            guard raw(.lastEventID) != nil else { return nil }
+            guard let id = text(.lastEventID, bytesMax: 4096) else {
                 return "lastEventId must be the id of an event, as a string"
             }
-            unsafe request.lastEventID = unsafe id
+            request.lastEventID = id
             return nil
         }
 
         // MARK: Text
 
         /// The member's string, decoded. Nil if it is no string or has more than `bytesMax` bytes.
-        private mutating func text(_ member: Member, bytesMax: Int) -> UnsafeRawBufferPointer? {
-            guard let raw = unsafe raw(member) else { return nil }
-            return unsafe decode(raw, bytesMax: bytesMax, into: &writer)
+        @_lifetime(copy self)
+        private mutating func text(_ member: Member, bytesMax: Int) -> RawSpan? {
+            guard let raw = raw(member) else { return nil }
+            return decode(raw, bytesMax: bytesMax, into: &writer)
         }
 
-        private func since(_ before: Int) -> UnsafeRawBufferPointer {
-            unsafe UnsafeRawBufferPointer(
-                rebasing: UnsafeRawBufferPointer(writer.written)[before...])
-        }
-
-        private func isString(_ raw: UnsafeRawBufferPointer, _ word: StaticString) -> Bool {
-            unsafe JSONString.decodes(
+        private func isString(_ raw: RawSpan, _ word: StaticString) -> Bool {
+            JSONString.decodes(
                 raw,
-                to: UnsafeRawBufferPointer(start: word.utf8Start, count: word.utf8CodeUnitCount))
+                to: word.bytes)
         }
     }
 }
 
 /// A string, decoded into `writer`; nil for any other value, and if the string is longer.
+@_lifetime(copy writer)
 private func decode(
-    _ raw: UnsafeRawBufferPointer, bytesMax: Int, into writer: inout ByteWriter
-) -> UnsafeRawBufferPointer? {
-    guard unsafe raw.first == 0x22, writer.hasRoom(bytesMax) else { return nil }
+    _ raw: RawSpan, bytesMax: Int, into writer: inout ByteWriter
+) -> RawSpan? {
+    guard raw.first == 0x22, writer.hasRoom(bytesMax) else { return nil }
     let before = writer.count
-    let room = unsafe UnsafeMutableRawBufferPointer(
-        start: writer.reserve(bytesMax), count: bytesMax)
-    writer.rewind(to: before)
-    guard let count = unsafe JSONString.decode(raw, into: room) else { return nil }
-    _ = unsafe writer.reserve(count)
-    return unsafe UnsafeRawBufferPointer(rebasing: room[..<count])
+    guard JSONString.writeDecoded(raw, bytesMax: bytesMax, into: &writer) else { return nil }
+    return writer.bytes(from: before)
 }
 
 /// The keys of a subscription to several keys, one after the other.
-@safe public struct KeyNames {
+public struct KeyNames: ~Escapable {
     /// A client that needs more keys should use a prefix, or several messages.
     public static let countMax = 1024
 
-    private let raw: UnsafeRawBufferPointer
+    private let raw: RawSpan
     private var elements: JSONElements
 
-    public init(_ raw: UnsafeRawBufferPointer) {
-        unsafe self.raw = unsafe raw
-        elements = unsafe JSONElements(raw)
+    @_lifetime(copy raw)
+    public init(_ raw: RawSpan) {
+        self.raw = raw
+        elements = JSONElements(raw)
     }
 
     /// Whether all elements are keys: at least one, and no more than `countMax`.
@@ -478,7 +491,7 @@ private func decode(
             case .element(let range):
                 var writer = scratch
                 count += 1
-                guard count <= Self.countMax, unsafe key(range, into: &writer) != nil else {
+                guard count <= Self.countMax, key(range, into: &writer) != nil else {
                     return false
                 }
             }
@@ -486,17 +499,18 @@ private func decode(
     }
 
     /// The next key, decoded into `writer`; nil at the end. `check` must have succeeded before.
-    public mutating func next(into writer: inout ByteWriter) -> UnsafeRawBufferPointer? {
+    @_lifetime(copy writer)
+    public mutating func next(into writer: inout ByteWriter) -> RawSpan? {
         guard case .element(let range) = elements.next() else { return nil }
-        return unsafe key(range, into: &writer)
+        return key(range, into: &writer)
     }
 
-    private func key(_ range: Range<Int>, into writer: inout ByteWriter) -> UnsafeRawBufferPointer?
-    {
-        let element = unsafe UnsafeRawBufferPointer(rebasing: raw[range])
-        guard let key = unsafe decode(element, bytesMax: Key.bytesMax, into: &writer),
-            unsafe !key.isEmpty
+    @_lifetime(copy writer)
+    private func key(_ range: Range<Int>, into writer: inout ByteWriter) -> RawSpan? {
+        let element = raw.extracting(range)
+        guard let key = decode(element, bytesMax: Key.bytesMax, into: &writer),
+            !key.isEmpty
         else { return nil }
-        return unsafe key
+        return key
     }
 }

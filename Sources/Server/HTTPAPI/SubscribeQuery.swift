@@ -21,11 +21,12 @@ public struct SubscribeQuery {
 
     /// `path` is nil for `/subscribe`, whose topics name their tables.
     public init(_ request: borrowing Request, _ path: TablePath?) throws(RequestRefusal) {
-        let table = path.map { unsafe Array($0.table) }
-        if let path, unsafe path.key.count > 0 {
-            unsafe topics.append((Array(path.table), true, Array(path.key)))
+        var table: [UInt8]?
+        if let path { table = Array(path.table) }
+        if let path, path.key.count > 0 {
+            topics.append((Array(path.table), true, Array(path.key)))
         }
-        let all = unsafe request.bytes.bytes
+        let all = request.span
         var items = request.queryItems
         while let item = items.next(in: all) {
             let name = all.slice(item.name)
@@ -56,8 +57,8 @@ public struct SubscribeQuery {
             }
         }
         // The id that the browser itself remembers is newer than the one in the URL.
-        if let field = unsafe request.field(.lastEventID), field.count > 0 {
-            lastID = unsafe Array(field)
+        if let field = request.value(of: .lastEventID), field.count > 0 {
+            lastID = Array(field)
         }
         guard form.isUsual || request.opening == .none else {
             throw .bad("raw and event are for Server-Sent Events, not for a WebSocket")
@@ -83,8 +84,8 @@ public struct SubscribeQuery {
     /// `FROM` or `table/key:FROM`.
     private mutating func readFrom(_ text: [UInt8]) throws(RequestRefusal) {
         let colon = text.lastIndex(of: UInt8(ascii: ":"))
-        let word = text[(colon.map { $0 + 1 } ?? 0)...]
-        guard let from = unsafe word.withUnsafeBytes({ unsafe LogFrom($0) }) else {
+        let word = text.bytes.extracting(droppingFirst: colon.map { $0 + 1 } ?? 0)
+        guard let from = LogFrom(word) else {
             throw .bad(.badFrom)
         }
         guard froms.updateValue(from, forKey: Array(text[..<(colon ?? 0)])) == nil else {
@@ -111,7 +112,7 @@ public struct SubscribeQuery {
             try presences.add(Self.decoded(value))
         } else if QueryName.isNamed(name, "linger") {
             let text = try Self.decoded(value)
-            guard let lingerMs = unsafe text.withUnsafeBytes({ unsafe PresenceQuery.linger($0) })
+            guard let lingerMs = PresenceQuery.linger(text.bytes)
             else {
                 throw .bad(PresenceQuery.badLinger)
             }
@@ -120,24 +121,12 @@ public struct SubscribeQuery {
     }
 
     private static func decoded(_ raw: RawSpan) throws(RequestRefusal) -> [UInt8] {
-        var isGood = true
-        let bytes = unsafe [UInt8](unsafeUninitializedCapacity: raw.byteCount) { place, count in
-            guard let base = place.baseAddress else { return }
-            var writer = unsafe ByteWriter(base, capacity: place.count)
-            guard let decoded = Percent.decode(raw, as: .query, into: &writer) else {
-                isGood = false
-                return
-            }
-            count = decoded
-        }
-        guard isGood else {
-            throw .bad(.badEscape)
-        }
+        guard let bytes = Percent.decoded(raw, as: .query) else { throw .bad(.badEscape) }
         return bytes
     }
 
     private static func check(_ bytes: [UInt8], isKey: Bool) throws(RequestRefusal) {
-        let isText = unsafe bytes.withUnsafeBytes { unsafe UTF8Text.isValid($0) }
+        let isText = UTF8Text.isValid(bytes.bytes)
         guard bytes.count <= Key.bytesMax, isText, !isKey || !bytes.isEmpty else {
             throw .bad("A key must be 1 to 1024 bytes of UTF-8")
         }
@@ -151,7 +140,7 @@ public struct SubscribeQuery {
             throw .bad("A topic must be table/key, or table/prefix*")
         }
         let table = Array(text[..<slash])
-        guard unsafe table.withUnsafeBytes({ unsafe TableName.judge($0) }) == .good else {
+        guard TableName.judge(table.bytes) == .good else {
             throw .bad(.badTable)
         }
         var bytes = Array(text[(slash + 1)...])
@@ -166,8 +155,7 @@ public struct SubscribeQuery {
     private mutating func leaveOutCovered() {
         var kept: [Topic] = []
         for topic in topics.sorted(by: {
-            !$0.isKey && $1.isKey
-                ? false : $0.isKey != $1.isKey ? $0.isKey : $0.bytes.count < $1.bytes.count
+            $0.isKey != $1.isKey ? $0.isKey : $0.bytes.count < $1.bytes.count
         }) {
             let isCovered = topics.contains { other in
                 !other.isKey && other.table == topic.table && topic.bytes.starts(with: other.bytes)

@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// How long a record lives, as a request writes it: `30s`, `5m`, `1h30m`, `2d`, `500ms`, or a plain
@@ -12,25 +13,22 @@ public enum TTL {
     /// Milliseconds. Nil if the text is not a duration, or if it is zero or more than
     /// `millisecondsMax`. The text is already percent-decoded.
     public static func parse(_ text: RawSpan) -> Int64? {
-        unsafe text.withUnsafeBytes { unsafe parse($0) }
-    }
 
-    private static func parse(_ text: UnsafeRawBufferPointer) -> Int64? {
         var sum: Int64 = 0
         var at = 0
         var unitBefore = Int64.max
         while at < text.count {
             let start = at
             var number: Int64 = 0
-            while at < text.count, unsafe text[at] &- 0x30 < 10 {
-                number = unsafe number * 10 + Int64(text[at] &- 0x30)
+            while at < text.count, text[at] &- 0x30 < 10 {
+                number = number * 10 + Int64(text[at] &- 0x30)
                 if number > millisecondsMax { return nil }
                 at += 1
             }
             guard at > start else { return nil }
             var unit: Int64 = 1000
             if at < text.count {
-                guard let (found, count) = unsafe unitOf(text, at) else { return nil }
+                guard let (found, count) = unitOf(text, at) else { return nil }
                 unit = found
                 at += count
             } else if start > 0 {
@@ -49,13 +47,13 @@ public enum TTL {
 
     /// The unit's milliseconds and how many letters it has.
     private static func unitOf(
-        _ text: UnsafeRawBufferPointer, _ at: Int
+        _ text: RawSpan, _ at: Int
     ) -> (milliseconds: Int64, count: Int)? {
-        switch unsafe text[at] {
+        switch text[at] {
         case UInt8(ascii: "d"): (86_400_000, 1)
         case UInt8(ascii: "h"): (3_600_000, 1)
         case UInt8(ascii: "m"):
-            unsafe at + 1 < text.count && text[at + 1] == UInt8(ascii: "s") ? (1, 2) : (60_000, 1)
+            at + 1 < text.count && text[at + 1] == UInt8(ascii: "s") ? (1, 2) : (60_000, 1)
         case UInt8(ascii: "s"): (1000, 1)
         default: nil
         }
@@ -91,12 +89,9 @@ extension TTL {
     private static func decoded(_ raw: RawSpan) -> Int64? {
         if Percent.isPlain(raw, as: .query) { return parse(raw) }
         guard raw.byteCount <= 3 * textBytesMax else { return nil }
-        return unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: 3 * textBytesMax) {
-            room in
-            guard let base = room.baseAddress else { return nil }
-            var writer = unsafe ByteWriter(base, capacity: room.count)
+        return ByteWriter.withScratch(capacity: 3 * textBytesMax) { writer in
             guard Percent.decode(raw, as: .query, into: &writer) != nil else { return nil }
-            return unsafe parse(UnsafeRawBufferPointer(writer.written))
+            return parse(writer.bytes())
         }
     }
 }

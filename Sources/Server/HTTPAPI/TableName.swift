@@ -1,5 +1,5 @@
 public import Keyspace
-import Safety
+public import Safety
 import Wire
 
 /// The rules for table names: 1 to 128 of `A-Za-z0-9._-`, not beginning with `.` or `_`, and not a
@@ -16,17 +16,17 @@ public enum TableName {
         case good, malformed, reserved
     }
 
-    public static func judge(_ name: UnsafeRawBufferPointer) -> Verdict {
-        guard name.count >= 1, name.count <= bytesMax, unsafe isFirst(name[0]) else {
+    public static func judge(_ name: RawSpan) -> Verdict {
+        guard name.count >= 1, name.count <= bytesMax, isFirst(name[0]) else {
             return .malformed
         }
         var tail: UInt64 = 0
         for index in 0..<name.count {
-            let byte = unsafe name[index]
+            let byte = name[index]
             guard allows(byte) else { return .malformed }
             tail = tail &<< 8 | UInt64(byte)
         }
-        return unsafe isReserved(name, tail: tail) ? .reserved : .good
+        return isReserved(name, tail: tail) ? .reserved : .good
     }
 
     @inlinable @inline(__always)
@@ -43,10 +43,10 @@ public enum TableName {
     /// `tail` contains the name's last eight bytes, the last one lowest. The caller looks at each
     /// byte anyway, so this check takes only a few comparisons of integers.
     @inlinable @inline(__always)
-    static func isReserved(_ name: UnsafeRawBufferPointer, tail: UInt64) -> Bool {
+    static func isReserved(_ name: RawSpan, tail: UInt64) -> Bool {
         if name.count <= 8 { return isReservedWord(tail) }
         if name.count > 13 { return false }
-        return unsafe isReservedAndLong(name)
+        return isReservedAndLong(name)
     }
 
     @inlinable @inline(__always)
@@ -62,11 +62,11 @@ public enum TableName {
     }
 
     @inline(never)
-    @usableFromInline static func isReservedAndLong(_ name: UnsafeRawBufferPointer) -> Bool {
-        unsafe name.bytes.equals("subscribe") || name.bytes.equals("dashboard")
-            || name.bytes.equals("membership") || name.bytes.equals("openapi.json")
-            || name.bytes.equals("needletail.js") || name.bytes.equals("favicon.ico")
-            || name.bytes.equals("robots.txt")
+    @usableFromInline static func isReservedAndLong(_ name: RawSpan) -> Bool {
+        name.equals("subscribe") || name.equals("dashboard")
+            || name.equals("membership") || name.equals("openapi.json")
+            || name.equals("needletail.js") || name.equals("favicon.ico")
+            || name.equals("robots.txt")
     }
 
     /// Up to eight bytes as one integer, the last one lowest; a constant at -O.

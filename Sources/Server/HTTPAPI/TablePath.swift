@@ -1,14 +1,13 @@
-import Safety
+public import Safety
 public import Keyspace
-import Wire
+public import Wire
 
 /// The table, the key and the operation that a path of the table API stands for.
 ///
 /// The key is the whole rest of the path, so `/t/key/rooms/7` and `/t/key/rooms%2F7` are the same.
 /// A key may be any bytes, as in RESP. A key that is not UTF-8 is requested with
 /// percent-encoding, and shown in JSON as `LooseText` does.
-@safe
-public struct TablePath {
+public struct TablePath: ~Escapable {
     public enum Kind: UInt8, Sendable {
         /// `/{t}/key/{k}`, and `/key/{k}` of the table `default`.
         case key
@@ -47,12 +46,12 @@ public struct TablePath {
 
     public var kind: Kind
     /// Decoded. Points into the path if there was nothing to decode, else into the scratch memory.
-    public var table: UnsafeRawBufferPointer
-    public var key: UnsafeRawBufferPointer
+    public var table: RawSpan
+    public var key: RawSpan
 
     /// The path has one of these forms, but its first segment is a name that no table may have.
     /// Reading from it gives 404, creating it 400. The kind is `none`.
-    @inlinable public var isReserved: Bool { unsafe kind == .none && table.count > 0 }
+    @inlinable public var isReserved: Bool { kind == .none && table.count > 0 }
 
     /// The scratch memory that `parse` needs: three segments with every byte encoded.
     public static let scratchBytesMin = 3 * (TableName.bytesMax + 2 * Key.bytesMax)
@@ -60,11 +59,12 @@ public struct TablePath {
     /// Parses the path of a request, without its query. The result points into `path` and
     /// `scratch`, so both must stay unchanged while it is used.
     @inlinable @inline(__always)
+    @_lifetime(copy path, copy scratch)
     public static func parse(
-        _ path: UnsafeRawBufferPointer, scratch: UnsafeMutablePointer<UInt8>, scratchBytes: Int
+        _ path: RawSpan, scratch: ByteWriter
     ) -> TablePath {
-        if let plain = unsafe plainKey(path) { return plain }
-        return unsafe decoded(path, scratch, scratchBytes)
+        if let plain = plainKey(path) { return plain }
+        return decoded(path, scratch)
     }
 
     // MARK: The plain case
@@ -72,37 +72,35 @@ public struct TablePath {
     /// `/{t}/key/{k}` or `/key/{k}` with nothing to decode and nothing wrong with it: nearly
     /// every request.
     @inlinable @inline(__always)
-    static func plainKey(_ path: UnsafeRawBufferPointer) -> TablePath? {
-        guard let base = path.baseAddress, path.count > 5, unsafe path[0] == 0x2F else {
+    @_lifetime(copy path)
+    static func plainKey(_ path: RawSpan) -> TablePath? {
+        guard path.count > 5, path[0] == 0x2F else {
             return nil
         }
         let end = path.count
-        if unsafe base.loadUnaligned(fromByteOffset: 1, as: UInt32.self) == keyWord {
-            guard end &- 5 <= Key.bytesMax, unsafe isPlain(base + 5, end &- 5) else { return nil }
-            return unsafe TablePath(
-                kind: .key, table: defaultTable,
-                key: UnsafeRawBufferPointer(start: base + 5, count: end &- 5))
+        if path.integer(at: 1, as: UInt32.self) == keyWord {
+            let key = path.extracting(droppingFirst: 5)
+            guard key.count <= Key.bytesMax, isPlain(key) else { return nil }
+            return TablePath(kind: .key, table: TableName.defaultName.bytes, key: key)
         }
         var tail: UInt64 = 0
         var at = 1
         while at < end {
-            let byte = unsafe base.load(fromByteOffset: at, as: UInt8.self)
+            let byte = path[at]
             guard TableName.allows(byte) else { break }
             tail = tail &<< 8 | UInt64(byte)
             at &+= 1
         }
         let keyAt = at &+ 5
         guard at > 1, at &- 1 <= TableName.bytesMax, keyAt < end,
-            end &- keyAt <= Key.bytesMax, unsafe TableName.isFirst(path[1]),
-            unsafe path[at] == 0x2F,
-            unsafe base.loadUnaligned(fromByteOffset: at &+ 1, as: UInt32.self) == keyWord,
-            unsafe isPlain(base + keyAt, end &- keyAt)
+            end &- keyAt <= Key.bytesMax, TableName.isFirst(path[1]),
+            path[at] == 0x2F,
+            path.integer(at: at &+ 1, as: UInt32.self) == keyWord
         else { return nil }
-        let table = unsafe UnsafeRawBufferPointer(start: base + 1, count: at &- 1)
-        if unsafe TableName.isReserved(table, tail: tail) { return nil }
-        return unsafe TablePath(
-            kind: .key, table: table,
-            key: UnsafeRawBufferPointer(start: base + keyAt, count: end &- keyAt))
+        let table = path.extracting(1..<at)
+        let key = path.extracting(keyAt..<end)
+        guard isPlain(key), !TableName.isReserved(table, tail: tail) else { return nil }
+        return TablePath(kind: .key, table: table, key: key)
     }
 
     /// `key/` as a loaded integer.
@@ -111,20 +109,21 @@ public struct TablePath {
 
     /// Whether there is no `%` and nothing but ASCII.
     @inlinable @inline(__always)
-    static func isPlain(_ base: UnsafeRawPointer, _ count: Int) -> Bool {
+    static func isPlain(_ key: RawSpan) -> Bool {
+        let count = key.count
         var marks: UInt64 = 0
         var at = 0
         if count >= 8 {
             while at &+ 8 <= count {
-                unsafe marks |= marked(base.loadUnaligned(fromByteOffset: at, as: UInt64.self))
+                marks |= marked(key.integer(at: at, as: UInt64.self))
                 at &+= 8
             }
             // The last eight bytes, some of which were already checked.
-            unsafe marks |= marked(base.loadUnaligned(fromByteOffset: count &- 8, as: UInt64.self))
+            marks |= marked(key.integer(at: count &- 8, as: UInt64.self))
             return marks == 0
         }
         while at < count {
-            let byte = unsafe base.load(fromByteOffset: at, as: UInt8.self)
+            let byte = key[at]
             if byte == 0x25 || byte >= 0x80 { return false }
             at &+= 1
         }
@@ -142,53 +141,51 @@ public struct TablePath {
     // MARK: Every other case
 
     /// The path of a route that has neither a table nor a key in it.
-    @inlinable public static var none: TablePath { unsafe TablePath(kind: .none) }
-
-    @inlinable
-    static var nothing: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+    @inlinable public static var none: TablePath {
+        @_lifetime(immortal) get { TablePath(kind: .none) }
     }
 
     @inlinable
-    init(
-        kind: Kind, table: UnsafeRawBufferPointer = unsafe nothing,
-        key: UnsafeRawBufferPointer = unsafe nothing
-    ) {
+    @_lifetime(immortal)
+    init(kind: Kind) { self.init(kind: kind, table: RawSpan(), key: RawSpan()) }
+
+    @inlinable @_lifetime(copy table, copy key)
+    init(kind: Kind, table: RawSpan, key: RawSpan) {
         self.kind = kind
-        unsafe self.table = unsafe table
-        unsafe self.key = unsafe key
+        self.table = table
+        self.key = key
     }
 
     @inline(never)
+    @_lifetime(copy path, copy scratch)
     @usableFromInline static func decoded(
-        _ path: UnsafeRawBufferPointer, _ room: UnsafeMutablePointer<UInt8>, _ roomBytes: Int
+        _ path: RawSpan, _ scratch: ByteWriter
     ) -> TablePath {
-        invariant(roomBytes >= scratchBytesMin, "no room to decode a path")
-        let scratch = unsafe ByteWriter(room, capacity: roomBytes)
-        guard unsafe path.first == 0x2F else { return unsafe TablePath(kind: .none) }
-        if unsafe path.bytes.begins(with: "/v1/") { return unsafe own(path, scratch) }
+        invariant(scratch.hasRoom(scratchBytesMin), "no room to decode a path")
+        guard path.first == 0x2F else { return TablePath(kind: .none) }
+        if path.begins(with: "/v1/") { return own(path, scratch) }
         var writer = scratch
-        var rest = unsafe path
-        let first = unsafe Segment.next(in: &rest, bytesMax: TableName.bytesMax, &writer)
-        let hasSecond = unsafe !rest.isEmpty
+        var rest = path
+        let first = Segment.next(in: &rest, bytesMax: TableName.bytesMax, &writer)
+        let hasSecond = !rest.isEmpty
         let isDefault = first.equals("key")
-        let second = unsafe Segment.next(
+        let second = Segment.next(
             in: &rest, bytesMax: Key.bytesMax, isLast: isDefault, &writer)
-        let hasThird = unsafe !rest.isEmpty
-        let third = unsafe Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, &writer)
+        let hasThird = !rest.isEmpty
+        let third = Segment.next(in: &rest, bytesMax: Key.bytesMax, isLast: true, &writer)
         if first.fault == .encoding || second.fault == .encoding || third.fault == .encoding {
-            return unsafe TablePath(kind: .badEncoding)
+            return TablePath(kind: .badEncoding)
         }
         if !hasSecond {
-            return unsafe first.isEmpty ? TablePath(kind: .root) : TablePath(.table, first)
+            return first.isEmpty ? TablePath(kind: .root) : TablePath(.table, first)
         }
         if !hasThird {
-            if isDefault { return unsafe TablePath(.key, Segment(defaultTable), second) }
+            if isDefault { return TablePath(.key, Segment(TableName.defaultName.bytes), second) }
             if second.equals("keys") { return TablePath(.keys, first) }
             if second.equals("store") { return TablePath(.store, first) }
             if second.equals("count") { return TablePath(.count, first) }
             if second.equals("subscribe") { return TablePath(.subscribe, first) }
-            return unsafe TablePath(kind: .none)
+            return TablePath(kind: .none)
         }
         if second.equals("key") { return TablePath(.key, first, third) }
         if second.equals("publish") { return TablePath(.publish, first, third) }
@@ -196,69 +193,64 @@ public struct TablePath {
         if second.equals("log") { return TablePath(.log, first, third) }
         if second.equals("subscribe") { return TablePath(.subscribe, first, third) }
         if second.equals("subscribers") { return TablePath(.subscribers, first, third) }
-        return unsafe TablePath(kind: .none)
+        return TablePath(kind: .none)
     }
 
     /// Parses a `/v1` path. Everything after `/v1/kv/` is the key, so its slashes need no escapes.
-    private static func own(_ path: UnsafeRawBufferPointer, _ scratch: ByteWriter) -> TablePath {
-        let all = unsafe path.bytes
-        if all.equals("/v1/kv") { return unsafe TablePath(kind: .ownKeys) }
-        if all.equals("/v1/subscribe") { return unsafe TablePath(kind: .ownStream) }
-        let isKey = all.begins(with: "/v1/kv/")
-        guard isKey || all.begins(with: "/v1/subscribe/") else {
-            return unsafe TablePath(
-                kind: .none, table: UnsafeRawBufferPointer(rebasing: path[1..<3]))
+    @_lifetime(copy path, copy scratch)
+    private static func own(_ path: RawSpan, _ scratch: ByteWriter) -> TablePath {
+        if path.equals("/v1/kv") { return TablePath(kind: .ownKeys) }
+        if path.equals("/v1/subscribe") { return TablePath(kind: .ownStream) }
+        let isKey = path.begins(with: "/v1/kv/")
+        guard isKey || path.begins(with: "/v1/subscribe/") else {
+            return TablePath(
+                kind: .none, table: path.extracting(1..<3), key: RawSpan())
         }
         let start = isKey ? 7 : 14
-        let raw = unsafe UnsafeRawBufferPointer(rebasing: path[start...])
-        var key = unsafe raw
-        guard key.count <= 3 * Key.bytesMax else { return unsafe TablePath(kind: .badKey) }
-        if unsafe !Percent.isPlain(raw.bytes, as: .path) {
+        let raw = path.extracting(droppingFirst: start)
+        var key = raw
+        guard key.count <= 3 * Key.bytesMax else { return TablePath(kind: .badKey) }
+        if !Percent.isPlain(raw, as: .path) {
             var writer = scratch
-            guard unsafe Percent.decode(raw.bytes, as: .path, into: &writer) != nil else {
-                return unsafe TablePath(kind: .badEncoding)
+            guard Percent.decode(raw, as: .path, into: &writer) != nil else {
+                return TablePath(kind: .badEncoding)
             }
-            unsafe key = unsafe UnsafeRawBufferPointer(writer.written)
+            key = writer.bytes(from: scratch.count)
         }
-        guard (1...Key.bytesMax).contains(key.count) else { return unsafe TablePath(kind: .badKey) }
-        return unsafe TablePath(kind: isKey ? .ownKey : .ownStream, key: key)
+        guard (1...Key.bytesMax).contains(key.count) else { return TablePath(kind: .badKey) }
+        return TablePath(kind: isKey ? .ownKey : .ownStream, table: RawSpan(), key: key)
     }
 
-    @inlinable
-    static var defaultTable: UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(
-            start: TableName.defaultName.utf8Start,
-            count: TableName.defaultName.utf8CodeUnitCount)
-    }
-
+    @_lifetime(copy table)
     private init(_ kind: Kind, _ table: Segment) {
-        switch unsafe table.fault == .length ? .malformed : TableName.judge(table.bytes) {
-        case .good: unsafe self.init(kind: kind, table: table.bytes)
-        case .reserved: unsafe self.init(kind: .none, table: table.bytes)
-        case .malformed: unsafe self.init(kind: .badTable)
+        switch table.fault == .length ? .malformed : TableName.judge(table.bytes) {
+        case .good: self.init(kind: kind, table: table.bytes, key: RawSpan())
+        case .reserved: self.init(kind: .none, table: table.bytes, key: RawSpan())
+        case .malformed: self.init(kind: .badTable)
         }
     }
 
+    @_lifetime(copy table, copy key)
     private init(_ kind: Kind, _ table: Segment, _ key: Segment) {
         self.init(kind, table)
         guard self.kind == kind else { return }
-        unsafe self.key = unsafe key.bytes
-        if unsafe key.fault == .length || key.bytes.isEmpty || key.bytes.count > Key.bytesMax {
-            unsafe self.init(kind: .badKey)
+        self.key = key.bytes
+        if key.fault == .length || key.bytes.isEmpty || key.bytes.count > Key.bytesMax {
+            self = TablePath(kind: .badKey)
         }
     }
 }
 
 /// The decoded text between two slashes.
-@safe
-private struct Segment {
+private struct Segment: ~Escapable {
     enum Fault { case none, encoding, length }
 
-    let bytes: UnsafeRawBufferPointer
+    let bytes: RawSpan
     let fault: Fault
 
-    init(_ bytes: UnsafeRawBufferPointer, _ fault: Fault = .none) {
-        unsafe self.bytes = unsafe bytes
+    @_lifetime(copy bytes)
+    init(_ bytes: RawSpan, _ fault: Fault = .none) {
+        self.bytes = bytes
         self.fault = fault
     }
 
@@ -266,30 +258,27 @@ private struct Segment {
     /// nothing is left. A segment that would be longer than `bytesMax` even if every byte were
     /// encoded is not decoded, so the size of the scratch memory is known. With `isLast` the
     /// segment is all of `rest`, slashes included.
-    ///
-    /// Spans are made from constants only. A span of a variable that lives on costs a heap
-    /// allocation.
+    @_lifetime(copy rest, copy writer)
     static func next(
-        in rest: inout UnsafeRawBufferPointer, bytesMax: Int, isLast: Bool = false,
+        in rest: inout RawSpan, bytesMax: Int, isLast: Bool = false,
         _ writer: inout ByteWriter
     ) -> Segment {
-        let path = unsafe rest
-        guard path.count > 0 else { return unsafe Segment(path) }
+        let path = rest
+        guard path.count > 0 else { return Segment(path) }
         var end = isLast ? path.count : 1
-        while end < path.count, unsafe path[end] != 0x2F { end &+= 1 }
-        let raw = unsafe UnsafeRawBufferPointer(rebasing: path[1..<end])
-        unsafe rest = unsafe UnsafeRawBufferPointer(rebasing: path[end...])
-        if raw.count > 3 * bytesMax { return unsafe Segment(raw, .length) }
-        if unsafe Percent.isPlain(raw.bytes, as: .path) { return unsafe Segment(raw) }
+        while end < path.count, path[end] != 0x2F { end &+= 1 }
+        let raw = path.extracting(1..<end)
+        rest = path.extracting(droppingFirst: end)
+        if raw.count > 3 * bytesMax { return Segment(raw, .length) }
+        if Percent.isPlain(raw, as: .path) { return Segment(raw) }
         let before = writer.count
-        guard unsafe Percent.decode(raw.bytes, as: .path, into: &writer) != nil else {
-            return unsafe Segment(raw, .encoding)
+        guard Percent.decode(raw, as: .path, into: &writer) != nil else {
+            return Segment(raw, .encoding)
         }
-        let decoded = unsafe UnsafeRawBufferPointer(writer.written)
-        return unsafe Segment(UnsafeRawBufferPointer(rebasing: decoded[before...]))
+        return Segment(writer.bytes(from: before))
     }
 
-    var isEmpty: Bool { unsafe bytes.isEmpty }
+    var isEmpty: Bool { bytes.isEmpty }
 
-    func equals(_ text: StaticString) -> Bool { unsafe bytes.bytes.equals(text) }
+    func equals(_ text: StaticString) -> Bool { bytes.equals(text) }
 }

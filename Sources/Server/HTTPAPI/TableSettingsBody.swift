@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// A table's settings, as the admin sends them with `PUT /{t}` and as `GET /{t}` shows them:
@@ -21,13 +22,13 @@ public enum TableSettingsBody {
         case repeatedMember, badRead, badWrite, badConsistency, badSpread, badLogs
 
         /// The error for the client.
-        public func sentence(in body: UnsafeRawBufferPointer) -> ErrorText {
+        public func sentence(in body: RawSpan) -> ErrorText {
             switch self {
             case .invalid(_, .notAnObject):
                 return "The body is not an object: it should look like {\"read\":\"owner\"}"
             case .invalid(let offset, let reason): return .notJSON(at: offset, reason)
             case .unknownMember(let place):
-                let name = unsafe SentText(member: place, in: body)
+                let name = SentText(member: place, in: body)
                 return
                     "Unknown field \(name): a table has the settings read, write, consistency, spread and logs"
             case .repeatedMember: return "A setting is given more than once"
@@ -40,8 +41,8 @@ public enum TableSettingsBody {
         }
     }
 
-    public static func parse(_ body: UnsafeRawBufferPointer) -> Parsed {
-        var members = unsafe JSONMembers(body)
+    public static func parse(_ body: RawSpan) -> Parsed {
+        var members = JSONMembers(body)
         var settings = TableSettings()
         while true {
             switch members.next() {
@@ -49,33 +50,33 @@ public enum TableSettingsBody {
             case .invalid(let offset, let reason):
                 return .refused(.invalid(offset: offset, reason))
             case .member(let member):
-                let value = unsafe UnsafeRawBufferPointer(rebasing: body[member.value])
-                if unsafe member.isNamed("read", in: body) {
+                let value = body.extracting(member.value)
+                if member.isNamed("read", in: body) {
                     if settings.read != nil { return .refused(.repeatedMember) }
-                    guard let rule = unsafe readRule(value) else { return .refused(.badRead) }
+                    guard let rule = readRule(value) else { return .refused(.badRead) }
                     settings.read = rule
-                } else if unsafe member.isNamed("write", in: body) {
+                } else if member.isNamed("write", in: body) {
                     if settings.write != nil { return .refused(.repeatedMember) }
-                    guard let rule = unsafe writeRule(value) else { return .refused(.badWrite) }
+                    guard let rule = writeRule(value) else { return .refused(.badWrite) }
                     settings.write = rule
-                } else if unsafe member.isNamed("consistency", in: body) {
+                } else if member.isNamed("consistency", in: body) {
                     if settings.consistency != nil { return .refused(.repeatedMember) }
-                    guard let consistency = unsafe consistency(value) else {
+                    guard let consistency = consistency(value) else {
                         return .refused(.badConsistency)
                     }
                     settings.consistency = consistency
-                } else if unsafe member.isNamed("spread", in: body) {
+                } else if member.isNamed("spread", in: body) {
                     if settings.spread != nil { return .refused(.repeatedMember) }
-                    let isTrue = unsafe value.elementsEqual("true".utf8)
-                    guard unsafe isTrue || value.elementsEqual("false".utf8) else {
+                    let isTrue = value.equals("true")
+                    guard isTrue || value.equals("false") else {
                         return .refused(.badSpread)
                     }
                     settings.spread = isTrue
-                } else if unsafe member.isNamed("logs", in: body) {
+                } else if member.isNamed("logs", in: body) {
                     if settings.logs != nil { return .refused(.repeatedMember) }
-                    guard let logs = unsafe consistency(value) else { return .refused(.badLogs) }
+                    guard let logs = consistency(value) else { return .refused(.badLogs) }
                     settings.logs = logs
-                } else if unsafe !member.isNamed("table", in: body) {
+                } else if !member.isNamed("table", in: body) {
                     return .refused(.unknownMember(member.name))
                 }
             }
@@ -83,16 +84,16 @@ public enum TableSettingsBody {
     }
 
     /// The most bytes that `write` writes.
-    static func byteCountMax(_ table: UnsafeRawBufferPointer) -> Int {
-        unsafe LooseText.byteCount(table) + 128
+    static func byteCountMax(_ table: RawSpan) -> Int {
+        LooseText.byteCount(table) + 128
     }
 
     public static func write(
-        _ table: UnsafeRawBufferPointer, rules: TableRules, consistency: TableConsistency,
+        _ table: RawSpan, rules: TableRules, consistency: TableConsistency,
         spread: Bool, logs: TableConsistency, into writer: inout ByteWriter
     ) {
         writer.write("{\"table\":")
-        unsafe LooseText.write(table, into: &writer)
+        LooseText.write(table, into: &writer)
         writer.write(",\"read\":\"")
         writer.write(rules.shownRead.word)
         writer.write("\",\"write\":\"")
@@ -120,7 +121,7 @@ public enum TableSettingsBody {
 
     /// Reads what `writeStored` wrote; nil if it is invalid.
     public static func readStored(_ value: [UInt8]) -> TableSettings? {
-        guard case .settings(let settings) = unsafe value.withUnsafeBytes({ unsafe parse($0) })
+        guard case .settings(let settings) = parse(value.bytes)
         else { return nil }
         return settings
     }
@@ -140,17 +141,17 @@ public enum TableSettingsBody {
 
     // MARK: Words
 
-    private static func readRule(_ value: UnsafeRawBufferPointer) -> ReadRule? {
-        ReadRule.allCases.first { unsafe isString(value, $0.word) }
+    private static func readRule(_ value: RawSpan) -> ReadRule? {
+        ReadRule.allCases.first { isString(value, $0.word) }
     }
 
-    private static func writeRule(_ value: UnsafeRawBufferPointer) -> WriteRule? {
-        WriteRule.allCases.first { unsafe isString(value, $0.word) }
+    private static func writeRule(_ value: RawSpan) -> WriteRule? {
+        WriteRule.allCases.first { isString(value, $0.word) }
     }
 
-    private static func consistency(_ value: UnsafeRawBufferPointer) -> TableConsistency? {
-        if unsafe isString(value, "eventual") { return .eventual }
-        if unsafe isString(value, "strong") { return .strong }
+    private static func consistency(_ value: RawSpan) -> TableConsistency? {
+        if isString(value, "eventual") { return .eventual }
+        if isString(value, "strong") { return .strong }
         return nil
     }
 
@@ -158,9 +159,9 @@ public enum TableSettingsBody {
         consistency == .strong ? "strong" : "eventual"
     }
 
-    private static func isString(_ value: UnsafeRawBufferPointer, _ word: StaticString) -> Bool {
-        unsafe JSONString.decodes(
-            value, to: UnsafeRawBufferPointer(start: word.utf8Start, count: word.utf8CodeUnitCount))
+    private static func isString(_ value: RawSpan, _ word: StaticString) -> Bool {
+        JSONString.decodes(
+            value, to: word.bytes)
     }
 }
 

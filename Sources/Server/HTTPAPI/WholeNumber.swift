@@ -1,3 +1,4 @@
+import Safety
 /// A count in a query or a body.
 public enum WholeNumber {
     /// Up to 15 decimal digits, which JavaScript can count too.
@@ -5,7 +6,7 @@ public enum WholeNumber {
         guard (1...15).contains(text.byteCount) else { return nil }
         var number = 0
         for place in 0..<text.byteCount {
-            let digit = unsafe text.unsafeLoad(fromByteOffset: place, as: UInt8.self) &- 0x30
+            let digit = text[place] &- 0x30
             guard digit < 10 else { return nil }
             number = number * 10 + Int(digit)
         }

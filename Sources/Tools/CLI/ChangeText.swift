@@ -69,10 +69,12 @@ enum JSONView {
     /// The raw text of a member's value.
     static func member(_ name: [UInt8], of json: [UInt8]) -> [UInt8]? {
         unsafe json.withUnsafeBytes { bytes in
-            var members = unsafe JSONMembers(bytes)
+            var members = unsafe JSONMembers(bytes.bytes)
             while case .member(let member) = members.next() {
                 let raw = unsafe UnsafeRawBufferPointer(rebasing: bytes[member.name])
-                let isNamed = unsafe name.withUnsafeBytes { unsafe JSONString.decodes(raw, to: $0) }
+                let isNamed = unsafe name.withUnsafeBytes {
+                    unsafe JSONString.decodes(raw.bytes, to: $0.bytes)
+                }
                 if isNamed { return unsafe Array(bytes[member.value]) }
             }
             return nil
@@ -86,7 +88,7 @@ enum JSONView {
             var isGood = false
             let text = unsafe [UInt8](unsafeUninitializedCapacity: raw.count) { place, count in
                 let decoded = unsafe JSONString.decode(
-                    raw, into: UnsafeMutableRawBufferPointer(place))
+                    raw.bytes, into: UnsafeMutableRawBufferPointer(place))
                 isGood = decoded != nil
                 count = decoded ?? 0
             }

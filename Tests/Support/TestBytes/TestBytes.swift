@@ -1,3 +1,4 @@
+import Safety
 import Wire
 
 /// What a test says in text, handed over as bytes, and answers brought back as text: bytes that
@@ -9,6 +10,8 @@ public func text(_ bytes: UnsafeRawBufferPointer) -> String {
     if let text = String(validating: all, as: UTF8.self) { return text }
     return String(String.UnicodeScalarView(all.map { Unicode.Scalar($0) }))
 }
+
+public func text(_ bytes: RawSpan) -> String { text(bytes.unsafeBuffer) }
 
 /// Bytes in memory of exactly their length, so that a step past the end is seen by the sanitizer.
 public func withExact<Answer>(_ bytes: [UInt8], _ body: (UnsafeRawBufferPointer) -> Answer)

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 public import Wire
 
 /// The entries that one read of a log has found, and how they are sent: as a reply (sections 5.6 and
@@ -19,14 +20,16 @@ public struct DurableBatch {
     public private(set) var bytes: [UInt8]
 
     public init(_ type: MediaType, from start: LogOffset) {
-        (self.type, self.start, end) = (type, start, start)
+        self.type = type
+        self.start = start
+        end = start
         bytes = type.isJSON ? Array("[]".utf8) : []
     }
 
-    public mutating func add(_ entry: UnsafeRawBufferPointer) {
+    public mutating func add(_ entry: RawSpan) {
         if type.isJSON { bytes.removeLast() }
         if type.isJSON, bytes.count > 1 { bytes.append(UInt8(ascii: ",")) }
-        unsafe bytes.append(contentsOf: entry)
+        bytes.append(bytes: entry)
         if type.isJSON { bytes.append(UInt8(ascii: "]")) }
     }
 
@@ -74,44 +77,43 @@ public struct DurableBatch {
 
     public func eventsCount(cursor: UInt64) -> Int {
         var total = 0
-        unsafe events(cursor: cursor) { total += $0.count }
+        events(cursor: cursor) { total += $0.count }
         return total
     }
 
     public func writeEvents(cursor: UInt64, into writer: inout ByteWriter) {
-        unsafe events(cursor: cursor) { unsafe writer.write($0) }
+        events(cursor: cursor) { writer.write($0) }
     }
 
     /// A `data` event if there are entries, and a `control` event.
     @inline(__always)
-    private func events(cursor: UInt64, _ write: (UnsafeRawBufferPointer) -> Void) {
+    private func events(cursor: UInt64, _ write: (RawSpan) -> Void) {
         func say(_ text: String) {
-            var text = text
-            text.withUTF8 { unsafe write(UnsafeRawBufferPointer($0)) }
+            text.withBytes(write)
         }
         if count > 0 {
             say("event: data\ndata:")
             let nextLine: StaticString = "\ndata:"
             var encoded: [UInt8] = []
-            if !type.isText { unsafe Base64.append(bytes.span.bytes, .standard, to: &encoded) }
-            unsafe (type.isText ? bytes : encoded).withUnsafeBytes { text in
-                // Every line gets its `data:`, so an entry can't pose as an event of ours.
-                var at = 0
-                while true {
-                    // A client drops one space after the colon.
-                    if at < text.count, unsafe text[at] == 0x20 { say(" ") }
-                    var end = at
-                    while end < text.count, unsafe text[end] != 0x0A, unsafe text[end] != 0x0D {
-                        end += 1
-                    }
-                    unsafe write(UnsafeRawBufferPointer(rebasing: text[at..<end]))
-                    if end == text.count { break }
-                    at = end + 1
-                    if at < text.count, unsafe text[end] == 0x0D, unsafe text[at] == 0x0A {
-                        at += 1
-                    }
-                    unsafe write(UnsafeRawBufferPointer(start: nextLine.utf8Start, count: 6))
+            if !type.isText { Base64.append(bytes.bytes, .standard, to: &encoded) }
+            let shown = type.isText ? bytes : encoded
+            let text = shown.bytes
+            // Every line gets its `data:`, so an entry can't pose as an event of ours.
+            var at = 0
+            while true {
+                // A client drops one space after the colon.
+                if at < text.count, text[at] == 0x20 { say(" ") }
+                var end = at
+                while end < text.count, text[end] != 0x0A, text[end] != 0x0D {
+                    end += 1
                 }
+                write(text.extracting(at..<end))
+                if end == text.count { break }
+                at = end + 1
+                if at < text.count, text[end] == 0x0D, text[at] == 0x0A {
+                    at += 1
+                }
+                write(nextLine.bytes)
             }
             say("\n\n")
         }

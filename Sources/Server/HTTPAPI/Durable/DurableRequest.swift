@@ -40,21 +40,22 @@ public struct DurableRequest {
     public init(_ request: borrowing Request, table: [UInt8]) throws(DurableReply) {
         var fields: [String: String] = [:]
         var lines = request.fieldLines
-        while let line = unsafe lines.next(in: request.bytes.bytes) {
+        while let line = lines.next(in: request.span) {
             let name = request.slice(line.name)
             guard
                 name.extracting(first: 7).equalsIgnoringCase("stream-")
                     || name.extracting(first: 9).equalsIgnoringCase("producer-")
             else { continue }
-            let value = Self.text(request.slice(line.value))
-            guard fields.updateValue(value, forKey: Self.text(name).lowercased()) == nil else {
+            let value = String(decoding: request.slice(line.value))
+            guard fields.updateValue(value, forKey: String(decoding: name).lowercased()) == nil
+            else {
                 throw .bad("The request has a Stream- or Producer- header twice")
             }
         }
         switch request.method {
         case .get:
             try readQuery(request)
-            ifNoneMatch = unsafe request.field(.ifNoneMatch).map { unsafe Self.text($0.bytes) }
+            if let tags = request.value(of: .ifNoneMatch) { ifNoneMatch = String(decoding: tags) }
         case .put:
             try readContent(request, fields)
             lifetime = try Self.lifetime(fields)
@@ -63,10 +64,10 @@ public struct DurableRequest {
             try readContent(request, fields)
             producer = try Producer(fields)
             sequence = try fields["stream-seq"].map(Self.short)
-            guard unsafe closes || !request.body.isEmpty else {
+            guard closes || !request.bodySpan.isEmpty else {
                 throw .bad("An append needs a body, or Stream-Closed: true")
             }
-            guard unsafe contentType != nil || request.body.isEmpty else {
+            guard contentType != nil || request.bodySpan.isEmpty else {
                 throw .bad("An append needs the log's Content-Type")
             }
         default: break
@@ -77,22 +78,25 @@ public struct DurableRequest {
         _ request: borrowing Request, _ fields: [String: String]
     ) throws(DurableReply) {
         closes = fields["stream-closed"]?.lowercased() == "true"
-        guard let type = unsafe request.field(.contentType), unsafe !type.isEmpty else { return }
-        contentType = MediaType(try Self.short(unsafe Self.text(type.bytes)))
+        guard let type = request.value(of: .contentType), !type.isEmpty else { return }
+        contentType = MediaType(try Self.short(String(decoding: type)))
     }
 
     private mutating func readQuery(_ request: borrowing Request) throws(DurableReply) {
         var hasOffset = false
         var items = request.queryItems
-        while let item = unsafe items.next(in: request.bytes.bytes) {
+        while let item = items.next(in: request.span) {
             // No valid value has a character that needs an escape.
-            let value = Self.text(request.slice(item.value))
-            switch Self.text(request.slice(item.name)) {
+            let value = String(decoding: request.slice(item.value))
+            switch String(decoding: request.slice(item.name)) {
             case "offset":
                 guard !hasOffset else { throw .bad("The query has offset twice") }
                 hasOffset = true
-                place =
-                    value == "-1" ? .start : value == "now" ? .now : .after(try Self.offset(value))
+                switch value {
+                case "-1": place = .start
+                case "now": place = .now
+                default: place = .after(try Self.offset(value))
+                }
             case "live":
                 guard value == "sse" || value == "long-poll" else {
                     throw .bad("live must be sse or long-poll")
@@ -126,10 +130,6 @@ public struct DurableRequest {
 
     // MARK: Values
 
-    private static func text(_ bytes: RawSpan) -> String {
-        unsafe bytes.withUnsafeBytes { unsafe String(decoding: $0, as: UTF8.self) }
-    }
-
     static func short(_ text: String) throws(DurableReply) -> [UInt8] {
         guard text.utf8.count <= textBytesMax else {
             throw .bad("Content-Type, Producer-Id and Stream-Seq must be at most 256 bytes")
@@ -143,8 +143,7 @@ public struct DurableRequest {
     }
 
     static func offset(_ text: String) throws(DurableReply) -> LogOffset {
-        guard let offset = unsafe Array(text.utf8).withUnsafeBytes({ unsafe LogOffset($0.bytes) })
-        else {
+        guard let offset = text.withBytes({ unsafe LogOffset($0.unsafeBuffer) }) else {
             throw .bad("The offset must be a value from Stream-Next-Offset")
         }
         return offset
@@ -197,16 +196,16 @@ public struct DurableRequest {
 extension Request {
     /// The URL that the client has used, without its query; nil without a Host field.
     public func url(isSecure: Bool) -> String? {
-        guard let host = unsafe field(.host) else { return nil }
+        guard let host = value(of: .host) else { return nil }
         var isSecure = isSecure
         var lines = fieldLines
-        while let line = unsafe lines.next(in: bytes.bytes) {
+        while let line = lines.next(in: span) {
             if slice(line.name).equalsIgnoringCase("x-forwarded-proto") {
                 isSecure = slice(line.value).begins(with: "https")
             }
         }
-        return unsafe (isSecure ? "https://" : "http://") + String(decoding: host, as: UTF8.self)
-            + String(decoding: rawPath, as: UTF8.self)
+        return (isSecure ? "https://" : "http://") + String(decoding: host)
+            + String(decoding: path)
     }
 }
 

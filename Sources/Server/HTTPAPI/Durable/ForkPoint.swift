@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 import Wire
 
 /// The table and the key of a log.
@@ -26,13 +27,10 @@ public struct LogName: Equatable, Sendable {
     }
 
     private static func name(at path: [UInt8]) -> LogName? {
-        let scratch = UnsafeMutablePointer<UInt8>.allocate(capacity: TablePath.scratchBytesMin)
-        defer { unsafe scratch.deallocate() }
-        return unsafe path.withUnsafeBytes {
-            let path = unsafe TablePath.parse(
-                $0, scratch: scratch, scratchBytes: TablePath.scratchBytesMin)
-            return path.kind == .log
-                ? unsafe LogName(table: Array(path.table), key: Array(path.key)) : nil
+        ByteWriter.withScratch(capacity: TablePath.scratchBytesMin) { scratch in
+            let parsed = TablePath.parse(path.bytes, scratch: scratch)
+            guard parsed.kind == .log else { return nil }
+            return LogName(table: Array(parsed.table), key: Array(parsed.key))
         }
     }
 }

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 import Wire
 
 /// The three fields with which an idempotent producer numbers a request (section 5.2.1).
@@ -138,18 +139,19 @@ public struct AppendRules {
 
     /// Where the entries of a body are. A JSON array is a batch of them (section 9.1).
     public static func entries(
-        in body: UnsafeRawBufferPointer, _ type: MediaType
+        in body: RawSpan, _ type: MediaType
     ) throws(DurableReply) -> [Range<Int>] {
-        guard unsafe !body.isEmpty else { return [] }
+        guard !body.isEmpty else { return [] }
         guard type.isJSON else { return [0..<body.count] }
-        guard unsafe JSONKind(of: body) == .array else {
-            if case .invalid(let offset, let reason) = unsafe JSONValidator.validate(body) {
+        guard JSONKind(of: body) == .array else {
+            if case .invalid(let offset, let reason) = JSONValidator.validate(body) {
                 throw .error(.badRequest, .notJSON(at: offset, reason))
             }
-            let start = unsafe body.firstIndex { $0 > 0x20 } ?? 0
-            return [start..<(unsafe body.lastIndex { $0 > 0x20 } ?? 0) + 1]
+            let start = body.firstIndex { $0 > 0x20 } ?? 0
+            return [start..<(body.byteOffsets.last { body[$0] > 0x20 } ?? 0) + 1]
         }
-        var (elements, found) = (unsafe JSONElements(body), [Range<Int>]())
+        var elements = JSONElements(body)
+        var found: [Range<Int>] = []
         while found.count <= messagesMax {
             switch elements.next() {
             case .element(let range): found.append(range)

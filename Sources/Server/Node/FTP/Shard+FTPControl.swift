@@ -42,7 +42,7 @@ extension Shard {
             endFTP(session, because: reason)
             return bytes.count
         }
-        let parsed = unsafe FTPCommand.parse(bytes)
+        let parsed = unsafe FTPCommand.parse(bytes.bytes)
         if parsed == .needMore { return 0 }
         if session.isBusy, !(session.transfer != nil && parsed.interruptsTransfer) {
             line.flags.insert(.awaitsFile)

@@ -70,7 +70,8 @@ extension Shard {
     mutating func takes(
         _ known: QueryParameters, _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) -> Bool {
-        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.bytes) else {
+        guard let refusal = unsafe known.refusal(of: request.queryItems, in: request.bytes.bytes)
+        else {
             return true
         }
         replyError(line, shape, .badRequest, refusal)

@@ -63,7 +63,7 @@ extension Shard {
         if asksForStream(request) {
             postponeStream(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
         } else {
-            var writer = beginReply(line, shape, .serviceUnavailable)
+            var writer = unsafe beginReply(line, shape, .serviceUnavailable)
             HTTPReplyHead.field("Retry-After", "1", into: &writer)
             finishError(line, shape, .serviceUnavailable, ErrorText(Self.unexplainedMemory), writer)
         }
@@ -132,7 +132,7 @@ extension Shard {
         let field = unsafe http.head.pointee.range(.xConsistency)
         guard field != nil || store.limits.isStrongByDefault, !isLoading else { return false }
         let wanted = field.flatMap {
-            unsafe Request.consistency(.init(rebasing: raw[Int($0.start)..<Int($0.end)]))
+            unsafe Request.consistency(raw.bytes.slice($0))
         }
         let path = unsafe http.head.pointee.path
         let parts = unsafe Array(raw[Int(path.start)..<Int(path.end)]).split(

@@ -126,7 +126,7 @@ extension Shard {
             return unsafe reserveDeferred(line, count: size.count, room: size.total)
         }
         // `serve` has checked the room for the first reply, so only that one may add a block.
-        var output = isFirst ? writer(line) : restOfLastBlock(line)
+        var output = unsafe isFirst ? writer(line) : restOfLastBlock(line)
         guard output.hasRoom(size.total) else { return nil }
         let place = unsafe UnsafeMutableRawPointer(output.reserve(size.count))
         commitToLastBlock(line, output)
@@ -145,7 +145,7 @@ extension Shard {
         while unsent != 0 {
             let target = unsafe reads[unsent.trailingZeroBitCount].shard
             let box = mailbox(to: target)
-            guard var message = box.begin(head, partBytes: partBytes) else {
+            guard var message = unsafe box.begin(head, partBytes: partBytes) else {
                 return invariant(false, "reads were served without room in a mailbox")
             }
             var rest = unsent
@@ -231,7 +231,7 @@ extension Shard {
             if !message.hasRoom(MessageParts.headBytes &+ size.total) {
                 // The longest plain reply is a block.
                 guard message.count == 0,
-                    let begun = mailbox(to: shard).begin(
+                    let begun = unsafe mailbox(to: shard).begin(
                         Message.Kind.readAnswer,
                         partBytes: MessageParts.headBytes &+ BlockPool.blockBytes)
                 else { break }

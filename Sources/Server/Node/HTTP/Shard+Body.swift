@@ -44,7 +44,7 @@ extension Shard {
             guard reserveBody(headCount, for: payer) else { return unsafe refuseBody(line, bytes) }
         }
         if unsafe http.head.pointee.expectsContinue, bytes.count == headCount {
-            var writer = writer(line)
+            var writer = unsafe writer(line)
             writer.write(HTTPReplyHead.continueLine)
             commit(line, writer)
         }

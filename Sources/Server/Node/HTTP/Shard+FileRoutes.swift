@@ -83,7 +83,7 @@ extension Shard {
         var fields: [(StaticString, String)] = [("Cache-Control", "no-store")]
         if let next = page.next {
             var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-            unsafe next.withUnsafeBytes { unsafe Cursor.write($0, into: &writer) }
+            unsafe next.withUnsafeBytes { unsafe Cursor.write($0.bytes, into: &writer) }
             let cursor = unsafe String(decoding: writer.written, as: UTF8.self)
             json += ",\"cursor\":\"\(cursor)\"".utf8
             fields.append(("Link", "<?limit=\(limit)&cursor=\(cursor)>; rel=\"next\""))
@@ -182,7 +182,7 @@ extension Shard {
         let proceed: FileReply<Upload> = Self.replying(exchange) { shard, line, upload in
             upload.onReady = { $0.resume(exchange) }
             guard asks else { return }
-            var writer = shard.writer(line)
+            var writer = unsafe shard.writer(line)
             writer.write(HTTPReplyHead.continueLine)
             shard.commit(line, writer)
         }

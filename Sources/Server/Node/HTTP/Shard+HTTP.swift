@@ -104,7 +104,7 @@ extension Shard {
         let raw = unsafe UnsafeRawBufferPointer(
             rebasing: bytes[Int(range.start)..<Int(range.end)])
         let path = unsafe TablePath.parse(
-            raw, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+            raw.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         if unsafe path.kind == .subscribe || path.kind == .ownStream
             || raw.bytes.equals("/subscribe")
         {
@@ -160,7 +160,7 @@ extension Shard {
     /// Refuses a connection that is over its `ConnectionLimit`, and closes it.
     mutating func replyFull(_ line: Line, _ shape: ReplyShape) {
         line.flags.insert(.closeAfterReply)
-        var reply = beginReply(line, shape.union(.closes), .serviceUnavailable)
+        var reply = unsafe beginReply(line, shape.union(.closes), .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
         finishError(line, shape, .serviceUnavailable, Self.noRoomForConnection, reply)
     }
@@ -169,7 +169,7 @@ extension Shard {
     /// written, only closing the connection is left. True: the request is answered.
     mutating func refuseBody(_ line: Line, _ shape: ReplyShape, bytes: Int) -> Bool {
         if shape.contains(.headOnly) || hasRoom(forCopyOf: bytes) { return false }
-        var reply = beginReply(line, shape, .serviceUnavailable)
+        var reply = unsafe beginReply(line, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &reply)
         finishError(line, shape, .serviceUnavailable, "Clients have filled --client-memory", reply)
         return true
@@ -190,7 +190,7 @@ extension Shard {
 
     @inline(never)
     private mutating func pageShape(_ line: Line, _ request: borrowing Request) -> ReplyShape {
-        let origin = unsafe settings.origins.number(of: request.field(.origin))
+        let origin = settings.origins.number(of: request.value(of: .origin))
         if origin == 0, !settings.origins.allowsAny { recordForeignOrigin(line, request) }
         return ReplyShape(origin: origin)
     }
@@ -199,7 +199,7 @@ extension Shard {
         guard request.method == .get, request.opening == .none else { return false }
         if request.path.equals("/subscribe") { return true }
         let kind = unsafe TablePath.parse(
-            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes
+            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
         ).kind
         return kind == .subscribe || kind == .ownStream
     }
@@ -213,7 +213,7 @@ extension Shard {
         guard shape.isDisjoint(with: [.closes, .version10, .crossOrigin]) else {
             return unsafe reply(line, shape, .ok, contentType: "application/json", body)
         }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         metrics.counters.answers2xx &+= 1
         http.okHead.write(contentLength: body.count, into: &writer)
         HTTPReplyHead.finish(into: &writer)
@@ -226,7 +226,7 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus,
         contentType: StaticString, _ body: UnsafeRawBufferPointer
     ) {
-        var writer = beginReply(line, shape, status)
+        var writer = unsafe beginReply(line, shape, status)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.framing(.length(UInt64(body.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
@@ -237,7 +237,7 @@ extension Shard {
     mutating func replyError(
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus, _ sentence: ErrorText
     ) {
-        let writer = beginReply(line, shape, status)
+        let writer = unsafe beginReply(line, shape, status)
         finishError(line, shape, status, sentence, writer)
     }
 
@@ -247,7 +247,7 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ status: HTTPStatus
     ) -> ByteWriter {
         metrics.counters.countAnswer(status)
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         HTTPReplyHead.start(
             status, keepAlive: !shape.contains(.closes),
             minorVersion: shape.contains(.version10) ? 0 : 1, date: turn.date, into: &writer)
@@ -287,7 +287,7 @@ extension Shard {
         let isNoted = unsafe beginNote(line, unserved: raw)
         defer { if isNoted { endNote(line) } }
         let head = unsafe unserved(line, raw)
-        var shape = unsafe ReplyShape(origin: settings.origins.number(inHead: head.bytes.unsafeBuffer))
+        var shape = ReplyShape(origin: settings.origins.number(inHead: head.bytes))
         shape.insert(.closes)
         let method = line.arriving.map { http.arriving[$0].head.method }
         if toHead || method == .head {

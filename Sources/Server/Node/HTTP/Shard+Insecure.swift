@@ -28,7 +28,7 @@ extension Shard {
             return replyError(
                 line, shape, .forbidden, "This node answers over TLS only: use https://")
         }
-        var reply = beginReply(line, shape, .permanentRedirect)
+        var reply = unsafe beginReply(line, shape, .permanentRedirect)
         HTTPReplyHead.begin("Location", into: &reply)
         reply.write("https://")
         unsafe reply.write(host)

@@ -110,7 +110,8 @@ extension Shard {
 
     @inline(__always)
     private mutating func replyPlainValue(_ line: Line, _ record: Record) {
-        var writer = beginValue(line, [], .ok, type: record.contentType, count: record.valueCount)
+        var writer = unsafe beginValue(
+            line, [], .ok, type: record.contentType, count: record.valueCount)
         let tagBytes = EntityTag.fieldBytes &+ ByteWriter.decimalDigits(of: record.version)
         _ = unsafe EntityTag.writeField(
             version: record.version, stamp: record.stamp, to: writer.reserve(tagBytes))

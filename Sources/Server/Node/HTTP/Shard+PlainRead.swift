@@ -18,7 +18,7 @@ import Wire
     mutating func remember(_ number: UInt32, _ owners: OwnerNumbers) -> Bool {
         guard !RecordOwner(rawValue: number).isHidden else { return false }
         let name = owners.name(of: number)
-        guard name.count > 0, unsafe LooseText.isWord(name.unsafeBuffer) else { return false }
+        guard name.count > 0, LooseText.isWord(name) else { return false }
         self.number = number
         unsafe self.name = unsafe name.unsafeBuffer
         return true
@@ -92,7 +92,7 @@ extension Shard {
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
                 // block would be sent.
-                if served == 0 { writer = self.writer(line) }
+                if served == 0 { writer = unsafe self.writer(line) }
                 guard writer.hasRoom(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))

@@ -43,8 +43,8 @@ extension Shard {
         if request.path.equals("/subscribe") { return subscribedTopics(of: request, nil) }
         guard Route.frequent(request.path) == nil else { return [] }
         let path = unsafe TablePath.parse(
-            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
-        let (table, key) = unsafe (Array(path.table), Array(path.key))
+            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
+        let (table, key) = (Array(path.table), Array(path.key))
         switch path.kind {
         case .subscribe: return subscribedTopics(of: request, path)
         case .key, .subscribers, .publish, .append, .log, .keys, .store, .count:
@@ -69,7 +69,7 @@ extension Shard {
         guard !settings.origins.allowsAny, let origin = unsafe request.field(.origin) else {
             return false
         }
-        if unsafe settings.origins.number(of: origin) > 0 { return false }
+        if unsafe settings.origins.number(of: origin.bytes) > 0 { return false }
         guard let host = unsafe request.field(.host) else { return true }
         let scheme = unsafe origin.bytes.begins(with: "https://") ? 8 : 7
         return unsafe !(origin.bytes.begins(with: "http://") || scheme == 8)

@@ -55,7 +55,7 @@ extension Shard {
             return routeTest(line, request, shape)
         }
         let path = unsafe TablePath.parse(
-            request.rawPath, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+            request.path, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         if isLoading, path.kind != .none, request.method != .options {
             return replyLoading(line, shape)
         }
@@ -67,7 +67,7 @@ extension Shard {
         case .table: serve(.table, line, request, shape, path)
         case .root: serve(.home, line, request, shape, path)
         case .subscribe:
-            let route: Route = unsafe path.key.count > 0 ? .subscribeKey : .subscribeTable
+            let route: Route = path.key.count > 0 ? .subscribeKey : .subscribeTable
             serve(route, line, request, shape, path)
         case .subscribers: serve(.subscribers, line, request, shape, path)
         case .append: serve(.append, line, request, shape, path)
@@ -76,7 +76,7 @@ extension Shard {
         case .publish: serve(.publish, line, request, shape, path)
         case .ownKeys: serve(.ownKeys, line, request, shape, path)
         case .ownStream:
-            let route: Route = unsafe path.key.count > 0 ? .ownStream : .ownStreams
+            let route: Route = path.key.count > 0 ? .ownStream : .ownStreams
             serve(route, line, request, shape, path)
         case .badTable: replyError(line, shape, .badRequest, .badTable)
         case .badKey: replyError(line, shape, .badRequest, "A key must be 1 to 1024 bytes")
@@ -124,7 +124,7 @@ extension Shard {
         case .keys, .records:
             let kind: ManyKeysRequest.Kind = route == .keys ? .read : .store
             if request.method == .post {
-                unsafe routeMany(line, request, shape, kind: kind, table: path.table.bytes)
+                routeMany(line, request, shape, kind: kind, table: path.table)
             } else if request.method == .delete {
                 routePrefix(line, request, shape, path)
             } else {
@@ -159,7 +159,8 @@ extension Shard {
                 return unsafe routeMany(
                     line, request, shape, kind: .store,
                     table: UnsafeRawBufferPointer(
-                        start: name.utf8Start, count: name.utf8CodeUnitCount).bytes)
+                        start: name.utf8Start, count: name.utf8CodeUnitCount
+                    ).bytes)
             }
             replyHome(line, shape)
         case .page, .signup, .session: replyPage(line, request.path, shape)
@@ -205,7 +206,7 @@ extension Shard {
     /// While the node loads, a record that is not there yet may still appear. So the reply is 503
     /// and not 404.
     mutating func replyLoading(_ line: Line, _ shape: ReplyShape) {
-        var writer = beginReply(line, shape, .serviceUnavailable)
+        var writer = unsafe beginReply(line, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &writer)
         finishError(line, shape, .serviceUnavailable, "The node is still loading", writer)
     }
@@ -240,7 +241,7 @@ extension Shard {
             }
         }
         if path.isReserved, request.method == .put {
-            let name = unsafe SentText(path.table)
+            let name = SentText(path.table)
             return replyError(
                 line, shape, .badRequest,
                 "No table can be called \(name): the name is reserved")
@@ -258,7 +259,7 @@ extension Shard {
         let parts = unsafe path.dropFirst().split(
             separator: UInt8(ascii: "/"), omittingEmptySubsequences: false)
         let name = unsafe parts.first.map {
-            unsafe TableName.judge(UnsafeRawBufferPointer(rebasing: $0))
+            unsafe TableName.judge(UnsafeRawBufferPointer(rebasing: $0).bytes)
         }
         if parsed.isReserved || name == .reserved {
             return "This version of the node has nothing at this path"
@@ -266,8 +267,8 @@ extension Shard {
         guard unsafe parts.count == 2, name == .good, unsafe !parts[1].isEmpty else {
             return "There is nothing at this path: a record is at /TABLE/key/KEY"
         }
-        let table = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[0]))
-        let key = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[1]))
+        let table = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[0]).bytes)
+        let key = unsafe SentText(UnsafeRawBufferPointer(rebasing: parts[1]).bytes)
         return
             "There is nothing at this path: the record is at /\(part: table)/key/\(part: key)"
     }
@@ -281,7 +282,7 @@ extension Shard {
             rebasing: bytes[Int(head.path.start)..<Int(head.path.end)])
         if settings.testRoutes, unsafe raw.bytes.equals("/_test/echo") { return true }
         let path = unsafe TablePath.parse(
-            raw, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+            raw.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         if path.kind == .none, unsafe isPusherAPI(raw) { return true }
         let route: Route? =
             switch path.kind {
@@ -311,7 +312,7 @@ extension Shard {
     private mutating func replyOptions(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ route: Route?
     ) {
-        var writer = beginReply(line, shape, .noContent)
+        var writer = unsafe beginReply(line, shape, .noContent)
         writeAllow(route, into: &writer)
         if shape.contains(.crossOrigin), unsafe request.field(.accessControlRequestMethod) != nil {
             HTTPReplyHead.field("Access-Control-Allow-Methods", Self.anyMethod, into: &writer)
@@ -332,7 +333,7 @@ extension Shard {
     private mutating func replyNotAllowed(
         _ line: Line, _ shape: ReplyShape, _ route: Route
     ) {
-        var writer = beginReply(line, shape, .methodNotAllowed)
+        var writer = unsafe beginReply(line, shape, .methodNotAllowed)
         writeAllow(route, into: &writer)
         var sentence: ErrorText = "This path takes only "
         var isFirst = true

@@ -167,7 +167,7 @@ extension Shard {
     /// Writes the head of a stream's reply, and how long to wait before reconnecting if it breaks.
     mutating func writeStreamHead(_ line: Line, _ shape: ReplyShape) {
         let isFramed = !shape.contains(.version10)
-        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
@@ -197,7 +197,7 @@ extension Shard {
     private mutating func replyFarewell(_ line: Line, _ shape: ReplyShape) {
         let isFramed = !shape.contains(.version10)
         line.flags.insert(.closeAfterReply)
-        var writer = beginReply(line, shape.union(.closes), .ok)
+        var writer = unsafe beginReply(line, shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", EventStream.contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store, no-transform", into: &writer)
         HTTPReplyHead.field("X-Accel-Buffering", "no", into: &writer)
@@ -251,11 +251,11 @@ extension Shard {
     mutating func routeSubscribers(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        var work = unsafe TableWork(kind: .listeners, table: 0, hash: 0, key: path.key)
+        var work = unsafe TableWork(kind: .listeners, table: 0, hash: 0, key: path.key.unsafeBuffer)
         _ = identify(request, &work)
         guard
-            let table = unsafe store.registry.number(
-                listenedTo: path.table.bytes, updating: &store.tables)
+            let table = store.registry.number(
+                listenedTo: path.table, updating: &store.tables)
         else {
             if store.isInCluster { return countInCluster(line, shape, path, work.asker) }
             return replyOutcome(line, shape, Outcome(status: .ok, body: .count(0)))
@@ -275,7 +275,7 @@ extension Shard {
     private mutating func countInCluster(
         _ line: Line, _ shape: ReplyShape, _ path: TablePath, _ asker: Asker
     ) {
-        let (name, key) = unsafe (Array(path.table), Array(path.key))
+        let (name, key) = (Array(path.table), Array(path.key))
         let ticket = awaitAnswer(line, shape)
         askPeers(.subscribers(table: name, key: key)) { shard, count in
             let submitted = count.map { shard.count(name, key, asker, adding: $0, ticket: ticket) }

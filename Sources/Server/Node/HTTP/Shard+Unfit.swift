@@ -31,7 +31,7 @@ extension Shard {
         dismissCarrier(of: line)
         line.flags.insert(.closeAfterReply)
         let shape = shape.union(.closes)
-        var writer = beginReply(line, shape, .serviceUnavailable)
+        var writer = unsafe beginReply(line, shape, .serviceUnavailable)
         HTTPReplyHead.field("Retry-After", "1", into: &writer)
         finishError(line, shape, .serviceUnavailable, ErrorText(why.sentence), writer)
     }

@@ -118,7 +118,7 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, count asked: UInt64
     ) {
         let count = min(asked, 8 << 20)
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         HTTPReplyHead.framing(.length(count), into: &writer)
         HTTPReplyHead.finish(into: &writer)
@@ -138,7 +138,7 @@ extension Shard {
     ) {
         let isFramed = !shape.contains(.version10)
         if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", "text/plain", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         HTTPReplyHead.finish(into: &writer)
@@ -152,7 +152,7 @@ extension Shard {
     private mutating func replyEcho(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape
     ) {
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/octet-stream", into: &writer)
         unsafe HTTPReplyHead.framing(.length(UInt64(request.body.count)), into: &writer)
         HTTPReplyHead.finish(into: &writer)
@@ -172,11 +172,11 @@ extension Shard {
                 line.stream = .none
                 line.phase = .head
                 guard isFramed else { return }
-                var writer = writer(line)
+                var writer = unsafe writer(line)
                 HTTPChunkWriter.last(into: &writer)
                 return commit(line, writer)
             }
-            var writer = writer(line)
+            var writer = unsafe writer(line)
             let room = writer.remaining - HTTPChunkWriter.overheadMax
             let size = min(Int(min(left, UInt64(room))), Self.filler.utf8CodeUnitCount)
             if isFramed { HTTPChunkWriter.head(size, into: &writer) }

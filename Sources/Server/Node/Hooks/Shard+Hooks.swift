@@ -3,6 +3,7 @@ import HookDelivery
 import Hooks
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Synchronization
 
@@ -65,8 +66,8 @@ extension Shard {
     /// Reads for a few attempts, and sends the results to shard 0 once they may be revealed.
     private mutating func read(_ readings: [HookReading]) {
         let results = readings.map { reading in
-            let key = unsafe store.with(reading.subject) { store, table, key in
-                table.map { unsafe ($0, store.keyspace.hashing.hash($0, key.bytes)) }
+            let key = store.with(reading.subject) { store, table, key in
+                table.map { ($0, store.keyspace.hashing.hash($0, key)) }
             }
             // The sweep may have removed the record of a group that has left.
             let hasLeft = store.mapView?.served.has(reading.subject.group) == false
@@ -74,8 +75,8 @@ extension Shard {
                 let untilMs = turn.wallMs + HookReading.retryMs
                 return (reading.number, HookReading.Result.outcome(.postponed(untilMs: untilMs)))
             }
-            let result = unsafe reading.subject.withParts { _, bytes in
-                reading.read(&store, key.map { unsafe Key($0, bytes, hash: $1) })
+            let result = reading.subject.withParts { _, bytes in
+                reading.read(&store, key.map { unsafe Key($0, bytes.unsafeBuffer, hash: $1) })
             }
             return (reading.number, result)
         }
@@ -239,14 +240,14 @@ extension Shard {
     }
 
     private mutating func shard(of subject: Subject) -> Int {
-        unsafe store.with(subject) { store, table, key in
-            table.map { unsafe store.shard(of: key.bytes, in: $0) } ?? 0
+        store.with(subject) { store, table, key in
+            table.map { store.shard(of: key, in: $0) } ?? 0
         }
     }
 
     private mutating func isPresent(_ subject: Subject) -> Bool {
-        unsafe subject.withParts { name, key in
-            unsafe store.table(name.bytes, adding: false).map { unsafe isPresent($0, key) } ?? false
+        subject.withParts { name, key in
+            store.table(name, adding: false).map { unsafe isPresent($0, key.unsafeBuffer) } ?? false
         }
     }
 }

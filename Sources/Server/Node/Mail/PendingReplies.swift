@@ -86,7 +86,7 @@ enum Recipient {
     /// For an error: what the body says.
     var sentence: UnsafeRawBufferPointer? = nil
 
-    @unsafe var error: ErrorText? { unsafe sentence.map { unsafe ErrorText(copying: $0) } }
+    @unsafe var error: ErrorText? { unsafe sentence.map { unsafe ErrorText(copying: $0.bytes) } }
 }
 
 /// One shard's slots for pending replies, in a slab of fixed size. When no slot is free, a

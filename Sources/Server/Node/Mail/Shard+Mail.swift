@@ -420,10 +420,10 @@ extension Shard {
             reason: head.reason, extras: head.extras, body: bytes)
         defer { withExtendedLifetime(long) {} }
         if head.reason == .none { return passToRecipient(answer, long, ticket: head.ticket) }
-        let count = unsafe ErrorText.bodyCount(bytes)
+        let count = unsafe ErrorText.bodyCount(bytes.bytes)
         unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
-            unsafe ErrorText.write(bytes, into: &writer)
+            unsafe ErrorText.write(bytes.bytes, into: &writer)
             unsafe answer.sentence = bytes
             unsafe answer.body = UnsafeRawBufferPointer(writer.written)
             passToRecipient(answer, nil, ticket: head.ticket)
@@ -455,13 +455,13 @@ extension Outcome {
     @inline(__always)
     fileprivate func mailedCount(_ owners: OwnerNumbers) -> Int {
         if reason == .none { return bodyCount(owners) }
-        return unsafe error?.withBytes { $0.count } ?? 0
+        return error?.withBytes { $0.count } ?? 0
     }
 
     @inline(__always)
     fileprivate func writeMailed(_ owners: OwnerNumbers, into writer: inout ByteWriter) {
         if reason == .none { return writeBody(owners, into: &writer) }
-        unsafe error?.withBytes { unsafe writer.write($0) }
+        error?.withBytes { writer.write($0) }
     }
 }
 

@@ -88,7 +88,7 @@ extension Shard {
             note.method = "ws:\(request.operation.name)"
         }
         if let request, request.operation != .auth, request.operation != .ping {
-            let parts = unsafe [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
+            let parts = [Array(request.table), Array(request.key)].filter { !$0.isEmpty }
             note.path = RequestNote.shown(Array(parts.joined(separator: "/".utf8)))
         }
         // Answers come in any order, and a page of keys leaves its note behind.
@@ -101,7 +101,7 @@ extension Shard {
 
     @inline(never)
     mutating func logRefusal(_ line: Line, _ answer: SocketAnswer, _ error: ErrorText?) {
-        let id = unsafe Array(answer.id)
+        let id = Array(answer.id)
         let index = metrics.notes.byLine[line.number]?.lastIndex { $0.id == id }
         let note = index.flatMap { metrics.notes.byLine[line.number]?.remove(at: $0) }
         guard answer.status.isRefusal else { return }

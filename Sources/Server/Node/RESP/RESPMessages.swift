@@ -115,11 +115,11 @@ extension Shard {
             if isInline { unsafe words.pack(to: body.reserve(packed)) }
         }
         if target == number {
-            head.withMessage(bodyCount: bodyCount, body: writeBody) {
+            head.withMessage(bodyCount: bodyCount, body: { writeBody(&$0) }) {
                 receiveCommand($0, from: target)
             }
         } else {
-            postMessage(head, to: target, bodyCount: bodyCount, body: writeBody)
+            postMessage(head, to: target, bodyCount: bodyCount, body: { writeBody(&$0) })
         }
     }
 

@@ -4,6 +4,7 @@ import HTTPAPI
 import Keyspace
 import Monitoring
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -203,7 +204,7 @@ extension Shard {
         }
         let isError = answer.status.rawValue >= 400 && answer.tag == nil
         if isError, let error = ErrorText(foreignBody: answer.body) {
-            return unsafe error.withBytes { unsafe forward(.sentence($0)) }
+            return error.withBytes { unsafe forward(.sentence($0.unsafeBuffer)) }
         }
         unsafe answer.body.withUnsafeBytes { unsafe forward(.made($0)) }
     }

@@ -17,27 +17,31 @@ extension Shard {
         let asker = listener.credential.asker(atMs: turn.wallMs)
         guard asker.isSignedIn else {
             return unsafe sendError(
-                line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal)
+                line, id: request.id.unsafeBuffer, .unauthorized, http.sockets[session].tokenRefusal
+            )
         }
         let wanted: StreamPresence
         do throws(RequestRefusal) {
             wanted = try unsafe admitPresence(
-                table: request.table, key: request.key, asker, lingerMs: request.lingerMs)
+                table: request.table.unsafeBuffer, key: request.key.unsafeBuffer, asker,
+                lingerMs: request.lingerMs)
         } catch {
-            return unsafe sendError(line, id: request.id, error.status, error.sentence)
+            return unsafe sendError(line, id: request.id.unsafeBuffer, error.status, error.sentence)
         }
         if case .none = line.stream {
             _ = openStream(line, format: .webSocket, [], listener, mayGrow: true)
         }
         guard case .events(let stream) = line.stream else {
             return unsafe sendError(
-                line, id: request.id, .serviceUnavailable, "There are too many streams")
+                line, id: request.id.unsafeBuffer, .serviceUnavailable, "There are too many streams"
+            )
         }
         guard Set(presences(of: stream).map(\.name) + [wanted.name]).count <= PresenceQuery.keysMax
         else {
-            return unsafe sendError(line, id: request.id, .contentTooLarge, PresenceQuery.tooMany)
+            return unsafe sendError(
+                line, id: request.id.unsafeBuffer, .contentTooLarge, PresenceQuery.tooMany)
         }
-        let ticket = unsafe ask(line, session, request.id)
+        let ticket = unsafe ask(line, session, request.id.unsafeBuffer)
         beginPresence(stream, wanted) { shard, refusal, _ in
             shard.sendAnswer(
                 refusal ?? Outcome(status: .ok, body: .none), to: shard.number, ticket: ticket)
@@ -46,13 +50,14 @@ extension Shard {
 
     mutating func releasePresence(_ line: Line, _ request: SocketRequest) {
         guard case .events(let stream) = line.stream,
-            let table = unsafe store.table(request.table.bytes, adding: false),
-            case let name = unsafe RecordName(table: table, key: Array(request.key)),
+            let table = store.table(request.table, adding: false),
+            case let name = RecordName(table: table, key: Array(request.key)),
             releasePresences(of: stream, where: { $0.name == name })
         else {
             return unsafe sendError(
-                line, id: request.id, .notFound, "This connection does not hold the key")
+                line, id: request.id.unsafeBuffer, .notFound,
+                "This connection does not hold the key")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
     }
 }

@@ -39,9 +39,10 @@ extension Shard {
         _ request: SocketRequest
     ) {
         let network = http.sockets[session].address.network
-        guard let table = unsafe awaitedTable(request.table, for: payer(of: line)) else {
+        guard let table = unsafe awaitedTable(request.table.unsafeBuffer, for: payer(of: line))
+        else {
             return unsafe sendError(
-                line, id: request.id, .insufficientStorage, .tooManyTables)
+                line, id: request.id.unsafeBuffer, .insufficientStorage, .tooManyTables)
         }
         var listener = Listener()
         listener.network = network
@@ -56,11 +57,11 @@ extension Shard {
             }
         }
         if listener.needsToken, let refused {
-            return unsafe sendRefusal(line, session, request.id, refused, asker)
+            return unsafe sendRefusal(line, session, request.id.unsafeBuffer, refused, asker)
         }
         listener.skipsInitial = !request.initial
-        if let text = unsafe request.lastEventID, request.from == nil {
-            listener.lastID = unsafe EventID.parse(text.bytes)
+        if let text = request.lastEventID, request.from == nil {
+            listener.lastID = EventID.parse(text)
             listener.hasForeignID = listener.lastID == nil
         }
         var stream: SubscriberID? = nil
@@ -75,16 +76,18 @@ extension Shard {
         }
         guard (before ?? 0) + wanted.count <= SubscribeQuery.topicsMax else {
             return unsafe sendError(
-                line, id: request.id, .contentTooLarge, "A connection may have at most 256 topics")
+                line, id: request.id.unsafeBuffer, .contentTooLarge,
+                "A connection may have at most 256 topics")
         }
         let isOpen =
             stream.map { listen($0, wanted, listener) }
             ?? openStream(line, format: .webSocket, wanted, listener, mayGrow: true)
         guard isOpen else {
             return unsafe sendError(
-                line, id: request.id, .serviceUnavailable, "There are too many subscriptions")
+                line, id: request.id.unsafeBuffer, .serviceUnavailable,
+                "There are too many subscriptions")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
         startStream(line, listener)
     }
 
@@ -108,8 +111,8 @@ extension Shard {
     mutating func unsubscribe(_ line: Line, _ request: SocketRequest) {
         var count = 0
         if case .events(let number) = line.stream,
-            let table = unsafe store.registry.number(
-                listenedTo: request.table.bytes, updating: &store.tables)
+            let table = store.registry.number(
+                listenedTo: request.table, updating: &store.tables)
         {
             for topic in topics(of: request, in: table) where removeTopic(number, topic) {
                 count += 1
@@ -117,27 +120,27 @@ extension Shard {
         }
         guard count > 0 else {
             return unsafe sendError(
-                line, id: request.id, .notFound, "There is no such subscription")
+                line, id: request.id.unsafeBuffer, .notFound, "There is no such subscription")
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
     }
 
     mutating func topics(of request: SocketRequest, in table: TableNumber) -> [Wanted] {
         switch request.topics {
         case .key(let key):
-            return unsafe [Wanted(table: table, isKey: true, key: Array(key), from: request.from)]
+            return [Wanted(table: table, isKey: true, key: Array(key), from: request.from)]
         case .prefix(let prefix):
-            return unsafe [Wanted(table: table, isKey: false, key: Array(prefix))]
+            return [Wanted(table: table, isKey: false, key: Array(prefix))]
         case .keys(let raw):
             var topics: [Wanted] = []
             var seen = Set<[UInt8]>()
-            var names = unsafe KeyNames(raw)
+            var names = KeyNames(raw)
             unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: Key.bytesMax) { room in
                 guard let base = room.baseAddress else { return }
                 while true {
                     var writer = unsafe ByteWriter(base, capacity: room.count)
-                    guard let key = unsafe names.next(into: &writer) else { return }
-                    let bytes = unsafe Array(key)
+                    guard let key = names.next(into: &writer) else { return }
+                    let bytes = Array(key)
                     guard seen.insert(bytes).inserted else { continue }
                     topics.append(
                         Wanted(table: table, isKey: true, key: bytes, from: request.from))

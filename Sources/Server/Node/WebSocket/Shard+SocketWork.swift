@@ -42,21 +42,23 @@ extension Shard {
                 }
             }
             switch unsafe SocketRequest.parse(
-                message.unsafeBuffer, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+                message, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
             {
             case .request(let request):
                 if line.flags.contains(.logsRefusals) {
-                    unsafe note(line, session, request.id, request)
+                    unsafe note(line, session, request.id.unsafeBuffer, request)
                 }
                 if accounts.rates.countsAll, !mayAsk(session) {
                     return unsafe sendError(
-                        line, id: request.id, .tooManyRequests, ErrorText.overRate)
+                        line, id: request.id.unsafeBuffer, .tooManyRequests, ErrorText.overRate)
                 }
                 operation = request.operation.name
                 runSocketRequest(line, session, request, asker)
             case .refused(let id, let sentence):
-                if line.flags.contains(.logsRefusals) { unsafe note(line, session, id, nil) }
-                unsafe sendError(line, id: id, .badRequest, sentence)
+                if line.flags.contains(.logsRefusals) {
+                    unsafe note(line, session, id.unsafeBuffer, nil)
+                }
+                unsafe sendError(line, id: id.unsafeBuffer, .badRequest, sentence)
             }
         }
     }
@@ -70,13 +72,13 @@ extension Shard {
         defer { recordPendingRefusal(of: event) }
         guard
             case .request(let request) = unsafe SocketRequest.parse(
-                message.unsafeBuffer, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes)
+                message, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         else { return }
         event.request = "ws:\(request.operation.name)"
-        let (table, key) = unsafe (Array(request.table), Array(request.key))
+        let (table, key) = (Array(request.table), Array(request.key))
         switch request.operation {
         case .ping: break
-        case .auth: unsafe identify(refusedToken: request.token.bytes, in: &event)
+        case .auth: identify(refusedToken: request.token, in: &event)
         case .subscribe:
             event.topics = topics(of: request, in: 0).prefix(ActivityEvent.topicsMax).map {
                 TopicText.of(table: table, key: $0.key, isKey: $0.isKey)
@@ -90,7 +92,7 @@ extension Shard {
         _ line: Line, _ kind: WebSocketFrame.Kind, _ message: RawSpan
     ) -> Bool {
         guard hasReplyRoom(line) else { return false }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         WebSocketFrame.head(kind, message.count, into: &writer)
         guard !writer.hasRoom(message.count) else {
             writer.write(message)
@@ -111,12 +113,13 @@ extension Shard {
             ![.ping, .auth, .unsubscribe, .release].contains(request.operation)
         {
             return unsafe sendError(
-                line, id: request.id, .serviceUnavailable, ErrorText(Self.unexplainedMemory))
+                line, id: request.id.unsafeBuffer, .serviceUnavailable,
+                ErrorText(Self.unexplainedMemory))
         }
         var work = unsafe TableWork(
-            kind: .get, asker: asker, table: 0, hash: 0, key: request.key)
+            kind: .get, asker: asker, table: 0, hash: 0, key: request.key.unsafeBuffer)
         switch request.operation {
-        case .ping: return unsafe sendSocketAnswer(line, request.id, .ok)
+        case .ping: return unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
         case .auth: return renew(line, session, request)
         case .keys: return list(line, session, request, work)
         case .subscribe: return subscribe(line, session, request)
@@ -127,48 +130,51 @@ extension Shard {
         case .put, .delete, .publish, .append:
             if !asker.isSignedIn {
                 return unsafe sendError(
-                    line, id: request.id, .unauthorized, http.sockets[session].tokenRefusal)
+                    line, id: request.id.unsafeBuffer, .unauthorized,
+                    http.sockets[session].tokenRefusal)
             }
             work.kind = request.operation == .delete ? .delete : .put
             if request.operation == .append { work.kind = .append }
         }
-        if unsafe request.value.count > store.limits.valueBytesMax {
+        if request.value.count > store.limits.valueBytesMax {
             return unsafe sendError(
-                line, id: request.id, .contentTooLarge,
+                line, id: request.id.unsafeBuffer, .contentTooLarge,
                 .valueTooLong(request.value.count, max: store.limits.valueBytesMax))
         }
-        unsafe work.value = unsafe request.value
+        unsafe work.value = unsafe request.value.unsafeBuffer
         work.ttlMs = request.ttlMs
-        unsafe work.ifMatch = unsafe request.ifMatch
-        unsafe work.ifNoneMatch = unsafe request.ifNoneMatch
-        guard let table = unsafe store.table(request.table.bytes, for: asker, writes: work.grows)
+        unsafe work.ifMatch = unsafe request.ifMatch?.unsafeBuffer
+        unsafe work.ifNoneMatch = unsafe request.ifNoneMatch?.unsafeBuffer
+        guard let table = store.table(request.table, for: asker, writes: work.grows)
         else {
-            if !work.grows, case let name = unsafe Array(request.table), isSpread(named: name) {
-                let id = unsafe request.id
+            if !work.grows, case let name = Array(request.table), isSpread(named: name) {
+                let id = request.id
                 let submitted = pass(work, inUnknown: name, from: line) {
-                    unsafe $0.ask(line, session, id)
+                    unsafe $0.ask(line, session, id.unsafeBuffer)
                 }
-                return unsafe answer(line, id, submitted)
+                return unsafe answer(line, id.unsafeBuffer, submitted)
             }
             if !work.grows, confirmsAbsence(line, session, request) { return }
             return unsafe sendSocketAnswer(
-                line, request.id,
+                line, request.id.unsafeBuffer,
                 work.grows ? tableRefusal(Array(request.table), work) : .keyNotFound)
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
 
-        let id = unsafe request.id
+        let id = request.id
         // A message is checked like a put, but the cluster has nothing to agree on.
         let isMessage = request.operation == .publish
         if isMessage { work.kind = .publish }
         let submitted =
             work.kind == .append
             ? work.with(request.appending) { work in
-                submit(work, from: line) { unsafe $0.ask(line, session, id) }
+                submit(work, from: line) { unsafe $0.ask(line, session, id.unsafeBuffer) }
             }
-            : submit(work, from: isMessage ? nil : line) { unsafe $0.ask(line, session, id) }
-        unsafe answer(line, id, submitted)
+            : submit(work, from: isMessage ? nil : line) {
+                unsafe $0.ask(line, session, id.unsafeBuffer)
+            }
+        unsafe answer(line, id.unsafeBuffer, submitted)
     }
 
     @inline(__always)
@@ -190,10 +196,12 @@ extension Shard {
     ) -> Bool {
         guard needsAgreement(nil, .inherited, isRead: true) else { return false }
         guard mayWaitForCluster else {
-            unsafe sendError(line, id: request.id, .serviceUnavailable, .tooBusy)
+            unsafe sendError(line, id: request.id.unsafeBuffer, .serviceUnavailable, .tooBusy)
             return true
         }
-        let (name, ticket) = unsafe (Array(request.table), ask(line, session, request.id))
+        let (name, ticket) = unsafe (
+            Array(request.table), ask(line, session, request.id.unsafeBuffer)
+        )
         let absent: Outcome =
             request.operation == .keys
             ? .error(.notFound, ErrorText.noSuchTableSentence) : .keyNotFound
@@ -215,22 +223,23 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest, _ work: TableWork
     ) {
-        let table = unsafe store.table(request.table.bytes, adding: false)
-        let name = unsafe table == nil && mayBeElsewhere(request.table) ? Array(request.table) : nil
+        let table = store.table(request.table, adding: false)
+        let name =
+            unsafe table == nil && mayBeElsewhere(request.table.unsafeBuffer)
+            ? Array(request.table) : nil
         guard table != nil || name != nil else {
             if confirmsAbsence(line, session, request) { return }
-            return unsafe sendError(line, id: request.id, .notFound, .noSuchTable)
+            return unsafe sendError(line, id: request.id.unsafeBuffer, .notFound, .noSuchTable)
         }
-        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix.bytes)
-        {
-            let topic = unsafe Wanted(table: table, isKey: false, key: Array(request.prefix))
-            return unsafe sendRefusal(line, session, request.id, topic, work.asker)
+        if let table, !store.reading(table, work.asker).admits(prefix: request.prefix) {
+            let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
+            return unsafe sendRefusal(line, session, request.id.unsafeBuffer, topic, work.asker)
         }
         var query = ListQuery()
-        unsafe query.prefix = unsafe request.prefix
+        query.prefix = request.prefix
         query.limit = request.limit
-        unsafe query.after = unsafe request.after
-        let question = unsafe SocketQuestion(
+        query.after = request.after
+        let question = SocketQuestion(
             connection: line.number, session: http.sockets[session].serial, id: Array(request.id))
         var credential = http.sockets[session].credential
         if credential.endsAtMs <= turn.wallMs { credential = Credential() }
@@ -245,11 +254,12 @@ extension Shard {
         _ line: Line, _ session: WebSocketID,
         _ request: SocketRequest
     ) {
-        let caller = unsafe caller(token: request.token.bytes)
+        let caller = caller(token: request.token)
         guard case .user = caller else {
-            let fault = unsafe accounts.authenticator.fault(
-                token: request.token.bytes, nowS: turn.wallMs / 1000)
-            return unsafe sendError(line, id: request.id, .unauthorized, ErrorText(fault))
+            let fault = accounts.authenticator.fault(
+                token: request.token, nowS: turn.wallMs / 1000)
+            return unsafe sendError(
+                line, id: request.id.unsafeBuffer, .unauthorized, ErrorText(fault))
         }
         var credential = http.sockets[session].credential
         credential.renew(with: self.credential(of: caller))
@@ -259,7 +269,7 @@ extension Shard {
             subscribers[stream].credential = credential
             subscribers[stream].flags.remove(.isExpiring)
         }
-        unsafe sendSocketAnswer(line, request.id, .ok)
+        unsafe sendSocketAnswer(line, request.id.unsafeBuffer, .ok)
         if case .events(let stream) = line.stream, endIfPresenceIsLost(line, stream) { return }
         settle(line)
     }
@@ -307,7 +317,8 @@ extension Shard {
         if hasReplyRoom(line) {
             unsafe question.id.withUnsafeBytes { id in
                 let shown = unsafe SocketAnswer(
-                    id: id, status: answer.status, body: answer.body, isRecord: answer.tag != nil)
+                    id: id.bytes, status: answer.status, body: answer.body.bytes,
+                    isRecord: answer.tag != nil)
                 unsafe sendSocketAnswer(line, shown, answer.error, long)
             }
         } else {
@@ -326,23 +337,25 @@ extension Shard {
     ) {
         if answer.status.isTrouble { recordRefusal(line, answer.status, error()) }
         if line.flags.contains(.logsRefusals) { logRefusal(line, answer, error()) }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         WebSocketFrame.head(.text, answer.byteCount, into: &writer)
         answer.writeHead(into: &writer)
-        let rest = unsafe answer.rest
+        let rest = answer.rest
         if writer.hasRoom(rest.count + 1) {
-            unsafe writer.write(rest)
+            writer.write(rest)
             writer.write(SocketAnswer.tail)
             return commit(line, writer)
         }
         commit(line, writer)
         let tail = SocketAnswer.tail
         let isSent: Bool
-        if let long, let start = unsafe long.bytes.baseAddress, let from = rest.baseAddress {
+        if let long, let start = unsafe long.bytes.baseAddress,
+            let from = unsafe rest.unsafeBuffer.baseAddress
+        {
             let place = unsafe from - start
             isSent = append(line, LongPart(long, place..<(place + rest.count)))
         } else {
-            isSent = unsafe append(line, rest.bytes)
+            isSent = append(line, rest)
         }
         let isWhole =
             unsafe isSent
@@ -357,29 +370,30 @@ extension Shard {
         unsafe sendSocketAnswer(
             line,
             SocketAnswer(
-                id: id, status: status, body: UnsafeRawBufferPointer(start: nil, count: 0)), nil)
+                id: id.bytes, status: status,
+                body: RawSpan()), nil)
     }
 
     private mutating func sendSocketAnswer(
         _ line: Line, _ id: UnsafeRawBufferPointer, _ outcome: Outcome
     ) {
         let count = outcome.bodyCount(store.owners)
-        func answer(_ body: UnsafeRawBufferPointer) -> SocketAnswer {
-            unsafe SocketAnswer(
-                id: id, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+        func send(_ body: RawSpan, _ long: SharedBytes? = nil) {
+            let answer = unsafe SocketAnswer(
+                id: id.bytes, status: outcome.status, body: body, isRecord: outcome.tag != nil)
+            sendSocketAnswer(line, answer, long == nil ? outcome.error : nil, long)
         }
         // The request's decoded text is no longer needed, so the scratch memory can be reused.
         if count <= HTTPState.scratchBytes {
             var writer = unsafe ByteWriter(http.scratch, capacity: count)
             outcome.writeBody(store.owners, into: &writer)
-            return unsafe sendSocketAnswer(
-                line, answer(UnsafeRawBufferPointer(writer.written)), outcome.error)
+            return send(writer.bytes())
         }
         if let long = sharedText(outcome, count: count) {
-            return unsafe sendSocketAnswer(line, answer(long.bytes), nil, long)
+            return unsafe send(long.bytes.bytes, long)
         }
         let body = outcome.copyBody(store.owners, count: count)
-        unsafe body.withUnsafeBytes { unsafe sendSocketAnswer(line, answer($0), outcome.error) }
+        send(body.bytes)
     }
 
     mutating func sendError(
@@ -392,7 +406,7 @@ extension Shard {
             sentence.write(into: &writer)
             let body = unsafe UnsafeRawBufferPointer(writer.written)
             unsafe sendSocketAnswer(
-                line, SocketAnswer(id: id, status: status, body: body), sentence)
+                line, SocketAnswer(id: id.bytes, status: status, body: body.bytes), sentence)
         }
     }
 
@@ -406,20 +420,20 @@ extension Shard {
         let cursorName: StaticString = ",\"cursor\":\""
         var count = head.count + keys.count + 1
         if let last {
-            unsafe count +=
-                cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes.unsafeBuffer) + 1
+            count +=
+                cursorName.utf8CodeUnitCount + Cursor.byteCount(last.bytes) + 1
         }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         WebSocketFrame.head(.text, count, into: &writer)
         writer.write(head.bytes)
         commit(line, writer)
         guard append(line, keys.bytes),
             hasReplyRoom(line)
         else { return false }
-        writer = self.writer(line)
+        writer = unsafe self.writer(line)
         if let last {
             writer.write(cursorName)
-            unsafe Cursor.write(last.bytes.unsafeBuffer, into: &writer)
+            Cursor.write(last.bytes, into: &writer)
             writer.write(byte: UInt8(ascii: "\""))
         }
         writer.write(SocketAnswer.tail)

@@ -40,7 +40,7 @@ extension Shard {
             upgrade(line, request, shape, key: key, purpose, credential)
         case .refused(let refusal): refuseOpening(line, shape, refusal)
         case .none:
-            var writer = beginReply(line, shape, .upgradeRequired)
+            var writer = unsafe beginReply(line, shape, .upgradeRequired)
             writeUpgradeFields(into: &writer)
             finishError(
                 line, shape, .upgradeRequired,
@@ -51,7 +51,7 @@ extension Shard {
     mutating func refuseOpening(
         _ line: Line, _ shape: ReplyShape, _ refusal: WebSocketRefusal
     ) {
-        var writer = beginReply(line, shape, refusal.status)
+        var writer = unsafe beginReply(line, shape, refusal.status)
         if refusal == .otherVersion { writeUpgradeFields(into: &writer) }
         finishError(line, shape, refusal.status, ErrorText(refusal.sentence), writer)
     }
@@ -82,7 +82,7 @@ extension Shard {
             replyFull(line, shape)
             return false
         }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         metrics.counters.countAnswer(.switchingProtocols)
         HTTPReplyHead.start(.switchingProtocols, keepAlive: true, date: turn.date, into: &writer)
         unsafe WebSocketHandshake.writeAccept(key: request.bytes.bytes.slice(key), into: &writer)
@@ -161,9 +161,9 @@ extension Shard {
             return part.consumed
         case .ping(let payload, let consumed):
             if http.sockets[session].ending.stage == .open {
-                var writer = writer(line)
+                var writer = unsafe writer(line)
                 let echo = unmasked.slice(payload)
-                unsafe WebSocketFrame.control(.pong, echo.unsafeBuffer, into: &writer)
+                WebSocketFrame.control(.pong, echo, into: &writer)
                 commit(line, writer)
             }
             return consumed
@@ -301,9 +301,9 @@ extension Shard {
                 recordEnding(line, because: "The client did not answer pings")
                 return abort(line)
             }
-            var writer = writer(line)
+            var writer = unsafe writer(line)
             unsafe WebSocketFrame.control(
-                .ping, UnsafeRawBufferPointer(start: nil, count: 0), into: &writer)
+                .ping, UnsafeRawBufferPointer(start: nil, count: 0).bytes, into: &writer)
             commit(line, writer)
             http.sockets[session].beatMs = turn.nowMs + settings.heartbeatMs
         }
@@ -341,7 +341,7 @@ extension Shard {
             return true
         }
         guard hasReplyRoom(line) else { return false }
-        var writer = writer(line)
+        var writer = unsafe writer(line)
         WebSocketFrame.close(code, reason, into: &writer)
         commit(line, writer)
         return true

@@ -85,8 +85,8 @@ import Wire
     var error: ErrorText? {
         switch body {
         case .error(let sentence): ErrorText(sentence)
-        case .sentence(let sentence): unsafe ErrorText(copying: sentence)
-        case .overQuota(let name): unsafe .overQuota(owner: SentText(name))
+        case .sentence(let sentence): unsafe ErrorText(copying: sentence.bytes)
+        case .overQuota(let name): unsafe .overQuota(owner: SentText(name.bytes))
         case .moved: ErrorText(WriteBlock.moved.sentence)
         case .notJSON(let offset, let reason): .notJSON(at: offset, reason)
         default: nil
@@ -139,7 +139,7 @@ import Wire
                 record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let sentence): ErrorText.bodyCount(sentence)
-        case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence)
+        case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence.bytes)
         case .moved, .overQuota, .notJSON: error?.bodyCount ?? 0
         }
     }
@@ -191,7 +191,7 @@ import Wire
             writer.write(decimal: count)
             writer.write("}")
         case .error(let sentence): ErrorText.write(sentence, into: &writer)
-        case .sentence(let sentence): unsafe ErrorText.write(sentence, into: &writer)
+        case .sentence(let sentence): unsafe ErrorText.write(sentence.bytes, into: &writer)
         case .moved, .overQuota, .notJSON: error?.write(into: &writer)
         }
     }
@@ -210,13 +210,13 @@ import Wire
     private static let ending: StaticString = ",\"replicas\":0}"
 
     var byteCount: Int {
-        unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key)
+        unsafe Self.opening.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
             + Self.middle.utf8CodeUnitCount + node.count + Self.ending.utf8CodeUnitCount
     }
 
     func write(into writer: inout ByteWriter) {
         writer.write(Self.opening)
-        unsafe LooseText.write(key, into: &writer)
+        unsafe LooseText.write(key.bytes, into: &writer)
         writer.write(Self.middle)
         unsafe writer.write(node)
         writer.write(Self.ending)

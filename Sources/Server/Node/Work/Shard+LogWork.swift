@@ -84,14 +84,14 @@ extension Shard {
         var found = Outcome.record(.ok, record)
         if store.commitPoint.mustDelay(record) { found.position = store.keyspace.position }
         guard record.kind == .log, let text = unsafe work.from else { return found }
-        if let offset = unsafe LogFrom.counted(text) {
+        if let offset = unsafe LogFrom.counted(text.bytes) {
             guard let count = store.keyspace.count(in: Log(record), after: offset) else {
                 return Self.incompleteLog
             }
             found.body = .counted(record, count)
             return found
         }
-        guard let from = unsafe LogFrom(text) else { return found }
+        guard let from = unsafe LogFrom(text.bytes) else { return found }
         let cursor = store.seek(Log(record), from: from)
         if cursor.state == .gone || cursor.state == .ahead {
             found.body = .placed(record, store.offset(afterLosing: cursor.offset, in: Log(record)))

@@ -11,7 +11,7 @@ extension Shard {
     mutating func patchFields(
         _ command: consuming Command, _ patch: UnsafeRawBufferPointer
     ) -> Outcome {
-        guard unsafe JSONKind(of: patch) == .object else {
+        guard unsafe JSONKind(of: patch.bytes) == .object else {
             return .error(
                 .conflict, "A patch for a hash must be an object: or replace the hash with PUT")
         }
@@ -24,7 +24,7 @@ extension Shard {
             unsafe text.deallocate()
         }
         var edits = unsafe MemberEdits(in: room)
-        var members = unsafe JSONMembers(patch)
+        var members = unsafe JSONMembers(patch.bytes)
         reading: while true {
             switch members.next() {
             case .end: break reading
@@ -33,13 +33,13 @@ extension Shard {
             case .member(let member):
                 let name = unsafe UnsafeRawBufferPointer(rebasing: patch[member.name])
                 let value = unsafe UnsafeRawBufferPointer(rebasing: patch[member.value])
-                let nameCount = unsafe JSONString.decode(name, into: text) ?? 0
+                let nameCount = unsafe JSONString.decode(name.bytes, into: text) ?? 0
                 let field = unsafe UnsafeRawBufferPointer(rebasing: text[..<nameCount])
-                if unsafe JSONKind(of: value) == .null {
+                if unsafe JSONKind(of: value.bytes) == .null {
                     unsafe edits.remove(field.bytes)
-                } else if unsafe JSONKind(of: value) == .string {
+                } else if unsafe JSONKind(of: value.bytes) == .string {
                     let rest = unsafe UnsafeMutableRawBufferPointer(rebasing: text[nameCount...])
-                    let count = unsafe JSONString.decode(value, into: rest) ?? 0
+                    let count = unsafe JSONString.decode(value.bytes, into: rest) ?? 0
                     unsafe edits.put(field.bytes, rest.bytes.extracting(..<count))
                 } else {
                     unsafe edits.put(field.bytes, value.bytes)

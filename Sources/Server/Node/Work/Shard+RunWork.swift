@@ -241,16 +241,16 @@ extension Shard {
         _ command: consuming Command, _ record: Record, _ patch: UnsafeRawBufferPointer
     ) -> Outcome {
         if record.kind == .hash { return unsafe patchFields(command, patch) }
-        guard record.kind == .json, unsafe JSONKind(of: record.value) == .object else {
+        guard record.kind == .json, unsafe JSONKind(of: record.value.bytes) == .object else {
             return .error(
                 .conflict, "The value is not an object, so it can't be patched: replace it with PUT"
             )
         }
         if record.mayBeLongText { replyMemory.countRendering(record.valueCount) }
-        let most = unsafe JSONMergePatch.countMax(patch: patch, target: record.value)
+        let most = unsafe JSONMergePatch.countMax(patch: patch.bytes, target: record.value.bytes)
         let room = UnsafeMutableRawBufferPointer.allocate(byteCount: most, alignment: 8)
         defer { unsafe room.deallocate() }
-        switch unsafe JSONMergePatch.apply(patch, to: record.value, into: room) {
+        switch unsafe JSONMergePatch.apply(patch.bytes, to: record.value.bytes, into: room) {
         case .merged(let count):
             guard count <= store.limits.valueBytesMax else {
                 return .error(

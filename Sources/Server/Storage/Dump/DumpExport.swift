@@ -176,9 +176,10 @@ public final class DumpExport {
     private static func text(_ json: UnsafeRawBufferPointer) -> [UInt8] {
         guard unsafe json.first == UInt8(ascii: "\"") else { return unsafe Array(json) }
         return unsafe [UInt8](
-            unsafeUninitializedCapacity: JSONString.decodedCountMax(json)
+            unsafeUninitializedCapacity: JSONString.decodedCountMax(json.bytes)
         ) { room, count in
-            count = unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
+            count =
+                unsafe JSONString.decode(json.bytes, into: UnsafeMutableRawBufferPointer(room)) ?? 0
         }
     }
 }

@@ -90,7 +90,7 @@ public import Wire
     public var jsonCount: Int {
         var rest = self
         var total = max(2, count + 1)
-        for _ in 0..<count { total += unsafe LooseText.byteCount(rest.next()) }
+        for _ in 0..<count { total += unsafe LooseText.byteCount(rest.next().bytes) }
         return total
     }
 
@@ -100,7 +100,7 @@ public import Wire
         writer.write(byte: UInt8(ascii: "{"))
         for place in 0..<count {
             if place > 0 { writer.write(byte: UInt8(ascii: place % 2 == 1 ? ":" : ",")) }
-            unsafe LooseText.write(rest.next(), into: &writer)
+            unsafe LooseText.write(rest.next().bytes, into: &writer)
         }
         writer.write(byte: UInt8(ascii: "}"))
     }

@@ -75,8 +75,8 @@ public import Wire
     public var byteCount: Int {
         var count =
             unsafe Self.eventName.utf8CodeUnitCount + word.utf8CodeUnitCount
-            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table)
-            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key) + 1
+            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table.bytes)
+            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key.bytes) + 1
         if isInitial { count += Self.initial.utf8CodeUnitCount }
         if unsafe !edits.isEmpty {
             unsafe count +=
@@ -99,9 +99,9 @@ public import Wire
         writer.write(Self.eventName)
         writer.write(word)
         writer.write(Self.tableName)
-        unsafe LooseText.write(table, into: &writer)
+        unsafe LooseText.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
-        unsafe LooseText.write(key, into: &writer)
+        unsafe LooseText.write(key.bytes, into: &writer)
         if isInitial { writer.write(Self.initial) }
         if unsafe !edits.isEmpty {
             writer.write(Self.changesName)

@@ -81,8 +81,8 @@ public struct LogEventHead: BitwiseCopyable {
         if logHead.kind == .wake { return 0 }
         let count =
             unsafe Self.eventName.utf8CodeUnitCount + Self.word(logHead.kind).utf8CodeUnitCount
-            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table)
-            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key)
+            + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table.bytes)
+            + Self.keyName.utf8CodeUnitCount + LooseText.byteCount(key.bytes)
             + Self.offsetName.utf8CodeUnitCount + LogOffset.quotedBytes + 1
         guard let entry else {
             return logHead.kind == .appended ? count + Self.tooLong.utf8CodeUnitCount : count
@@ -96,9 +96,9 @@ public struct LogEventHead: BitwiseCopyable {
         writer.write(Self.eventName)
         writer.write(Self.word(logHead.kind))
         writer.write(Self.tableName)
-        unsafe LooseText.write(table, into: &writer)
+        unsafe LooseText.write(table.bytes, into: &writer)
         writer.write(Self.keyName)
-        unsafe LooseText.write(key, into: &writer)
+        unsafe LooseText.write(key.bytes, into: &writer)
         writer.write(Self.offsetName)
         logHead.after.writeQuoted(into: &writer)
         if let entry {

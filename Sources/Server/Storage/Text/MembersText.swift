@@ -143,7 +143,7 @@ enum MembersText {
             unsafe room[0] = 0x22
             unsafe room[count - 1] = 0x22
             _ = unsafe Base64.encode(
-                bytes.unsafeBuffer, .standard,
+                bytes.bytes.unsafeBuffer, .standard,
                 into: UnsafeMutableRawBufferPointer(rebasing: room[1..<(count - 1)]))
         }
     }

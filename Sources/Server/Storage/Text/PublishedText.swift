@@ -12,7 +12,7 @@ enum PublishedText {
         text += ",\"key\":".utf8
         text += LooseText.quoted(message.key)
         text += ",\"value\":{\"value\":".utf8
-        let isText = unsafe message.value.withUnsafeBytes { unsafe UTF8Text.isValid($0) }
+        let isText = unsafe message.value.withUnsafeBytes { unsafe UTF8Text.isValid($0.bytes) }
         if message.isJSON {
             text += message.value
         } else if isText {

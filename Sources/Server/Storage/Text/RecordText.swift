@@ -49,7 +49,7 @@ public enum RecordText {
         count +=
             ByteWriter.decimalDigits(of: record.version)
             + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
-        unsafe count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner)
+        unsafe count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner.bytes)
         let expiresAt = record.expiresAt
         if expiresAt != 0 {
             count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
@@ -85,7 +85,7 @@ public enum RecordText {
         if unsafe owner.isEmpty {
             writer.write(null)
         } else {
-            unsafe LooseText.write(owner, into: &writer)
+            unsafe LooseText.write(owner.bytes, into: &writer)
         }
         let expiresAt = record.expiresAt
         if expiresAt != 0 {
@@ -187,7 +187,9 @@ public enum RecordText {
 
     @inline(never)
     static func bytesCount(_ bytes: UnsafeRawBufferPointer) -> Int {
-        if unsafe UTF8Text.isValid(bytes) { return unsafe JSONString.encodedCount(bytes) }
+        if unsafe UTF8Text.isValid(bytes.bytes) {
+            return unsafe JSONString.encodedCount(bytes.bytes)
+        }
         return Base64.encodedCount(bytes.count, .standard) + 2 + encoding.utf8CodeUnitCount
     }
 
@@ -210,17 +212,17 @@ public enum RecordText {
     static func writeBytes(
         _ bytes: UnsafeRawBufferPointer, into writer: inout ByteWriter
     ) -> Bool {
-        if unsafe UTF8Text.isValid(bytes) {
-            let count = unsafe JSONString.encodedCount(bytes)
+        if unsafe UTF8Text.isValid(bytes.bytes) {
+            let count = unsafe JSONString.encodedCount(bytes.bytes)
             let room = unsafe UnsafeMutableRawBufferPointer(
                 start: writer.reserve(count), count: count)
-            _ = unsafe JSONString.encode(bytes, into: room)
+            _ = unsafe JSONString.encode(bytes.bytes, into: room)
             return false
         }
         writer.write(byte: 0x22)
         let count = Base64.encodedCount(bytes.count, .standard)
         let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
-        _ = unsafe Base64.encode(bytes, .standard, into: room)
+        _ = unsafe Base64.encode(bytes.bytes, .standard, into: room)
         writer.write(byte: 0x22)
         return true
     }
@@ -250,7 +252,7 @@ public enum RecordText {
         var place = 0
         while place < list.used {
             let (bytes, next) = unsafe list.element(at: place)
-            guard unsafe UTF8Text.isValid(bytes) else { return false }
+            guard unsafe UTF8Text.isValid(bytes.bytes) else { return false }
             place = next
         }
         return true
@@ -266,7 +268,7 @@ public enum RecordText {
         while place < list.used {
             let (bytes, next) = unsafe list.element(at: place)
             if isText {
-                unsafe count += JSONString.encodedCount(bytes)
+                unsafe count += JSONString.encodedCount(bytes.bytes)
             } else {
                 count += Base64.encodedCount(bytes.count, .standard) + 2
             }
@@ -287,16 +289,16 @@ public enum RecordText {
             if place > 0 { writer.write(byte: UInt8(ascii: ",")) }
             let (bytes, next) = unsafe list.element(at: place)
             if isText {
-                let count = unsafe JSONString.encodedCount(bytes)
+                let count = unsafe JSONString.encodedCount(bytes.bytes)
                 let room = unsafe UnsafeMutableRawBufferPointer(
                     start: writer.reserve(count), count: count)
-                _ = unsafe JSONString.encode(bytes, into: room)
+                _ = unsafe JSONString.encode(bytes.bytes, into: room)
             } else {
                 writer.write(byte: 0x22)
                 let count = Base64.encodedCount(bytes.count, .standard)
                 let room = unsafe UnsafeMutableRawBufferPointer(
                     start: writer.reserve(count), count: count)
-                _ = unsafe Base64.encode(bytes, .standard, into: room)
+                _ = unsafe Base64.encode(bytes.bytes, .standard, into: room)
                 writer.write(byte: 0x22)
             }
             place = next

@@ -120,7 +120,7 @@ extension Shard {
                 return shard.deliverStoreBusy(ticket)
             }
             shard.deliverAfterReceipts(ticket) { shard, line, shape in
-                var writer = shard.beginReply(line, shape, .noContent)
+                var writer = unsafe shard.beginReply(line, shape, .noContent)
                 HTTPReplyHead.finish(into: &writer)
                 shard.commit(line, writer)
             }

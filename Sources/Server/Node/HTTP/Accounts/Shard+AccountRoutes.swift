@@ -134,7 +134,7 @@ extension Shard {
         var everywhere = false
         // Clients that always send JSON send an empty object.
         if unsafe request.body.count > 0, unsafe !request.body.bytes.equals("{}") {
-            switch unsafe AccountBody.flag("all", in: request.body) {
+            switch unsafe AccountBody.flag("all", in: request.body.bytes) {
             case .some(let value): everywhere = value
             case .none:
                 return replyError(
@@ -160,7 +160,8 @@ extension Shard {
         let room = unsafe UnsafeMutableRawBufferPointer(
             start: http.scratch, count: HTTPState.scratchBytes)
         defer { unsafe wipe(http.scratch, HTTPState.scratchBytes) }
-        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.body, room) else {
+        guard let (secret, newSecret) = unsafe AccountBody.secrets(in: request.body.bytes, room)
+        else {
             return replyError(
                 line, shape, .badRequest,
                 "The body needs two fields, secret and new_secret, each a string of 1 to 1024 bytes"
@@ -237,7 +238,7 @@ extension Shard {
     mutating func routeUser(_ line: Line, _ request: borrowing Request, _ shape: ReplyShape) {
         var state = Account.State.deleted
         if request.method == .patch {
-            guard let isActive = unsafe AccountBody.flag("is_active", in: request.body) else {
+            guard let isActive = unsafe AccountBody.flag("is_active", in: request.body.bytes) else {
                 return replyError(
                     line, shape, .badRequest, "The body must look like {\"is_active\":false}")
             }

@@ -39,7 +39,7 @@ extension Shard {
         if asksForStream(request) {
             postponeStream(line, shape, .tooManyRequests, .overRate)
         } else {
-            var writer = beginReply(line, shape, .tooManyRequests)
+            var writer = unsafe beginReply(line, shape, .tooManyRequests)
             HTTPReplyHead.field("Retry-After", decimal: verdict.retryAfterS, into: &writer)
             HTTPReplyHead.field("RateLimit-Limit", decimal: verdict.limit, into: &writer)
             HTTPReplyHead.field("RateLimit-Remaining", decimal: verdict.remaining, into: &writer)

@@ -94,7 +94,7 @@ extension Shard {
     private mutating func beginBackupReply(
         _ line: Line, _ shape: ReplyShape, bytes: Int?, lost: Int
     ) {
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", Self.backupType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if lost > 0 {

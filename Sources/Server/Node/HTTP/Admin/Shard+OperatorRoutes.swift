@@ -54,7 +54,7 @@ extension Shard {
     ) {
         var text = text
         if refuseBody(line, shape, bytes: text.utf8.count) { return }
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", contentType, into: &writer)
         HTTPReplyHead.field("Cache-Control", "no-store", into: &writer)
         if varies { HTTPReplyHead.field("Vary", "Accept", into: &writer) }

@@ -39,7 +39,7 @@ extension Shard {
         let type = unsafe UnsafeRawBufferPointer(start: file.type, count: file.typeCount)
         let bytes = unsafe UnsafeRawBufferPointer(start: file.bytes, count: file.byteCount)
         if refuseBody(line, shape, bytes: bytes.count) { return }
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         unsafe HTTPReplyHead.field("Content-Type", type.bytes, into: &writer)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", Self.policy, into: &writer)

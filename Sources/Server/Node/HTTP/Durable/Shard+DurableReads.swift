@@ -147,7 +147,7 @@ extension Shard {
         }
         for entry in batch.entries where count <= most {
             guard entry.kind == .fields else {
-                unsafe batch.add(entry.bytes)
+                unsafe batch.add(entry.bytes.bytes)
                 continue
             }
             let fields = unsafe EntryFields(entry.bytes)
@@ -156,7 +156,7 @@ extension Shard {
             unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
                 var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: count)
                 fields.writeJSON(into: &writer)
-                unsafe batch.add(UnsafeRawBufferPointer(writer.written))
+                batch.add(writer.bytes())
             }
         }
         if count <= most { count = cursor.map(batch.eventsCount) ?? batch.bytes.count }

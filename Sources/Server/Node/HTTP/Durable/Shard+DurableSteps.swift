@@ -214,7 +214,7 @@ extension Shard {
         _ reply: DurableReply, _ body: SharedBytes? = nil, on line: Line, _ shape: ReplyShape,
         by asker: Asker = .nobody, isEndless: Bool = false
     ) {
-        var writer = beginReply(line, shape, reply.status)
+        var writer = unsafe beginReply(line, shape, reply.status)
         HTTPReplyHead.field("X-Content-Type-Options", "nosniff", into: &writer)
         HTTPReplyHead.field("Content-Security-Policy", "sandbox; default-src 'none'", into: &writer)
         HTTPReplyHead.field("Cross-Origin-Resource-Policy", "same-origin", into: &writer)

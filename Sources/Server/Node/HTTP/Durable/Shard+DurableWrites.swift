@@ -4,6 +4,7 @@ import HTTPAPI
 import Identity
 import Keyspace
 import Machine
+import Safety
 import Storage
 import Wire
 
@@ -15,7 +16,7 @@ extension Shard {
     ) {
         let call: DurableCall
         do throws(DurableReply) {
-            let name = unsafe LogName(table: Array(path.table), key: Array(path.key))
+            let name = LogName(table: Array(path.table), key: Array(path.key))
             call = try admit(line, request, shape, name, logCredential(line, request))
         } catch {
             return send(error, on: line, shape)
@@ -138,7 +139,7 @@ extension Shard {
                 text throws(DurableReply) in
                 unsafe write.contentType = unsafe text
                 return try unsafe change(
-                    write, AppendRules.entries(in: work.value, type), of: work.value)
+                    write, AppendRules.entries(in: work.value.bytes, type), of: work.value)
             }
             return .done(Self.created(call, type, end: end))
         }
@@ -208,7 +209,7 @@ extension Shard {
         rules.ofProducer = producerSide.flatMap { lastAppend($0, of: record) }
         rules.sequenced = sequenceSide.flatMap { lastAppend($0, of: record) }
         if let reply = rules.replyInstead(of: request, hasBody: hasBody) { return reply }
-        let places = try unsafe AppendRules.entries(in: work.value, log.type)
+        let places = try unsafe AppendRules.entries(in: work.value.bytes, log.type)
         if hasBody, places.isEmpty { throw .bad("The array to append is empty") }
         var write = logWrite(by: work, key)
         write.closes = request.closes

@@ -223,7 +223,7 @@ extension Shard {
             let skipped = copy.part.count
             own += copy.part
             unsafe own += body.bytes
-            places = try unsafe AppendRules.entries(in: body.bytes, copy.type)
+            places = try unsafe AppendRules.entries(in: body.bytes.bytes, copy.type)
                 .map { $0.lowerBound + skipped..<$0.upperBound + skipped }
             if skipped > 0 { places.insert(0..<skipped, at: 0) }
         } else {

@@ -61,7 +61,7 @@ extension Shard {
         let range = unsafe http.head.pointee.path
         let path = unsafe UnsafeRawBufferPointer(rebasing: raw[Int(range.start)..<Int(range.end)])
         return unsafe TablePath.parse(
-            path, scratch: http.scratch, scratchBytes: HTTPState.scratchBytes
+            path.bytes, scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
         ).kind
     }
 

@@ -58,8 +58,8 @@ final class Listing {
         self.withRecords = withRecords
         self.credential = credential
         self.shape = shape
-        prefix = unsafe Array(query.prefix)
-        after = unsafe Array(query.after)
+        prefix = Array(query.prefix)
+        after = Array(query.after)
         limit = query.limit == ListQuery.unlimited ? 0 : query.limit
         left = query.limit
     }

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Keyspace
 import Safety
+import Wire
 
 /// The keys and values in the body of a request about many keys. Of items with the same key, only
 /// the last one counts.
@@ -12,6 +13,7 @@ import Safety
 
     /// The body, and behind it the room to decode a key.
     private let memory: UnsafeMutablePointer<UInt8>
+    private let bodyCount: Int
     private let start: ManyBody
     private var walk: ManyBody
     /// The positions of the items that a later item overrides, in ascending order.
@@ -26,34 +28,42 @@ import Safety
         unsafe memory = .allocate(capacity: body.count + room)
         let copy = unsafe UnsafeMutableRawBufferPointer(start: memory, count: body.count)
         unsafe copy.copyMemory(from: body.unsafeBuffer)
-        let scratch = unsafe memory + body.count
-        switch kind {
-        case .read:
-            start = unsafe .keys(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
-        case .store:
-            start = unsafe .store(UnsafeRawBufferPointer(copy), scratch: scratch, scratchBytes: room)
-        }
+        bodyCount = body.count
+        start = kind == .read ? .keys(body) : .store(body)
         walk = start
+    }
+
+    private var body: RawSpan {
+        @_lifetime(borrow self) get {
+            unsafe RawSpan(unsafeBuffer: .init(start: memory, count: bodyCount))
+        }
+    }
+
+    private var scratch: ByteWriter {
+        @_lifetime(borrow self) get {
+            unsafe ByteWriter(memory + bodyCount, capacity: ManyBody.scratchBytesMin)
+        }
     }
 
     deinit { unsafe memory.deallocate() }
 
     /// Reads the whole body once, and finds the repeated keys. Call it before `next`.
     func check(hashing: KeyHash) -> ManyBody.Refusal? {
-        switch start.check() {
+        switch start.check(body, scratch: scratch) {
         case .failure(let refusal): return refusal
         case .success(let count):
-            overridden = start.overridden(count: count, hashing: hashing)
+            overridden = start.overridden(
+                in: body, count: count, hashing: hashing, scratch: scratch)
             return nil
         }
     }
 
     func next() -> Item? {
         if let item = unsafe returned.take() { return unsafe item }
-        while case .item(let key, let value) = walk.next() {
+        while case .item(let key, let value) = walk.next(in: body, scratch: scratch) {
             defer { position += 1 }
             guard skippedCount < overridden.count, overridden[skippedCount] == position else {
-                return unsafe (key, value)
+                return unsafe (key.unsafeBuffer, value.unsafeBuffer)
             }
             skippedCount += 1
         }

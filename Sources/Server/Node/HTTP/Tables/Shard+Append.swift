@@ -13,7 +13,7 @@ extension Shard {
     ) {
         if seemsUnfit, unfitness == .cutOff { return replyUnfit(.cutOff, line, shape) }
         var shape = shape
-        var work = unsafe TableWork(kind: .append, table: 0, hash: 0, key: path.key)
+        var work = unsafe TableWork(kind: .append, table: 0, hash: 0, key: path.key.unsafeBuffer)
         guard identify(request, &work) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
@@ -24,8 +24,8 @@ extension Shard {
         } catch {
             return replyError(line, shape, error.status, error.sentence)
         }
-        guard let table = unsafe store.table(path.table.bytes, for: work.asker, writes: true) else {
-            return unsafe replyOutcome(line, shape, tableRefusal(Array(path.table), work))
+        guard let table = store.table(path.table, for: work.asker, writes: true) else {
+            return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)
@@ -75,11 +75,12 @@ extension Shard {
         _ work: inout TableWork, _ request: borrowing Request
     ) -> (status: HTTPStatus, sentence: ErrorText)? {
         do throws(RequestRefusal) {
-            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.bytes) else {
+            guard let text = unsafe try LogFrom.text(in: request.queryItems, request.bytes.bytes)
+            else {
                 return nil
             }
             work.form = .place
-            unsafe work.from = unsafe text
+            unsafe work.from = unsafe text.unsafeBuffer
         } catch {
             return (error.status, error.sentence)
         }

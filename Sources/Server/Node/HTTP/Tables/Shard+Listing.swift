@@ -319,7 +319,7 @@ extension Shard {
         listing.stage = .streaming
         let isFramed = !shape.contains(.version10)
         if !isFramed { line.flags.formUnion([.unframed, .closeAfterReply]) }
-        var writer = beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
+        var writer = unsafe beginReply(line, isFramed ? shape : shape.union(.closes), .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         if isFramed { HTTPReplyHead.framing(.chunked, into: &writer) }
         beginCompression(listing, into: &writer)
@@ -386,7 +386,7 @@ extension Shard {
         let isFramed = !line.flags.contains(.unframed)
         if isFramed {
             guard hasReplyRoom(line) else { return false }
-            var head = writer(line)
+            var head = unsafe writer(line)
             HTTPChunkWriter.head(bytes.count + (long?.count ?? 0), into: &head)
             commit(line, head)
         }
@@ -416,7 +416,7 @@ extension Shard {
         if listing.stage == .collecting {
             guard sendGathered(line, listing) else { return close(line) }
         } else if !line.flags.contains(.unframed) {
-            var writer = writer(line)
+            var writer = unsafe writer(line)
             HTTPChunkWriter.last(into: &writer)
             commit(line, writer)
         }
@@ -436,7 +436,7 @@ extension Shard {
         let isCoded =
             listing.isCompressible && shape.coding != .identity
             && count >= ShardSettings.compressedListBytesMin
-        var writer = beginReply(line, shape, .ok)
+        var writer = unsafe beginReply(line, shape, .ok)
         HTTPReplyHead.field("Content-Type", "application/json", into: &writer)
         HTTPReplyHead.framing(isCoded ? .chunked : .length(UInt64(count)), into: &writer)
         if listing.isCompressible {
@@ -447,7 +447,7 @@ extension Shard {
             HTTPReplyHead.begin("Link", into: &writer)
             commit(line, writer)
             guard appendLink(line, listing) else { return false }
-            writer = self.writer(line)
+            writer = unsafe self.writer(line)
         }
         HTTPReplyHead.finish(into: &writer)
         commit(line, writer)
@@ -465,14 +465,12 @@ extension Shard {
         let path = listing.path
         let last = listing.lastKey
         var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
-        unsafe prefix.withUnsafeBytes { prefix in
-            var query = ListQuery()
-            unsafe query.prefix = unsafe prefix
-            query.limit = listing.limit
-            unsafe query.writeLink(
-                path: path.bytes.unsafeBuffer, last: last.bytes.unsafeBuffer, into: &writer)
-        }
-        return unsafe append(line, UnsafeRawBufferPointer(writer.written).bytes)
+        var query = ListQuery()
+        query.prefix = prefix.bytes
+        query.limit = listing.limit
+        query.writeLink(
+            path: path.bytes, last: last.bytes, into: &writer)
+        return append(line, writer.bytes())
             && hasReplyRoom(line)
     }
 
@@ -522,7 +520,8 @@ extension Shard {
         var page = ListingPage()
         page.tableCount = store.keyspace.count(of: table)
         var scan = store.keyspace.list(
-            table, prefix: prefix.bytes, after: after.bytes, steps: ListingPage.stepsMax)
+            table, prefix: prefix.bytes, after: after.bytes,
+            steps: ListingPage.stepsMax)
         var last: Record?
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
             if isAsked?(record) != false, access.covers(record),
@@ -546,7 +545,7 @@ extension Shard {
     private mutating func add(
         _ record: Record, of table: TableNumber, withRecords: Bool, to page: inout ListingPage
     ) -> Bool {
-        let keyCount = unsafe LooseText.byteCount(record.key)
+        let keyCount = unsafe LooseText.byteCount(record.key.bytes)
         let owner = store.owners.name(of: record.owner.rawValue)
         var detail = RecordText.Detail.whole
         var textCount = keyCount + (withRecords ? 1 : 0)
@@ -566,7 +565,7 @@ extension Shard {
             }
         }
         unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
-            unsafe LooseText.write(record.key, into: &writer)
+            unsafe LooseText.write(record.key.bytes, into: &writer)
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
             if long == nil {

@@ -100,7 +100,7 @@ extension Shard {
         let items = unsafe ManyKeysItems(kind, copying: request.body.bytes)
         if let refusal = items.check(hashing: store.keyspace.hashing) {
             let status: HTTPStatus = refusal == .tooMany ? .contentTooLarge : .badRequest
-            return unsafe replyError(line, shape, status, refusal.sentence(in: request.body))
+            return unsafe replyError(line, shape, status, refusal.sentence(in: request.body.bytes))
         }
         let hasToken = store.isInCluster && kind == .store
         let ticket = awaitAnswer(line, hasToken ? shape.union(.withToken) : shape, pauses: true)
@@ -238,10 +238,10 @@ extension Shard {
         _ request: ManyKeysRequest, _ key: RawSpan
     ) -> [UInt8] {
         guard request.kind == .read else { return [] }
-        let count = unsafe JSONString.encodedCount(key.unsafeBuffer)
+        let count = JSONString.encodedCount(key)
         return unsafe Array(unsafeUninitializedCapacity: count + 1) { place, initialized in
             let room = unsafe UnsafeMutableRawBufferPointer(start: place.baseAddress, count: count)
-            let written = unsafe JSONString.encode(key.unsafeBuffer, into: room) ?? 0
+            let written = unsafe JSONString.encode(key, into: room) ?? 0
             unsafe place[written] = UInt8(ascii: ":")
             initialized = written + 1
         }
@@ -318,9 +318,9 @@ extension Shard {
         if request.work.needsSync { store.syncBeforeRevealing() }
         let (position, ticket) = (request.position, request.ticket)
         if store.commitPoint.mustDelay(position), let (status, error) = refusal {
-            unsafe error.withBytes {
+            error.withBytes {
                 let outcome = unsafe Outcome(
-                    status: status, body: .sentence($0), position: position)
+                    status: status, body: .sentence($0.unsafeBuffer), position: position)
                 postAnswer(outcome, to: number, ticket: ticket)
             }
         } else if store.commitPoint.mustDelay(position) {

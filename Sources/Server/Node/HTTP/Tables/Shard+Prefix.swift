@@ -4,6 +4,7 @@ import HTTPAPI
 import Keyspace
 import Machine
 import Pools
+import Safety
 import Storage
 import Wire
 
@@ -29,12 +30,13 @@ extension Shard {
             return replyError(line, shape, .badRequest, .badConsistency)
         }
         // The query is decoded into the memory that has the table's name.
-        let table = unsafe store.table(path.table.bytes, adding: false)
-        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let table = store.table(path.table, adding: false)
+        let name =
+            unsafe table == nil && mayBeElsewhere(path.table.unsafeBuffer) ? Array(path.table) : nil
         let query: ListQuery
         switch unsafe ListQuery.parse(
-            request.queryItems, request.bytes, scratch: http.scratch,
-            scratchBytes: HTTPState.scratchBytes)
+            request.queryItems, request.span,
+            scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         {
         case .malformed(let sentence):
             return replyError(line, shape, .badRequest, ErrorText(sentence))
@@ -42,9 +44,9 @@ extension Shard {
         }
         if let table,
             let (status, why) = unsafe refusal(
-                ofPrefix: query.prefix, in: table, to: asker, deletes: deletes)
+                ofPrefix: query.prefix.unsafeBuffer, in: table, to: asker, deletes: deletes)
         {
-            let topic = unsafe store.text(in: table, key: Array(query.prefix), isKey: false)
+            let topic = store.text(in: table, key: Array(query.prefix), isKey: false)
             return replyError(
                 line, shape, status,
                 asker.isSignedIn ? ErrorText(why).naming(topic) : tokenRefusal(request))
@@ -70,7 +72,7 @@ extension Shard {
             shard.mail.prefixRequests.give(1, from: payer)
             shard.replyTally(PrefixTally(result), as: deletes ? "deleted" : "count", ticket: ticket)
         }
-        let prefix = unsafe Array(query.prefix)
+        let prefix = Array(query.prefix)
         let hasToken = unsafe request.field(.xNeedletailToken) != nil
         let freshness = freshness(of: table, deletes ? .eventual : consistency, hasToken: hasToken)
         let run = { (shard: inout Shard, table: TableNumber) in

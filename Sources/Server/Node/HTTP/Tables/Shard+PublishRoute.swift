@@ -1,5 +1,6 @@
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -9,15 +10,15 @@ extension Shard {
     mutating func routePublish(
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
-        var work = unsafe TableWork(kind: .publish, table: 0, hash: 0, key: path.key)
+        var work = unsafe TableWork(kind: .publish, table: 0, hash: 0, key: path.key.unsafeBuffer)
         guard identify(request, &work) else {
             return replyError(line, shape, .unauthorized, tokenRefusal(request))
         }
         if let refusal = prepareWrite(&work, request) {
             return replyError(line, shape, refusal.status, refusal.sentence)
         }
-        guard let table = unsafe store.table(path.table.bytes, for: work.asker, writes: true) else {
-            return unsafe replyOutcome(line, shape, tableRefusal(Array(path.table), work))
+        guard let table = store.table(path.table, for: work.asker, writes: true) else {
+            return replyOutcome(line, shape, tableRefusal(Array(path.table), work))
         }
         work.table = table
         work.hash = unsafe store.keyspace.hashing.hash(table, work.key.bytes)

@@ -3,6 +3,7 @@ import Cluster
 import HTTPAPI
 import Keyspace
 import Replication
+import Safety
 import Storage
 import Wire
 
@@ -13,8 +14,9 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath,
         withRecords: Bool
     ) {
-        let table = unsafe store.table(path.table.bytes, adding: false)
-        let name = unsafe table == nil && mayBeElsewhere(path.table) ? Array(path.table) : nil
+        let table = store.table(path.table, adding: false)
+        let name =
+            unsafe table == nil && mayBeElsewhere(path.table.unsafeBuffer) ? Array(path.table) : nil
         listTable(line, request, shape, table, withRecords: withRecords, name: name)
     }
 
@@ -31,19 +33,19 @@ extension Shard {
         let asker = credential.asker(atMs: turn.wallMs)
         // The decoded parts of the path are no longer needed, so the scratch memory is free again.
         switch unsafe ListQuery.parse(
-            request.queryItems, request.bytes, scratch: http.scratch,
-            scratchBytes: HTTPState.scratchBytes)
+            request.queryItems, request.span,
+            scratch: ByteWriter(http.scratch, capacity: HTTPState.scratchBytes))
         {
         case .malformed(let sentence):
             if isOwn { countUse(by: asker, isServed: false) }
             replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
-            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix.bytes) {
+            if let table, !store.reading(table, asker).admits(prefix: query.prefix) {
                 if isOwn { countUse(by: asker, isServed: false) }
                 return asker.isSignedIn
                     ? replyError(
                         line, shape, .forbidden,
-                        mayNotRead(table, key: unsafe Array(query.prefix), isKey: false, asker))
+                        mayNotRead(table, key: Array(query.prefix), isKey: false, asker))
                     : replyError(line, shape, .unauthorized, tokenRefusal(request))
             }
             if isOwn { countUse(by: asker, isServed: true) }
@@ -59,18 +61,18 @@ extension Shard {
         _ line: Line, _ request: borrowing Request, _ shape: ReplyShape, _ path: TablePath
     ) {
         guard request.method == .put else {
-            guard let table = unsafe store.table(path.table.bytes, adding: false) else {
-                return unsafe mayBeElsewhere(path.table)
+            guard let table = store.table(path.table, adding: false) else {
+                return unsafe mayBeElsewhere(path.table.unsafeBuffer)
                     ? replySettings(line, shape, ofUnknown: Array(path.table))
                     : replyError(line, shape, .notFound, .noSuchTable)
             }
             return replySettings(line, shape, table)
         }
-        switch unsafe TableSettingsBody.parse(request.body) {
+        switch unsafe TableSettingsBody.parse(request.body.bytes) {
         case .refused(let refusal):
-            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body))
+            replyError(line, shape, .badRequest, unsafe refusal.sentence(in: request.body.bytes))
         case .settings(var settings):
-            guard let table = unsafe store.table(path.table.bytes, adding: true) else {
+            guard let table = store.table(path.table, adding: true) else {
                 return replyError(line, shape, .insufficientStorage, .tooManyTables)
             }
             if store.rules(of: table).write == .folder, settings.write ?? .owner != .owner {
@@ -142,8 +144,9 @@ extension Shard {
         _ line: Line, _ shape: ReplyShape, _ table: TableNumber
     ) {
         var writer = unsafe ByteWriter(http.scratch, capacity: HTTPState.scratchBytes)
+        let name = unsafe store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0)
         unsafe TableSettingsBody.write(
-            store.tables.name(table) ?? UnsafeRawBufferPointer(start: nil, count: 0),
+            name.bytes,
             rules: store.tables[table].rules,
             consistency: store.consistency(of: table), spread: store.spreadRule(of: table),
             logs: store.logsRule(of: table),

@@ -346,7 +346,7 @@ extension Shard {
         resp.pushed.removeAll()
         resp.pushed.version = sessions[session].context.version
         write(&resp.pushed)
-        _ = writer(line)
+        _ = unsafe writer(line)
         if unsafe !append(line, resp.pushed.written.bytes) { close(line) }
     }
 
