@@ -14,14 +14,13 @@ public struct Scopes: OptionSet, Sendable, BitwiseCopyable {
 
     /// The scope with this name, or nil. An unknown scope is a client error and is never ignored.
     public init?(name: RawSpan) {
-        let whole = 0..<name.byteCount
-        if name.matches("read", at: whole) {
+        if name.equals("read") {
             self = .read
-        } else if name.matches("write", at: whole) {
+        } else if name.equals("write") {
             self = .write
-        } else if name.matches("admin", at: whole) {
+        } else if name.equals("admin") {
             self = .admin
-        } else if name.matches("backend", at: whole) {
+        } else if name.equals("backend") {
             self = .backend
         } else {
             return nil
@@ -52,7 +51,7 @@ public enum APIKey {
 
     /// The digest used to look up a key. Returns nil, without hashing, if the key is malformed.
     public static func digest(of text: RawSpan) -> Digest? {
-        guard text.byteCount == textCount, text.matches("ntl_", at: 0..<4) else { return nil }
+        guard text.byteCount == textCount, text.extracting(0..<4).equals("ntl_") else { return nil }
         var scratch = InlineArray<32, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes

@@ -1,3 +1,4 @@
+import Safety
 /// The stored form of an account: a flat JSON object, so that an operator can read it.
 ///
 ///     {"id":"…","name":"alice","password":"$scrypt$…","state":"active","created_at":1795236826592}
@@ -44,20 +45,20 @@ extension Account {
             case .malformed: return nil
             case .end: break walk
             case .member(let member, .number(let number)):
-                guard encoded.matches("created_at", at: member) else { return nil }
+                guard encoded.extracting(member).equals("created_at") else { return nil }
                 createdAtMs = number
             case .member(let member, .text(let text)):
-                if encoded.matches("id", at: member) {
+                if encoded.extracting(member).equals("id") {
                     id = Identifier(encoded, text)
-                } else if encoded.matches("name", at: member) {
+                } else if encoded.extracting(member).equals("name") {
                     name = UserName(encoded, text)
-                } else if encoded.matches("email", at: member) {
-                    email = EMailAddress(text.map { encoded.byte($0) })
+                } else if encoded.extracting(member).equals("email") {
+                    email = EMailAddress(text.map { encoded[$0] })
                     if email == nil { return nil }
-                } else if encoded.matches("password", at: member) {
+                } else if encoded.extracting(member).equals("password") {
                     password = PasswordHash(encoded: encoded.extracting(text))
-                } else if encoded.matches("state", at: member) {
-                    state = State.allCases.first { encoded.matches($0.word, at: text) }
+                } else if encoded.extracting(member).equals("state") {
+                    state = State.allCases.first { encoded.extracting(text).equals($0.word) }
                 } else {
                     return nil
                 }

@@ -1,6 +1,3 @@
-internal import Glibc
-import Safety
-
 /// Token buckets for any number of principals in fixed memory.
 ///
 /// A bucket is one number: the time at which it is full again (the 'theoretical arrival time' of
@@ -10,7 +7,7 @@ import Safety
 ///
 /// If all eight entries of a set are in use, the one that would refill first is evicted. So a
 /// crowded table can only relax a limit. It never causes a refusal.
-@safe struct BucketTable: ~Copyable {
+struct BucketTable: ~Copyable {
     /// How fast a bucket fills and how much it holds.
     struct Shape: Equatable, Sendable, BitwiseCopyable {
         let intervalNs: UInt64
@@ -31,25 +28,18 @@ import Safety
 
     private static let ways = 8
 
-    private struct Entry: BitwiseCopyable {
-        var key: UInt64
-        var fullAtNs: UInt64
-    }
-
-    private let entries: UnsafeMutablePointer<Entry>
+    private var keys: ZeroedArray<UInt64>
+    private var fullAtNs: ZeroedArray<UInt64>
     private let setMask: Int
 
     /// Room for at least `capacity` buckets, rounded up to a power of two; 16 bytes each.
     init(capacity: Int) {
         var sets = 1
         while sets * Self.ways < capacity { sets *= 2 }
-        let memory = unsafe calloc(sets * Self.ways, MemoryLayout<Entry>.stride)
-        invariant(unsafe memory != nil, "out of memory for a table of buckets")
-        unsafe entries = memory!.bindMemory(to: Entry.self, capacity: sets * Self.ways)
+        keys = ZeroedArray(count: sets * Self.ways)
+        fullAtNs = ZeroedArray(count: sets * Self.ways)
         setMask = sets - 1
     }
-
-    deinit { unsafe free(entries) }
 
     /// Spends a token, if one is available.
     mutating func take(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
@@ -61,29 +51,30 @@ import Safety
 
     /// Spends at most `count` tokens, and returns their number.
     mutating func take(upTo count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) -> UInt64 {
-        let entry = unsafe find(key, nowNs: nowNs)
-        let owed = unsafe debt(entry, shape, nowNs)
+        let entry = find(key, nowNs: nowNs)
+        let owed = debt(entry, shape, nowNs)
         let taken = min(count, level(owed, shape).remaining)
         guard taken > 0 else { return 0 }
-        let place = unsafe entry ?? room(for: key, nowNs: nowNs)
-        unsafe place.pointee = Entry(key: key, fullAtNs: nowNs + owed + taken * shape.intervalNs)
+        let place = entry ?? room(for: key, nowNs: nowNs)
+        keys[place] = key
+        fullAtNs[place] = nowNs + owed + taken * shape.intervalNs
         return taken
     }
 
     /// Puts tokens back into the bucket.
     mutating func refund(_ count: UInt64, _ key: UInt64, _ shape: Shape, nowNs: UInt64) {
-        guard let entry = unsafe find(key, nowNs: nowNs) else { return }
-        unsafe entry.pointee.fullAtNs -= min(entry.pointee.fullAtNs, count * shape.intervalNs)
+        guard let entry = find(key, nowNs: nowNs) else { return }
+        fullAtNs[entry] -= min(fullAtNs[entry], count * shape.intervalNs)
     }
 
     /// Returns the bucket's level without spending a token.
     func look(_ key: UInt64, _ shape: Shape, nowNs: UInt64) -> Level {
-        level(unsafe debt(find(key, nowNs: nowNs), shape, nowNs), shape)
+        level(debt(find(key, nowNs: nowNs), shape, nowNs), shape)
     }
 
     /// Fills the bucket.
     mutating func fill(_ key: UInt64, nowNs: UInt64) {
-        if let entry = unsafe find(key, nowNs: nowNs) { unsafe entry.pointee.fullAtNs = 0 }
+        if let entry = find(key, nowNs: nowNs) { fullAtNs[entry] = 0 }
     }
 
     private func level(_ owed: UInt64, _ shape: Shape) -> Level {
@@ -96,30 +87,30 @@ import Safety
 
     /// The time until the bucket is full. It is capped at the refill time of an empty bucket, so
     /// that a clock that goes back locks nobody out.
-    @unsafe private func debt(
-        _ entry: UnsafeMutablePointer<Entry>?, _ shape: Shape, _ nowNs: UInt64
+    private func debt(
+        _ entry: Int?, _ shape: Shape, _ nowNs: UInt64
     ) -> UInt64 {
-        guard let entry = unsafe entry else { return 0 }
-        let fullAt = unsafe entry.pointee.fullAtNs
+        guard let entry else { return 0 }
+        let fullAt = fullAtNs[entry]
         return fullAt > nowNs ? min(fullAt - nowNs, shape.spanNs) : 0
     }
 
-    @unsafe private func find(_ key: UInt64, nowNs: UInt64) -> UnsafeMutablePointer<Entry>? {
-        let set = unsafe entries + (Int(truncatingIfNeeded: key) & setMask) * Self.ways
+    private func find(_ key: UInt64, nowNs: UInt64) -> Int? {
+        let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
         for way in 0..<Self.ways
-        where unsafe set[way].key == key && set[way].fullAtNs > nowNs {
-            return unsafe set + way
+        where keys[set + way] == key && fullAtNs[set + way] > nowNs {
+            return set + way
         }
         return nil
     }
 
-    @unsafe private func room(for key: UInt64, nowNs: UInt64) -> UnsafeMutablePointer<Entry> {
-        let set = unsafe entries + (Int(truncatingIfNeeded: key) & setMask) * Self.ways
+    private func room(for key: UInt64, nowNs: UInt64) -> Int {
+        let set = (Int(truncatingIfNeeded: key) & setMask) * Self.ways
         var chosen = 0
         for way in 1..<Self.ways
-        where unsafe set[way].fullAtNs < set[chosen].fullAtNs {
+        where fullAtNs[set + way] < fullAtNs[set + chosen] {
             chosen = way
         }
-        return unsafe set + chosen
+        return set + chosen
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 /// What a token is for. A refresh token can only be exchanged for new tokens.
 public enum TokenUse: Sendable, BitwiseCopyable {
     case access, refresh
@@ -54,33 +55,33 @@ public struct Claims: Equatable, Sendable, BitwiseCopyable {
             case .malformed: return nil
             case .end: break walk
             case .member(let member, .number(let number)):
-                if payload.matches("exp", at: member), expiresAtS == nil {
+                if payload.extracting(member).equals("exp"), expiresAtS == nil {
                     expiresAtS = number
-                } else if payload.matches("iat", at: member), issuedAtS == nil {
+                } else if payload.extracting(member).equals("iat"), issuedAtS == nil {
                     issuedAtS = number
                 } else {
                     return nil
                 }
             case .member(let member, .text(let text)):
-                if payload.matches("iss", at: member), !isOurs {
-                    isOurs = payload.matches(Token.issuer, at: text)
+                if payload.extracting(member).equals("iss"), !isOurs {
+                    isOurs = payload.extracting(text).equals(Token.issuer)
                     if !isOurs { return nil }
-                } else if payload.matches("sub", at: member), subject == nil {
+                } else if payload.extracting(member).equals("sub"), subject == nil {
                     subject = Identifier(payload, text)
                     if subject == nil { return nil }
-                } else if payload.matches("name", at: member), name == nil {
+                } else if payload.extracting(member).equals("name"), name == nil {
                     name = UserName(payload, text)
                     if name == nil { return nil }
-                } else if payload.matches("jti", at: member), token == nil {
+                } else if payload.extracting(member).equals("jti"), token == nil {
                     token = Identifier(payload, text)
                     if token == nil { return nil }
-                } else if payload.matches("sid", at: member), login == nil {
+                } else if payload.extracting(member).equals("sid"), login == nil {
                     login = Identifier(payload, text)
                     if login == nil { return nil }
-                } else if payload.matches("typ", at: member), use == nil {
-                    if payload.matches(TokenUse.access.text, at: text) {
+                } else if payload.extracting(member).equals("typ"), use == nil {
+                    if payload.extracting(text).equals(TokenUse.access.text) {
                         use = .access
-                    } else if payload.matches(TokenUse.refresh.text, at: text) {
+                    } else if payload.extracting(text).equals(TokenUse.refresh.text) {
                         use = .refresh
                     } else {
                         return nil

@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Safety
 
 /// 32 bytes of SHA-256 or HMAC-SHA256, compared in constant time.
 public struct Digest: Hashable, Sendable, BitwiseCopyable {
@@ -13,7 +14,7 @@ public struct Digest: Hashable, Sendable, BitwiseCopyable {
     public init?(_ stored: RawSpan) {
         guard stored.byteCount == Self.byteCount else { return nil }
         self.init()
-        for index in 0..<Self.byteCount { bytes[index] = stored.byte(index) }
+        for index in 0..<Self.byteCount { bytes[index] = stored[index] }
     }
 
     public static func sha256(_ message: RawSpan) -> Digest {

@@ -1,3 +1,4 @@
+import Safety
 /// Logins that were revoked before their tokens expired, and how often each login was renewed.
 ///
 /// A login needs no entry until it is renewed or revoked. From then on it has one, until its tokens
@@ -223,10 +224,10 @@ extension EndedLogins.End {
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {
-        guard let object = JSONObject(unsafe encoded.withUnsafeBytes { unsafe Array($0) }) else {
+        guard let object = JSONObject(unsafe Array(encoded)) else {
             return nil
         }
-        let user = object.text("user").flatMap { unsafe Identifier($0.span.bytes) }
+        let user = object.text("user").flatMap { unsafe Identifier($0.bytes) }
         if let lastS = object.seconds("issued_up_to") {
             if let user, let untilS = object.seconds("until") {
                 let isByBackend = object.has("by")

@@ -1,3 +1,4 @@
+import Safety
 /// Walks one flat JSON object, the only JSON a token of ours holds: strings of plain printable
 /// ASCII without escapes, and whole numbers.
 ///
@@ -53,14 +54,14 @@ struct FlatObject: ~Escapable {
     }
 
     private mutating func take(_ byte: UInt8) -> Bool {
-        guard at < bytes.byteCount, bytes.byte(at) == byte else { return false }
+        guard at < bytes.byteCount, bytes[at] == byte else { return false }
         at += 1
         return true
     }
 
     private mutating func skipSpace() {
         while at < bytes.byteCount {
-            switch bytes.byte(at) {
+            switch bytes[at] {
             case 0x20, 0x09, 0x0a, 0x0d: at += 1
             default: return
             }
@@ -68,11 +69,11 @@ struct FlatObject: ~Escapable {
     }
 
     private mutating func string() -> Range<Int>? {
-        guard at < bytes.byteCount, bytes.byte(at) == UInt8(ascii: "\"") else { return nil }
+        guard at < bytes.byteCount, bytes[at] == UInt8(ascii: "\"") else { return nil }
         let start = at + 1
         var end = start
         while end < bytes.byteCount {
-            switch bytes.byte(end) {
+            switch bytes[end] {
             case UInt8(ascii: "\""):
                 at = end + 1
                 return start..<end
@@ -87,13 +88,13 @@ struct FlatObject: ~Escapable {
         let start = at
         var value: UInt64 = 0
         while at < bytes.byteCount, at - start <= Self.digitsMax {
-            let digit = bytes.byte(at) &- UInt8(ascii: "0")
+            let digit = bytes[at] &- UInt8(ascii: "0")
             guard digit < 10 else { break }
             value = value * 10 + UInt64(digit)
             at += 1
         }
         let count = at - start
         guard count > 0, count <= Self.digitsMax else { return nil }
-        return count > 1 && bytes.byte(start) == UInt8(ascii: "0") ? nil : value
+        return count > 1 && bytes[start] == UInt8(ascii: "0") ? nil : value
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 /// The proxies that we trust to report client addresses (`--trusted-proxy`).
 public struct TrustedProxies: Sendable {
     /// Enough for a hand-written list. Each block is checked for each hop of each request.
@@ -55,7 +56,7 @@ public struct ForwardedAddress: ~Copyable {
         var end = value.byteCount
         while plain.isOpen, end >= 0 {
             var start = end
-            while start > 0, value.byte(start - 1) != UInt8(ascii: ",") { start -= 1 }
+            while start > 0, value[start - 1] != UInt8(ascii: ",") { start -= 1 }
             Self.step(&plain, Self.node(value, trim(value, start..<end)), trusted)
             end = start - 1
         }
@@ -100,7 +101,7 @@ public struct ForwardedAddress: ~Copyable {
         var start = 0
         var quoted = false
         for index in 0..<end {
-            switch value.byte(index) {
+            switch value[index] {
             case UInt8(ascii: "\""): quoted.toggle()
             case UInt8(ascii: "\\") where quoted: return nil
             case UInt8(ascii: ",") where !quoted: start = index + 1
@@ -117,17 +118,17 @@ public struct ForwardedAddress: ~Copyable {
         while start < element.upperBound {
             var end = start
             var quoted = false
-            while end < element.upperBound, quoted || value.byte(end) != UInt8(ascii: ";") {
-                if value.byte(end) == UInt8(ascii: "\"") { quoted.toggle() }
+            while end < element.upperBound, quoted || value[end] != UInt8(ascii: ";") {
+                if value[end] == UInt8(ascii: "\"") { quoted.toggle() }
                 end += 1
             }
             let pair = trim(value, start..<end)
             if pair.count >= 4,
-                value.matchesAnyCase("for=", at: pair.lowerBound..<pair.lowerBound + 4)
+                value.extracting(pair.lowerBound..<pair.lowerBound + 4).equalsIgnoringCase("for=")
             {
                 var name = pair.lowerBound + 4..<pair.upperBound
-                if name.count >= 2, value.byte(name.lowerBound) == UInt8(ascii: "\""),
-                    value.byte(name.upperBound - 1) == UInt8(ascii: "\"")
+                if name.count >= 2, value[name.lowerBound] == UInt8(ascii: "\""),
+                    value[name.upperBound - 1] == UInt8(ascii: "\"")
                 {
                     name = name.lowerBound + 1..<name.upperBound - 1
                 }
@@ -142,19 +143,19 @@ public struct ForwardedAddress: ~Copyable {
     /// `1.2.3.4`, `1.2.3.4:5`, `2001:db8::1`, `[2001:db8::1]`, `[2001:db8::1]:5`.
     private static func node(_ value: RawSpan, _ range: Range<Int>) -> IPAddress? {
         guard let first = range.first else { return nil }
-        if value.byte(first) == UInt8(ascii: "[") {
-            guard let close = range.first(where: { value.byte($0) == UInt8(ascii: "]") }) else {
+        if value[first] == UInt8(ascii: "[") {
+            guard let close = range.first(where: { value[$0] == UInt8(ascii: "]") }) else {
                 return nil
             }
             guard isPort(value, close + 1..<range.upperBound),
                 let address = IPAddress(value, first + 1..<close)
             else { return nil }
             // Only IPv6 addresses, which contain a colon, may have brackets.
-            return (first + 1..<close).contains { value.byte($0) == UInt8(ascii: ":") }
+            return (first + 1..<close).contains { value[$0] == UInt8(ascii: ":") }
                 ? address : nil
         }
         if let address = IPAddress(value, range) { return address }
-        guard let colon = range.first(where: { value.byte($0) == UInt8(ascii: ":") }),
+        guard let colon = range.first(where: { value[$0] == UInt8(ascii: ":") }),
             isPort(value, colon..<range.upperBound)
         else { return nil }
         return IPAddress(value, first..<colon)
@@ -163,10 +164,10 @@ public struct ForwardedAddress: ~Copyable {
     /// Nothing, or a colon and up to five digits.
     private static func isPort(_ value: RawSpan, _ range: Range<Int>) -> Bool {
         guard let first = range.first else { return true }
-        guard value.byte(first) == UInt8(ascii: ":"), (2...6).contains(range.count) else {
+        guard value[first] == UInt8(ascii: ":"), (2...6).contains(range.count) else {
             return false
         }
-        return range.dropFirst().allSatisfy { value.byte($0) &- UInt8(ascii: "0") < 10 }
+        return range.dropFirst().allSatisfy { value[$0] &- UInt8(ascii: "0") < 10 }
     }
 }
 
@@ -174,7 +175,7 @@ public struct ForwardedAddress: ~Copyable {
 private func trim(_ value: RawSpan, _ range: Range<Int>) -> Range<Int> {
     var start = range.lowerBound
     var end = range.upperBound
-    while start < end, value.byte(start) == 0x20 || value.byte(start) == 0x09 { start += 1 }
-    while end > start, value.byte(end - 1) == 0x20 || value.byte(end - 1) == 0x09 { end -= 1 }
+    while start < end, value[start] == 0x20 || value[start] == 0x09 { start += 1 }
+    while end > start, value[end - 1] == 0x20 || value[end - 1] == 0x09 { end -= 1 }
     return start..<end
 }

@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Safety
 
 /// One HMAC-SHA256 key (RFC 2104), expanded once: the state of the hash after the inner and the
 /// outer pad.
@@ -6,6 +7,8 @@ internal import COpenSSL
 /// We implement HMAC on top of OpenSSL's hash. OpenSSL's own HMAC uses its providers, which cost
 /// 1.7 MB even on an idle node, and several allocations per MAC
 /// (docs/internals/decisions/0005-openssl-for-identity.md).
+///
+/// It is safe because it owns the two states, and gives out no address.
 @safe struct HMACKey: ~Copyable {
     private static let blockBytes = 64
 
@@ -19,7 +22,7 @@ internal import COpenSSL
             let hashed = Digest.sha256(key)
             for index in 0..<Digest.byteCount { block[index] = hashed.bytes[index] }
         } else {
-            for index in 0..<key.byteCount { block[index] = key.byte(index) }
+            for index in 0..<key.byteCount { block[index] = key[index] }
         }
         for position in 0..<2 {
             // The second round undoes the first pad and applies the other.

@@ -1,4 +1,5 @@
 internal import Glibc
+import Safety
 
 /// An IPv4 or IPv6 address as 128 bits; IPv4 in its mapped form `::ffff:a.b.c.d`, so that the
 /// same client is the same value whichever socket it came through.
@@ -22,7 +23,7 @@ public struct IPAddress: Hashable, Sendable, BitwiseCopyable {
         guard !range.isEmpty, range.count < 46 else { return nil }
         var isV6 = false
         for (position, index) in range.enumerated() {
-            let byte = text.byte(index)
+            let byte = text[index]
             if byte == 0 { return nil }
             if byte == UInt8(ascii: ":") { isV6 = true }
             terminated[position] = CChar(bitPattern: byte)
@@ -48,7 +49,7 @@ public struct IPAddress: Hashable, Sendable, BitwiseCopyable {
 
     public init?(_ text: String) {
         let bytes = Array(text.utf8)
-        self.init(unsafe bytes.span.bytes, 0..<bytes.count)
+        self.init(bytes.bytes, 0..<bytes.count)
     }
 
     public var isLoopback: Bool { isV4 ? low >> 24 & 0xff == 127 : high == 0 && low == 1 }
@@ -83,7 +84,7 @@ public struct AddressBlock: Hashable, Sendable, BitwiseCopyable {
     /// The check is strict because this setting decides whom to trust.
     public init?(_ text: RawSpan) {
         var slash = text.byteCount
-        for index in 0..<text.byteCount where text.byte(index) == UInt8(ascii: "/") {
+        for index in 0..<text.byteCount where text[index] == UInt8(ascii: "/") {
             slash = index
             break
         }
@@ -95,7 +96,7 @@ public struct AddressBlock: Hashable, Sendable, BitwiseCopyable {
             guard (1...3).contains(digits.count) else { return nil }
             length = 0
             for index in digits {
-                let digit = text.byte(index) &- UInt8(ascii: "0")
+                let digit = text[index] &- UInt8(ascii: "0")
                 guard digit < 10 else { return nil }
                 length = length * 10 + Int(digit)
             }
@@ -109,7 +110,7 @@ public struct AddressBlock: Hashable, Sendable, BitwiseCopyable {
         self.base = base
     }
 
-    public init?(_ text: String) { self.init(unsafe Array(text.utf8).span.bytes) }
+    public init?(_ text: String) { self.init(Array(text.utf8).bytes) }
 
     public func contains(_ address: IPAddress) -> Bool {
         address.high & mask.high == base.high && address.low & mask.low == base.low

@@ -1,3 +1,4 @@
+import Safety
 /// A permanent 128-bit id of a user (`sub`), a login (`sid`), a token (`jti`) or an API key.
 ///
 /// It consists of 16 random bytes from the caller, so it reveals no creation time or order. Its
@@ -22,7 +23,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
         var high: UInt64 = 0
         var low: UInt64 = 0
         for index in range {
-            guard let value = Self.value(text.byte(index)), high >> 59 == 0 else { return nil }
+            guard let value = Self.value(text[index]), high >> 59 == 0 else { return nil }
             high = high << 5 | low >> 59
             low = low << 5 | UInt64(value)
         }
@@ -58,7 +59,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public var isForLocalAdmin: Bool { high == 0 }
 
     private static func character(_ value: UInt8) -> UInt8 {
-        unsafe ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).utf8Start[Int(value)]
+        unsafe ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).bytes[Int(value)]
     }
 
     private static func value(_ character: UInt8) -> UInt8? {

@@ -26,7 +26,7 @@ public struct KeyRequest: Equatable, Sendable {
         }
         guard let name = object.text("name"),
             (1...StoredKey.nameCharactersMax).contains(name.characterCount),
-            unsafe name.withUnsafeBytes({ unsafe UTF8Text.isValid($0) }),
+            unsafe UTF8Text.isValid(name.bytes),
             name.allSatisfy({ $0 >= 0x20 && $0 != 0x7f })
         else { throw .name }
         self.name = name

@@ -193,8 +193,8 @@ public struct Logins: ~Copyable {
         throttle = LoginThrottle(
             settings.throttle,
             seed: SipKey(
-                low: unsafe seed.unsafeLoadUnaligned(as: UInt64.self),
-                high: unsafe seed.unsafeLoadUnaligned(fromByteOffset: 8, as: UInt64.self)))
+                low: unsafe seed.integer(at: 0, as: UInt64.self),
+                high: unsafe seed.integer(at: 8, as: UInt64.self)))
     }
 
     public var accountCount: Int { users.count }

@@ -62,7 +62,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     ) throws(Failure) -> PasswordHash {
         invariant(salt.byteCount == saltBytes, "a salt is 16 bytes")
         var kept = InlineArray<16, UInt8>(repeating: 0)
-        for index in 0..<saltBytes { kept[index] = salt.byte(index) }
+        for index in 0..<saltBytes { kept[index] = salt[index] }
         return PasswordHash(
             cost: cost, salt: kept, derived: try scrypt(secret.bytes, salt, cost))
     }
@@ -77,7 +77,7 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
     /// A hash of 32 random bytes that no secret matches. A comparison takes the normal time.
     init(unmatchable random: RawSpan, cost: Cost) {
         var salt = InlineArray<16, UInt8>(repeating: 0)
-        for index in 0..<Self.saltBytes { salt[index] = random.byte(index) }
+        for index in 0..<Self.saltBytes { salt[index] = random[index] }
         self.init(cost: cost, salt: salt, derived: Digest.sha256(random))
     }
 
@@ -86,12 +86,12 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         guard encoded.byteCount <= Self.encodedBytesMax else { return nil }
         var dollars = InlineArray<5, Int>(repeating: encoded.byteCount)
         var count = 0
-        for index in 0..<encoded.byteCount where encoded.byte(index) == UInt8(ascii: "$") {
+        for index in 0..<encoded.byteCount where encoded[index] == UInt8(ascii: "$") {
             guard count < 4 else { return nil }
             dollars[count] = index
             count += 1
         }
-        guard count == 4, dollars[0] == 0, encoded.matches("scrypt", at: 1..<dollars[1]),
+        guard count == 4, dollars[0] == 0, encoded.extracting(1..<dollars[1]).equals("scrypt"),
             let cost = Self.cost(encoded, dollars[1] + 1..<dollars[2])
         else { return nil }
         var salt = InlineArray<16, UInt8>(repeating: 0)
@@ -181,14 +181,15 @@ public struct PasswordHash: Equatable, Sendable, BitwiseCopyable {
         var at = range.lowerBound
         func value(_ name: StaticString) -> UInt8? {
             let count = name.utf8CodeUnitCount
-            guard at + count < range.upperBound, text.matches(name, at: at..<at + count) else {
+            guard at + count < range.upperBound, text.extracting(at..<at + count).equals(name)
+            else {
                 return nil
             }
             at += count
             var number = 0
             var digits = 0
             while at < range.upperBound, digits < 3 {
-                let digit = text.byte(at) &- UInt8(ascii: "0")
+                let digit = text[at] &- UInt8(ascii: "0")
                 guard digit < 10 else { break }
                 if digits == 0 && digit == 0 { return nil }
                 number = number * 10 + Int(digit)

@@ -6,6 +6,8 @@ internal import COpenSSL
 }
 
 /// A password or key that waits to be checked. It owns its memory and frees it.
+///
+/// It is safe because it lends its bytes only as a span that borrows it.
 @safe public struct Secret: ~Copyable, @unchecked Sendable {
     /// Longer ones are refused before any hashing: PBKDF2 inside scrypt reads all of it.
     public static let bytesMax = 1024

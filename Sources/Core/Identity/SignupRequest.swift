@@ -1,3 +1,4 @@
+import Safety
 /// The body of a sign-up, or of a login with an e-mail address.
 public struct SignupRequest: Sendable {
     public enum Fault: Error, Equatable, Sendable {
@@ -17,7 +18,7 @@ public struct SignupRequest: Sendable {
     public init(signingUp body: [UInt8]) throws(Fault) {
         let object = try Self.object(body)
         guard let email = object.text("email").flatMap({ EMailAddress($0) }) else { throw .email }
-        guard let name = object.text("username").flatMap({ unsafe UserName($0.span.bytes) }) else {
+        guard let name = object.text("username").flatMap({ unsafe UserName($0.bytes) }) else {
             throw .username
         }
         guard let password = object.text("password"),
@@ -39,7 +40,7 @@ public struct SignupRequest: Sendable {
             name = nil
         } else {
             guard object.has("username") else { throw .email }
-            guard let name = object.text("username").flatMap({ unsafe UserName($0.span.bytes) })
+            guard let name = object.text("username").flatMap({ unsafe UserName($0.bytes) })
             else { throw .username }
             self.name = name
             email = nil

@@ -36,7 +36,7 @@ public struct StoredKey: Equatable, Sendable {
         scopes: Scopes, read: TopicList?, write: TopicList?, expiresAtMs: UInt64,
         createdAtMs: UInt64
     ) {
-        let digest = unsafe APIKey.digest(of: key.span.bytes)
+        let digest = unsafe APIKey.digest(of: key.bytes)
         invariant(digest != nil, "an API key that is none")
         self.id = id
         self.user = user
@@ -70,7 +70,7 @@ public struct StoredKey: Equatable, Sendable {
         output.append(ascii: #"","hash":""#)
         var bytes: [UInt8] = []
         digest.append(to: &bytes)
-        unsafe Base64.append(bytes.span.bytes, .urlSafe, to: &output)
+        unsafe Base64.append(bytes.bytes, .urlSafe, to: &output)
         output.append(ascii: #"","#)
         appendMembers(to: &output) { "\($0)" }
         output.append(ascii: "}")
@@ -129,10 +129,10 @@ public struct StoredKey: Equatable, Sendable {
         guard encoded.count <= Self.encodedBytesMax,
             let object = JSONObject(encoded, membersMax: 16),
             object.names.allSatisfy({ known.contains($0) }),
-            let id = object.text("id").flatMap({ unsafe Identifier($0.span.bytes) }),
-            let user = object.text("user").flatMap({ unsafe Identifier($0.span.bytes) }),
-            let owner = object.text("owner").flatMap({ unsafe UserName($0.span.bytes) }),
-            let digest = object.number("hash").flatMap({ unsafe Digest($0.span.bytes) }),
+            let id = object.text("id").flatMap({ unsafe Identifier($0.bytes) }),
+            let user = object.text("user").flatMap({ unsafe Identifier($0.bytes) }),
+            let owner = object.text("owner").flatMap({ unsafe UserName($0.bytes) }),
+            let digest = object.number("hash").flatMap({ unsafe Digest($0.bytes) }),
             let name = object.text("name"), let prefix = object.text("key_prefix"),
             let scopes = object["scopes"].flatMap(Scopes.init(list:)),
             let createdAtMs = object.seconds("created_at")
@@ -161,7 +161,7 @@ extension Scopes {
         guard let words = JSONObject.array(list) else { return nil }
         self = []
         for word in words {
-            guard let name = JSONObject.string(word), let one = unsafe Scopes(name: name.span.bytes)
+            guard let name = JSONObject.string(word), let one = unsafe Scopes(name: name.bytes)
             else { return nil }
             insert(one)
         }
@@ -174,7 +174,7 @@ extension TopicList {
         guard let words = JSONObject.array(array) else { return nil }
         self.init()
         for word in words {
-            guard let topic = JSONObject.string(word), unsafe add(topic.span.bytes) else {
+            guard let topic = JSONObject.string(word), unsafe add(topic.bytes) else {
                 return nil
             }
         }

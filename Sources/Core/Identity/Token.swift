@@ -1,3 +1,4 @@
+import Safety
 internal import Wire
 
 /// The limits and constants that signing and verifying share (RFC 7515 compact form, HS256).
@@ -61,11 +62,11 @@ public struct TokenSigner: ~Copyable {
         token.reserveCapacity(512)
         token.append(ascii: Token.header)
         token.append(UInt8(ascii: "."))
-        Base64.append(unsafe payload.span.bytes, .urlSafe, to: &token)
+        Base64.append(payload.bytes, .urlSafe, to: &token)
         var signature: [UInt8] = []
-        key.code(of: unsafe token.span.bytes).append(to: &signature)
+        key.code(of: token.bytes).append(to: &signature)
         token.append(UInt8(ascii: "."))
-        Base64.append(unsafe signature.span.bytes, .urlSafe, to: &token)
+        Base64.append(signature.bytes, .urlSafe, to: &token)
         return token
     }
 }
@@ -86,7 +87,7 @@ public struct TokenVerifier: ~Copyable {
         else { return nil }
         self.key = HMACKey(key)
         if let formerKey {
-            self.formerKey = HMACKey(unsafe formerKey.span.bytes)
+            self.formerKey = HMACKey(formerKey.bytes)
         } else {
             self.formerKey = nil
         }
@@ -138,7 +139,7 @@ public struct TokenVerifier: ~Copyable {
         init?(_ token: RawSpan) {
             var first: Int?
             var second: Int?
-            for index in 0..<token.byteCount where token.byte(index) == UInt8(ascii: ".") {
+            for index in 0..<token.byteCount where token[index] == UInt8(ascii: ".") {
                 if first == nil {
                     first = index
                 } else if second == nil {
@@ -172,7 +173,7 @@ public struct TokenVerifier: ~Copyable {
     /// Whether the header names HS256 and nothing that would change how the token is read: `typ`
     /// is absent or `JWT`, and any other member (`crit`, `kid`, `jwk`, `zip`…) refuses the token.
     static func isHS256(_ token: RawSpan, _ range: Range<Int>) -> Bool {
-        if token.matches(Token.header, at: range) { return true }
+        if token.extracting(range).equals(Token.header) { return true }
         var scratch = InlineArray<192, UInt8>(repeating: 0)
         var span = scratch.mutableSpan
         var raw = unsafe span.mutableBytes
@@ -185,12 +186,12 @@ public struct TokenVerifier: ~Copyable {
             switch object.next() {
             case .end: return algorithmSeen
             case .member(let name, .text(let value))
-            where header.matches("alg", at: name) && !algorithmSeen:
-                guard header.matches("HS256", at: value) else { return false }
+            where header.extracting(name).equals("alg") && !algorithmSeen:
+                guard header.extracting(value).equals("HS256") else { return false }
                 algorithmSeen = true
             case .member(let name, .text(let value))
-            where header.matches("typ", at: name) && !typeSeen:
-                guard header.matchesAnyCase("jwt", at: value) else { return false }
+            where header.extracting(name).equals("typ") && !typeSeen:
+                guard header.extracting(value).equalsIgnoringCase("jwt") else { return false }
                 typeSeen = true
             case .member, .malformed: return false
             }

@@ -48,6 +48,9 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 /// every byte, so a hash collision grants no access. The seeded hash only chooses the set. Only
 /// verified credentials are cached, so an attacker's guesses evict nothing. A full set evicts by
 /// the CLOCK algorithm.
+///
+/// It is safe because it owns its memory, masks each set number, and refuses a credential that does
+/// not fit a slot.
 @safe public struct TokenCache: ~Copyable {
     /// Anything shorter can't be a token or a key of ours; the hash reads the last 16 bytes.
     public static let tokenBytesMin = 32
@@ -69,9 +72,9 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private let slotBytes: Int
     private let slots: UnsafeMutableRawPointer
     /// Per slot the hash with its lowest bit set, or zero for a free slot.
-    private let tags: UnsafeMutablePointer<UInt64>
+    private var tags: ZeroedArray<UInt64>
     /// Per set: bits 0-3 mark the recently used slots, and bits 4-5 are the CLOCK hand.
-    private let clocks: UnsafeMutablePointer<UInt8>
+    private var clocks: ZeroedArray<UInt8>
     private let setMask: Int
     private let seed: SipKey
     private var revocations: UInt64 = 0
@@ -90,24 +93,19 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
         let count = sets * Self.ways
         setMask = sets - 1
         self.seed = seed
-        let memory = unsafe calloc(count, slotBytes)
-        let tagMemory = unsafe calloc(count, MemoryLayout<UInt64>.stride)
-        let clockMemory = unsafe calloc(sets, 1)
-        invariant(
-            unsafe memory != nil && tagMemory != nil && clockMemory != nil,
-            "out of memory for the token cache")
-        unsafe slots = memory!
-        unsafe tags = tagMemory!.bindMemory(to: UInt64.self, capacity: count)
-        unsafe clocks = clockMemory!.bindMemory(to: UInt8.self, capacity: sets)
+        guard let memory = unsafe calloc(count, slotBytes) else {
+            invariantBroken("out of memory for the token cache")
+        }
+        unsafe slots = unsafe memory
+        tags = ZeroedArray(count: count)
+        clocks = ZeroedArray(count: sets)
     }
 
     deinit {
-        for slot in 0..<(setMask + 1) * Self.ways where unsafe tags[slot] != 0 {
+        for slot in 0..<(setMask + 1) * Self.ways where tags[slot] != 0 {
             unsafe wipe(slots + slot * slotBytes, slotBytes)
         }
         unsafe free(slots)
-        unsafe free(tags)
-        unsafe free(clocks)
     }
 
     public var baseline: Baseline { Baseline(revocations: revocations) }
@@ -115,7 +113,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     /// The principal of a credential that verified before and is in force at `nowS`.
     public mutating func principal(for credential: RawSpan, nowS: UInt64) -> Principal? {
         guard let (set, tag) = place(credential) else { return nil }
-        for way in 0..<Self.ways where unsafe tags[set * Self.ways + way] == tag {
+        for way in 0..<Self.ways where tags[set * Self.ways + way] == tag {
             let slot = set * Self.ways + way
             guard isSame(credential, slot) else { continue }
             let principal = principal(at: slot)
@@ -123,8 +121,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
                 drop(slot)
                 return nil
             }
-            let clocks = unsafe clocks
-            unsafe clocks[set] |= 1 << UInt8(way)
+            clocks[set] |= 1 << UInt8(way)
             return principal
         }
         return nil
@@ -138,7 +135,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
             let (set, tag) = place(credential)
         else { return }
         let slot = set * Self.ways + room(in: set, for: credential, tag: tag, nowS: nowS)
-        if unsafe tags[slot] != 0 { drop(slot) }
+        if tags[slot] != 0 { drop(slot) }
         let base = unsafe slots + slot * slotBytes
         unsafe base.storeBytes(of: principal, as: Principal.self)
         unsafe base.storeBytes(
@@ -147,7 +144,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
             unsafe (base + Self.tokenOffset).copyMemory(
                 from: bytes.baseAddress!, byteCount: bytes.count)
         }
-        unsafe tags[slot] = tag
+        tags[slot] = tag
         count += 1
     }
 
@@ -155,7 +152,7 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     public mutating func revoke(where matches: (Principal) -> Bool) {
         revocations += 1
         for slot in 0..<(setMask + 1) * Self.ways
-        where unsafe tags[slot] != 0 && matches(principal(at: slot)) {
+        where tags[slot] != 0 && matches(principal(at: slot)) {
             drop(slot)
         }
     }
@@ -166,9 +163,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
 
     private mutating func drop(_ slot: Int) {
         unsafe wipe(slots + slot * slotBytes, slotBytes)
-        unsafe tags[slot] = 0
-        let clocks = unsafe clocks
-        unsafe clocks[slot / Self.ways] &= ~(1 << UInt8(slot % Self.ways))
+        tags[slot] = 0
+        clocks[slot / Self.ways] &= ~(1 << UInt8(slot % Self.ways))
         count -= 1
     }
 
@@ -178,10 +174,8 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     private func place(_ credential: RawSpan) -> (set: Int, tag: UInt64)? {
         let length = credential.byteCount
         guard length >= Self.tokenBytesMin, length <= tokenBytesMax else { return nil }
-        let first = unsafe credential.unsafeLoadUnaligned(
-            fromByteOffset: length - 16, as: UInt64.self)
-        let second = unsafe credential.unsafeLoadUnaligned(
-            fromByteOffset: length - 8, as: UInt64.self)
+        let first = credential.integer(at: length - 16, as: UInt64.self)
+        let second = credential.integer(at: length - 8, as: UInt64.self)
         let once = (first ^ seed.low).multipliedFullWidth(by: second ^ seed.high)
         let twice = (once.high ^ once.low ^ UInt64(length)).multipliedFullWidth(
             by: seed.low ^ seed.high | 1)
@@ -224,20 +218,20 @@ public struct Principal: Equatable, Sendable, BitwiseCopyable {
     ) -> Int {
         for way in 0..<Self.ways {
             let slot = set * Self.ways + way
-            if unsafe tags[slot] == tag && isSame(credential, slot) { return way }
+            if tags[slot] == tag && isSame(credential, slot) { return way }
         }
         for way in 0..<Self.ways {
             let slot = set * Self.ways + way
-            if unsafe tags[slot] == 0 || principal(at: slot).expiresAtS <= nowS { return way }
+            if tags[slot] == 0 || principal(at: slot).expiresAtS <= nowS { return way }
         }
-        let clock = unsafe clocks[set]
+        let clock = clocks[set]
         var hand = Int(clock >> 4)
         var asked = clock & 15
         while asked >> UInt8(hand) & 1 == 1 {
             asked &= ~(1 << UInt8(hand))
             hand = (hand + 1) % Self.ways
         }
-        unsafe clocks[set] = UInt8((hand + 1) % Self.ways) << 4 | asked
+        clocks[set] = UInt8((hand + 1) % Self.ways) << 4 | asked
         return hand
     }
 }

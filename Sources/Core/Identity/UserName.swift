@@ -1,3 +1,4 @@
+import Safety
 /// A user's name: 1 to 64 of `A-Za-z0-9._-`, beginning with a letter or a digit.
 ///
 /// Table names use the same characters. A name needs no escaping in URLs, JSON, RESP, log lines and
@@ -15,7 +16,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         words = InlineArray(repeating: 0)
         length = UInt8(range.count)
         for (position, index) in range.enumerated() {
-            let byte = text.byte(index)
+            let byte = text[index]
             switch byte {
             case UInt8(ascii: "a")...UInt8(ascii: "z"), UInt8(ascii: "A")...UInt8(ascii: "Z"),
                 UInt8(ascii: "0")...UInt8(ascii: "9"):
@@ -30,7 +31,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
 
     public init?(_ text: RawSpan) { self.init(text, 0..<text.byteCount) }
 
-    public init?(_ text: String) { self.init(unsafe Array(text.utf8).span.bytes) }
+    public init?(_ text: String) { self.init(unsafe Array(text.utf8).bytes) }
 
     /// A placeholder name for an unknown e-mail address. No account can have it, because it begins
     /// with an underscore. So such a login is refused, counted and throttled like any other.
@@ -38,7 +39,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         words = InlineArray(repeating: 0)
         length = 0
         var text = Array("_".utf8)
-        let digest = Digest.sha256(unsafe email.folded.span.bytes)
+        let digest = Digest.sha256(unsafe email.folded.bytes)
         for place in 0..<16 { text.append(UInt8(ascii: "a") + digest.bytes[place] % 26) }
         for (position, byte) in text.enumerated() {
             words[position / 8] |= UInt64(byte) << UInt64(8 * (position % 8))

@@ -1,3 +1,4 @@
+import Safety
 /// Secrets that a password hash has confirmed in the last minutes, so that the next connections of
 /// a pool cost no hash.
 ///
@@ -53,7 +54,7 @@ struct VerifiedSecrets: ~Copyable {
         var message = account.password.encoded
         account.name.append(to: &message)
         secret.append(to: &message)
-        return key.code(of: unsafe message.span.bytes)
+        return key.code(of: unsafe message.bytes)
     }
 
     private func ways(of proof: Digest) -> Range<Int> {

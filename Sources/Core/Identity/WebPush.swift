@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Safety
 import Wire
 
 /// The cryptography of Web Push: the encryption of a message for one browser (RFC 8291), and the
@@ -100,8 +101,8 @@ public enum WebPush {
     /// HMAC-SHA256.
     public static func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
         var output: [UInt8] = []
-        let expanded = unsafe HMACKey(key.span.bytes)
-        unsafe expanded.code(of: message.span.bytes).append(to: &output)
+        let expanded = unsafe HMACKey(key.bytes)
+        unsafe expanded.code(of: message.bytes).append(to: &output)
         return output
     }
 
@@ -124,7 +125,7 @@ public enum WebPush {
 
 private func encoded(_ bytes: [UInt8]) -> [UInt8] {
     var text: [UInt8] = []
-    unsafe Base64.append(bytes.span.bytes, .urlSafe, to: &text)
+    unsafe Base64.append(bytes.bytes, .urlSafe, to: &text)
     return text
 }
 
@@ -182,7 +183,7 @@ private enum P256 {
         guard let key = unsafe EC_KEY_new() else { return nil }
         defer { unsafe EC_KEY_free(key) }
         var hash: [UInt8] = []
-        unsafe Digest.sha256(message.span.bytes).append(to: &hash)
+        unsafe Digest.sha256(message.bytes).append(to: &hash)
         guard unsafe EC_KEY_set_group(key, group) == 1,
             unsafe EC_KEY_set_private_key(key, number) == 1,
             let signature = unsafe ECDSA_do_sign(hash, Int32(hash.count), key)

@@ -1,3 +1,4 @@
+import Safety
 /// The claims we use from a token issued by an application's backend or its login service. Every
 /// other claim is ignored (RFC 7519 section 4).
 public struct ApplicationClaims: Equatable, Sendable {
@@ -77,7 +78,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     }
 
     private static func hash(_ text: [UInt8]) -> Identifier {
-        let digest = Digest.sha256(unsafe text.span.bytes)
+        let digest = Digest.sha256(unsafe text.bytes)
         var high: UInt64 = 0
         var low: UInt64 = 0
         for index in 0..<8 {
@@ -152,7 +153,7 @@ private struct TopicLists {
                             == Array("exact".utf8),
                         // An exact match must not become a prefix. A star alone is every topic.
                         text.count == 1 || text.last != UInt8(ascii: "*"),
-                        list.add(unsafe text.span.bytes)
+                        list.add(unsafe text.bytes)
                     else { return false }
                 }
                 if reads { read = list } else { write = list }
@@ -175,7 +176,7 @@ private struct TopicLists {
         guard let elements = JSONObject.array(value) else { return nil }
         var list = TopicList()
         for element in elements {
-            guard let topic = JSONObject.string(element), list.add(unsafe topic.span.bytes) else {
+            guard let topic = JSONObject.string(element), list.add(unsafe topic.bytes) else {
                 return nil
             }
         }

@@ -1,3 +1,4 @@
+import Safety
 internal import Wire
 
 public enum ApplicationVerdict: Equatable, Sendable {
@@ -51,7 +52,7 @@ public struct ApplicationVerifier: ~Copyable {
         else { return nil }
         self.secret = HMACKey(secret)
         if let formerSecret {
-            self.formerSecret = HMACKey(unsafe formerSecret.span.bytes)
+            self.formerSecret = HMACKey(unsafe formerSecret.bytes)
         } else {
             self.formerSecret = nil
         }
@@ -77,7 +78,7 @@ public struct ApplicationVerifier: ~Copyable {
         else { return false }
         return keys.verify(
             token.extracting(0..<parts.payload.upperBound),
-            signature: unsafe signature.span.bytes, algorithm: algorithm, name: header.text("kid"))
+            signature: unsafe signature.bytes, algorithm: algorithm, name: header.text("kid"))
     }
 
     private static func header(of token: RawSpan, _ parts: TokenVerifier.Parts) -> JSONObject? {
@@ -135,7 +136,7 @@ public struct ApplicationVerifier: ~Copyable {
         }
         let message = token.extracting(0..<parts.payload.upperBound)
         if algorithm == .hs256 {
-            guard let code = Digest(unsafe signature.span.bytes), isOurs(message, code) else {
+            guard let code = Digest(unsafe signature.bytes), isOurs(message, code) else {
                 return .refused(.wrongSignature)
             }
         } else {
@@ -144,7 +145,7 @@ public struct ApplicationVerifier: ~Copyable {
             guard
                 isSigned
                     ?? keys.verify(
-                        message, signature: unsafe signature.span.bytes, algorithm: algorithm,
+                        message, signature: unsafe signature.bytes, algorithm: algorithm,
                         name: keyName)
             else {
                 if let keyName, keys.lacks(keyName) { return .unknownKey }
@@ -170,10 +171,6 @@ public struct ApplicationVerifier: ~Copyable {
     }
 
     private static func decoded(_ token: RawSpan, _ range: Range<Int>) -> [UInt8]? {
-        var output = [UInt8](repeating: 0, count: range.count)
-        var span = output.mutableSpan
-        var raw = unsafe span.mutableBytes
-        guard let count = Base64.decode(token, range, .urlSafe, into: &raw) else { return nil }
-        return Array(output.prefix(count))
+        Base64.decoded(token.extracting(range), .urlSafe)
     }
 }

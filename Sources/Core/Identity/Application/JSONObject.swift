@@ -1,3 +1,4 @@
+import Safety
 internal import Wire
 
 /// Looks up members by name in a small external JSON object, such as a token's claims.
@@ -59,7 +60,7 @@ public struct JSONObject {
         var span = output.mutableSpan
         var raw = unsafe span.mutableBytes
         guard
-            let count = unsafe Base64.decode(text.span.bytes, 0..<text.count, .urlSafe, into: &raw)
+            let count = unsafe Base64.decode(text.bytes, 0..<text.count, .urlSafe, into: &raw)
         else { return nil }
         return Array(output.prefix(count))
     }

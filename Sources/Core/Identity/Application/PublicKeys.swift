@@ -1,4 +1,5 @@
 internal import COpenSSL
+import Safety
 
 /// How a token is signed (RFC 7518 section 3.1). Anything else is refused, `none` above all.
 public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
@@ -18,17 +19,26 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
 /// (RFC 7517) as Keycloak, Auth0 and their like publish it.
 ///
 /// Each key has the one algorithm that its kind allows, so a token can't choose how it is checked.
-@safe public final class PublicKeys: @unchecked Sendable {
+public final class PublicKeys: @unchecked Sendable {
     /// Providers publish two or three; while they rotate keys, a few more.
     public static let keysMax = 32
     /// RFC 7518 section 3.3.
     static let rsaBitsMin: Int32 = 2048
 
-    @safe private struct Key {
+    /// It is safe because it owns the key, and the pointer can only be read with `unsafe`.
+    @safe private final class Key {
         let algorithm: TokenAlgorithm
         /// The `kid`, as the token's header names it; a PEM file has none.
         let name: [UInt8]?
         let key: OpaquePointer
+
+        init(algorithm: TokenAlgorithm, name: [UInt8]?, key: OpaquePointer) {
+            self.algorithm = algorithm
+            self.name = name
+            self.key = key
+        }
+
+        deinit { EVP_PKEY_free(key) }
     }
 
     /// Why a key file is unusable, as a message for the operator.
@@ -39,8 +49,6 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
     private var keys: [Key] = []
 
     private init() {}
-
-    deinit { for key in keys { unsafe EVP_PKEY_free(key.key) } }
 
     public var count: Int { keys.count }
 
@@ -95,19 +103,13 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
         // Ed25519 has a built-in hash, so OpenSSL must get no digest.
         let hash = unsafe algorithm == .edDSA ? nil : EVP_sha256()
         guard unsafe EVP_DigestVerifyInit(context, nil, hash, nil, key) == 1 else { return false }
-        var given: [UInt8] = []
-        for index in 0..<signature.byteCount { given.append(signature.byte(index)) }
+        var given = Array(signature)
         if algorithm == .es256 {
             guard let der = der(ofPair: given) else { return false }
             given = der
         }
-        return unsafe message.withUnsafeBytes { message in
-            unsafe given.withUnsafeBufferPointer { given in
-                unsafe EVP_DigestVerify(
-                    context, given.baseAddress, given.count,
-                    message.baseAddress?.assumingMemoryBound(to: UInt8.self), message.count) == 1
-            }
-        }
+        let text = Array(message)
+        return EVP_DigestVerify(context, given, given.count, text, text.count) == 1
     }
 
     /// Converts an ECDSA signature to DER for OpenSSL. A token holds its two numbers side by side,
@@ -115,10 +117,8 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
     private static func der(ofPair pair: [UInt8]) -> [UInt8]? {
         guard pair.count == 64, let signature = unsafe ECDSA_SIG_new() else { return nil }
         defer { unsafe ECDSA_SIG_free(signature) }
-        let r = unsafe pair.withUnsafeBufferPointer { unsafe BN_bin2bn($0.baseAddress, 32, nil) }
-        let s = unsafe pair.withUnsafeBufferPointer {
-            unsafe BN_bin2bn($0.baseAddress! + 32, 32, nil)
-        }
+        let r = BN_bin2bn(pair, 32, nil)
+        let s = BN_bin2bn(Array(pair[32...]), 32, nil)
         guard unsafe ECDSA_SIG_set0(signature, r, s) == 1 else {
             unsafe BN_free(r)
             unsafe BN_free(s)
@@ -135,9 +135,9 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
 
     private func addPEM(_ text: [UInt8]) throws(Fault) {
         startCryptography()
-        let bio = unsafe text.withUnsafeBufferPointer {
-            unsafe BIO_new_mem_buf($0.baseAddress, Int32(clamping: $0.count))
-        }
+        // OpenSSL reads the text in place.
+        defer { extendLifetime(text) }
+        let bio = BIO_new_mem_buf(text.bytes.unsafeBuffer.baseAddress, Int32(clamping: text.count))
         defer { unsafe BIO_free(bio) }
         while count < Self.keysMax {
             guard let key = unsafe PEM_read_bio_PUBKEY(bio, nil, nil, nil) else { break }
@@ -278,6 +278,6 @@ public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
 extension TokenAlgorithm {
     func isNamed(_ text: [UInt8]?) -> Bool {
         guard let text else { return false }
-        return unsafe text.span.bytes.matches(name, at: 0..<text.count)
+        return text.bytes.equals(name)
     }
 }

@@ -1,3 +1,4 @@
+import Safety
 /// The topics of a token or an API key: `table/key`, or a prefix followed by `*`. The keyspace's
 /// `Grants` decides which keys they match.
 public struct TopicList: Equatable, Sendable {
@@ -15,7 +16,7 @@ public struct TopicList: Equatable, Sendable {
         guard topic.byteCount > 0, topic.byteCount <= Self.topicBytesMax,
             topics.count < Self.topicsMax
         else { return false }
-        topics.append(unsafe topic.withUnsafeBytes { unsafe Array($0) })
+        topics.append(unsafe Array(topic))
         return true
     }
 }
