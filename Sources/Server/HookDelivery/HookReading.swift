@@ -59,9 +59,9 @@ public struct HookReading: Sendable {
             isRestored || last?.stamp.rawValue ?? 0 <= end.revision
         else { return .outcome(.dropped(.all)) }
         if hook.isForPusher { return pusherMessage(isHeld: false, .all) }
-        let text = unsafe subject.withParts { table, key in
-            let text = unsafe EventText(gone: key, table: table, version: end.version, as: end.kind)
-            return Self.bytes(text.byteCount, text.write)
+        let text = subject.withParts { table, key in
+            let text = EventText(gone: key, table: table, version: end.version, as: end.kind)
+            return [UInt8](capacity: text.byteCount, writing: text.write)
         }
         return message(text, "\(end.revision) gone", .all)
     }
@@ -70,7 +70,7 @@ public struct HookReading: Sendable {
         let part = DeliveryQueue.Part.value(revision: record.revision)
         if isUnwanted { return .outcome(.dropped(part)) }
         if hook.isForPusher { return pusherMessage(isHeld: true, part) }
-        var text = unsafe EventText(
+        var text = EventText(
             .updated, table: store.tableName(record.table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version)
@@ -81,12 +81,13 @@ public struct HookReading: Sendable {
             case .tooLong: text.isTooLong = true
             case .length, .later, .text: return later(store.wallMs)
             }
-            body = Self.bytes(text.byteCount, text.write)
+            body = [UInt8](capacity: text.byteCount, writing: text.write)
         } else if record.valueCount <= Self.pushedBytesMax {
             body =
                 record.kind == .bytes
-                ? unsafe Array(record.value)
-                : JSONObject(Self.bytes(text.byteCount, text.write))?["value"].flatMap(Self.raw)
+                ? Array(record.value)
+                : JSONObject([UInt8](capacity: text.byteCount, writing: text.write))?["value"]
+                    .flatMap(Self.raw)
         }
         return message(
             fitting(body, "Updated"), "\(record.revision)", part, expiresAtMs: record.expiresAt)
@@ -95,7 +96,8 @@ public struct HookReading: Sendable {
     private func readEntry(of record: Record, _ entries: HookEvent.Entries, _ store: inout Store)
         -> Result
     {
-        let (log, after) = (Log(record), max(entries.after, floor))
+        let log = Log(record)
+        let after = max(entries.after, floor)
         var cursor = store.seek(log, hook.isPush ? .end : .after(after))
         var found: LogEntry?
         if hook.isPush {
@@ -116,21 +118,20 @@ public struct HookReading: Sendable {
             guard entries.closes, log.isClosed, !isUnwanted else { return .outcome(.dropped(.all)) }
             return message(text(.closed, nil, log), "\(record.created.rawValue) closed", .all)
         }
-        let (dueMs, part) = (
-            entry.timeMs + hook.waitMs, DeliveryQueue.Part.entries(upTo: entry.offset)
-        )
+        let dueMs = entry.timeMs + hook.waitMs
+        let part = DeliveryQueue.Part.entries(upTo: entry.offset)
         if hook.waitMs > 0, dueMs > store.wallMs { return .outcome(.postponed(untilMs: dueMs)) }
         if isUnwanted { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {
-            guard unsafe store.hasRoom(forText: entry.bytes.count) else {
+            guard store.hasRoom(forText: entry.bytes.count) else {
                 return later(store.wallMs)
             }
             body = text(.appended, entry, log)
-        } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
+        } else if entry.bytes.count <= Self.pushedBytesMax {
             body =
                 entry.kind == .data && !log.holdsJSON
-                ? unsafe Array(entry.bytes) : Self.raw(text(.appended, entry, log))
+                ? Array(entry.bytes) : Self.raw(text(.appended, entry, log))
         }
         return message(
             fitting(body, "Appended", offset: entry.offset), entry.offset.text, part,
@@ -138,8 +139,8 @@ public struct HookReading: Sendable {
     }
 
     private func pusherMessage(isHeld: Bool, _ part: DeliveryQueue.Part) -> Result {
-        let text = unsafe subject.withParts {
-            unsafe Webhook.text(ofKey: Array($1), isHeld: isHeld)
+        let text = subject.withParts {
+            Webhook.text(ofKey: Array($1), isHeld: isHeld)
         }
         return text.map { message($0, "", part) } ?? .outcome(.dropped(.all))
     }
@@ -162,8 +163,8 @@ public struct HookReading: Sendable {
     /// The body, or the event without its value if the body is too long for a push.
     private func fitting(_ body: [UInt8]?, _ event: String, offset: LogOffset? = nil) -> [UInt8] {
         if let body, !hook.isPush || body.count <= WebPush.messageBytesMax { return body }
-        let names = unsafe subject.withParts { table, key in
-            unsafe "\"table\":\(Self.quoted(table)),\"key\":\(Self.quoted(key))"
+        let names = subject.withParts { table, key in
+            "\"table\":\(Self.quoted(table)),\"key\":\(Self.quoted(key))"
         }
         let place = offset.map { ",\"offset\":\"\($0.text)\"" } ?? ""
         let text = Array("{\"event\":\"\(event)\",\(names)\(place)}".utf8)
@@ -172,12 +173,12 @@ public struct HookReading: Sendable {
     }
 
     private func text(_ kind: LogEventHead.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
-        unsafe subject.withParts { table, key in
-            let text = unsafe LogEventText(
+        subject.withParts { table, key in
+            let text = LogEventText(
                 LogEventHead(kind, at: entry?.offset ?? log.end), table: table, key: key,
                 entry: entry,
                 isJSON: log.holdsJSON)
-            return Self.bytes(text.byteCount, text.write)
+            return [UInt8](capacity: text.byteCount, writing: text.write)
         }
     }
 
@@ -186,15 +187,8 @@ public struct HookReading: Sendable {
         JSONObject(object)?["value"].map { JSONObject.string($0) ?? $0 }
     }
 
-    private static func quoted(_ text: UnsafeRawBufferPointer) -> String {
-        unsafe String(decoding: LooseText.quoted(Array(text)), as: UTF8.self)
+    private static func quoted(_ text: RawSpan) -> String {
+        String(decoding: LooseText.quoted(Array(text)), as: UTF8.self)
     }
 
-    private static func bytes(_ count: Int, _ write: (inout ByteWriter) -> Void) -> [UInt8] {
-        unsafe Array(unsafeUninitializedCapacity: count) { place, written in
-            var writer = unsafe ByteWriter(place.baseAddress.unsafelyUnwrapped, capacity: count)
-            write(&writer)
-            written = writer.count
-        }
-    }
 }

@@ -8,6 +8,8 @@ import Synchronization
 
 /// The thread that signs, encrypts and sends the requests of hooks. It decides nothing: every
 /// answer goes back to the `HookService` or the `NoticeQueue`.
+///
+/// It is safe because libcurl's state is private, never freed, and used only by the one thread.
 @safe final class HookSender: @unchecked Sendable {
     private static let timeoutMs = 15_000
     /// A push takes about 0.2 ms to encrypt. Answers are read between two such batches.

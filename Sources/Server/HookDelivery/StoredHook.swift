@@ -66,7 +66,7 @@ extension Store {
 
     mutating func ownerName(ofHook id: [UInt8]) -> [UInt8]? {
         let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard let user = unsafe Identifier(id.span.bytes, 0..<Identifier.textCount),
+        guard let user = Identifier(id.bytes, 0..<Identifier.textCount),
             let number = unsafe owners.number(adding: user, name: nameless.bytes)
         else { return nil }
         return Array(owners.name(of: number))
@@ -93,17 +93,17 @@ extension Store {
     /// The table of a key, if it exists, and the key.
     public mutating func with<Result>(
         _ subject: Subject, asTopic: Bool = false,
-        _ body: (inout Store, TableNumber?, UnsafeRawBufferPointer) -> Result
+        _ body: (inout Store, TableNumber?, RawSpan) -> Result
     ) -> Result {
-        unsafe subject.withParts(asTopic: asTopic) { name, key in
-            let table = unsafe table(name.bytes, adding: false)
-            return unsafe body(&self, table, key)
+        subject.withParts(asTopic: asTopic) { name, key in
+            let table = table(name, adding: false)
+            return body(&self, table, key)
         }
     }
 
     public mutating func shows(_ subject: Subject, to asker: Asker) -> Bool {
-        unsafe with(subject) { store, table, key in
-            let key = table.map { unsafe Key($0, key, store.keyspace.hashing) }
+        with(subject) { store, table, key in
+            let key = table.map { unsafe Key($0, key.unsafeBuffer, store.keyspace.hashing) }
             let record = key.flatMap { store.keyspace.get($0, at: store.wallMs) }
             return record.map { store.shows($0, to: asker) } ?? false
         }
@@ -118,7 +118,7 @@ extension Store {
 
     mutating func note(of change: HookedChange) -> HookNote {
         let subject = unsafe change.key.withUnsafeBytes {
-            unsafe Subject(table: tableName(change.table), key: $0)
+            unsafe Subject(table: tableName(change.table).bytes, key: $0.bytes)
         }
         let entries = change.entries.map {
             HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)

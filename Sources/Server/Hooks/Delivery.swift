@@ -68,7 +68,7 @@ public struct Delivery: Sendable {
 
     private static func base64(_ bytes: [UInt8]) -> String {
         var text: [UInt8] = []
-        unsafe Base64.append(bytes.span.bytes, .standard, to: &text)
+        unsafe Base64.append(bytes.bytes, .standard, to: &text)
         return String(decoding: text, as: UTF8.self)
     }
 }

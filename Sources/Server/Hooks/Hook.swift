@@ -1,5 +1,6 @@
 public import Identity
 import Keyspace
+import Safety
 
 /// A subscription that the node keeps for somebody who is not connected.
 public struct Hook: Equatable, Sendable {
@@ -119,12 +120,12 @@ public struct Subject: Hashable, Sendable {
 
     public init(_ text: [UInt8]) { self.text = text }
 
-    public init(table: UnsafeRawBufferPointer, key: UnsafeRawBufferPointer) {
+    public init(table: RawSpan, key: RawSpan) {
         var text: [UInt8] = []
         text.reserveCapacity(table.count + 1 + key.count)
-        unsafe text.append(contentsOf: table)
+        text.append(bytes: table)
         text.append(UInt8(ascii: "/"))
-        unsafe text.append(contentsOf: key)
+        text.append(bytes: key)
         self.text = text
     }
 
@@ -133,15 +134,14 @@ public struct Subject: Hashable, Sendable {
     /// Calls `body` with the table's name and the key. `asTopic` leaves out the star of a prefix.
     public func withParts<Result>(
         asTopic: Bool = false,
-        _ body: (_ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer) -> Result
+        _ body: (_ table: RawSpan, _ key: RawSpan) -> Result
     ) -> Result {
         let end = text.count - (asTopic && isPrefix ? 1 : 0)
         let slash = text.firstIndex(of: UInt8(ascii: "/")) ?? end
-        return unsafe text.withUnsafeBytes {
-            unsafe body(
-                UnsafeRawBufferPointer(rebasing: $0[..<slash]),
-                UnsafeRawBufferPointer(rebasing: $0[min(slash + 1, end)..<end]))
-        }
+        let text = text
+        return body(
+            text.bytes.extracting(0..<slash),
+            text.bytes.extracting(min(slash + 1, end)..<end))
     }
 
     public func covers(_ key: Subject) -> Bool {
@@ -150,8 +150,8 @@ public struct Subject: Hashable, Sendable {
 
     /// The placement group of the key.
     public var group: Int {
-        unsafe withParts { table, key in
-            unsafe Slot.group(Slot.of(key.bytes, offset: Slot.offset(.shared, table: table.bytes)))
+        withParts { table, key in
+            Slot.group(Slot.of(key.bytes, offset: Slot.offset(.shared, table: table.bytes)))
         }
     }
 
@@ -160,14 +160,14 @@ public struct Subject: Hashable, Sendable {
 
     /// Hashes the text in one call. `Array` would hash its bytes one by one.
     public func hash(into hasher: inout Hasher) {
-        unsafe text.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
+        text.withUnsafeBytes { hasher.combine(bytes: $0) }
     }
 }
 
 /// 128 bits of SHA-256, as 26 letters and digits.
 func shortDigest(_ message: [UInt8]) -> [UInt8] {
     var bytes: [UInt8] = []
-    unsafe Digest.sha256(message.span.bytes).append(to: &bytes)
+    Digest.sha256(message.bytes).append(to: &bytes)
     func word(_ start: Int) -> UInt64 {
         bytes[start..<start + 8].reduce(0) { $0 << 8 | UInt64($1) }
     }

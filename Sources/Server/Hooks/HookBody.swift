@@ -69,7 +69,7 @@ public enum HookBody {
     public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
         guard let object = object(body, of: ["seen", "offset"]),
             let log = subject(object.text("seen")), let text = object.text("offset"),
-            let offset = unsafe text.withUnsafeBytes({ unsafe LogOffset($0.bytes) })
+            let offset = unsafe LogOffset(text.bytes)
         else {
             throw HookFault(
                 "The body needs seen (a log's table/key) and offset (an entry's offset)")
@@ -94,7 +94,7 @@ public enum HookBody {
 
     private static func milliseconds(_ text: [UInt8]) throws(HookFault) -> Int64 {
         if ["0", "0s", "0ms"].contains(String(decoding: text, as: UTF8.self)) { return 0 }
-        guard let waitMs = unsafe TTL.parse(text.span.bytes), waitMs <= waitMsMax else {
+        guard let waitMs = unsafe TTL.parse(text.bytes), waitMs <= waitMsMax else {
             throw HookFault("wait must be a duration such as 10s or 5m, at most 24h")
         }
         return waitMs

@@ -31,17 +31,12 @@ struct OutboxRow {
     var fault: String? {
         let table = table
         guard kind != nil, (1...Key.bytesMax).contains(topic.count - table.count - 1),
-            unsafe table.withUnsafeBytes({
-                unsafe TableName.judge($0) == .good
-                    && !$0.elementsEqual(Tables.filesName.unsafeBuffer)
-            })
+            TableName.judge(table.bytes) == .good, unsafe !table.elementsEqual(Tables.filesName.unsafeBuffer)
         else { return "The node does not take this verb or topic" }
         if verb == "delete" { return nil }
         if value.isEmpty { return "The value is longer than --max-value allows" }
         guard
-            case .invalid(let offset, let reason) = unsafe value.withUnsafeBytes({
-                unsafe JSONValidator.validate($0)
-            })
+            case .invalid(let offset, let reason) = JSONValidator.validate(value.bytes)
         else { return nil }
         return ErrorText.notJSON(at: offset, reason).string
     }

@@ -101,14 +101,10 @@ public struct APIRequest {
     private static func decoded(_ text: ArraySlice<UInt8>, _ part: Percent.Part) throws(APIRefusal)
         -> [UInt8]
     {
-        var room = [UInt8](repeating: 0, count: text.count + 1)
-        let count = unsafe room.withUnsafeMutableBufferPointer { room in
-            var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
-            return unsafe text.withUnsafeBytes {
-                unsafe Percent.decode($0.bytes, as: part, into: &writer)
-            }
+        let text = Array(text)
+        guard let bytes = Percent.decoded(text.bytes, as: part) else {
+            throw APIRefusal("A % must be followed by two hexadecimal digits")
         }
-        guard let count else { throw APIRefusal("A % must be followed by two hexadecimal digits") }
-        return Array(room[..<count])
+        return bytes
     }
 }
