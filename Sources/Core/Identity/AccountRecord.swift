@@ -1,4 +1,5 @@
 import Safety
+
 /// The stored form of an account: a flat JSON object, so that an operator can read it.
 ///
 ///     {"id":"…","name":"alice","password":"$scrypt$…","state":"active","created_at":1795236826592}

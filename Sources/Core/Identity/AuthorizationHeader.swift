@@ -1,4 +1,5 @@
 import Safety
+
 /// A parsed `Authorization` header (RFC 9110 section 11.4, RFC 6750 section 2.1).
 ///
 /// The characters of a bearer token are not validated here. A cached token must match in every
@@ -19,7 +20,7 @@ public enum AuthorizationHeader: Equatable, Sendable {
         guard end - start > 7 else { return .other }
         // Compares seven bytes as one word. Setting 0x20 lowercases a letter and never turns
         // another byte into a letter.
-        let word = unsafe value.integer(at: start, as: UInt64.self)
+        let word = value.integer(at: start, as: UInt64.self)
         guard UInt64(littleEndian: word) << 8 | 0x2020_2020_2020 << 8 == Self.bearer else {
             return .other
         }

@@ -1,4 +1,5 @@
 import Safety
+
 /// What a token is for. A refresh token can only be exchanged for new tokens.
 public enum TokenUse: Sendable, BitwiseCopyable {
     case access, refresh

@@ -1,4 +1,6 @@
 import Safety
+import Wire
+
 /// Logins that were revoked before their tokens expired, and how often each login was renewed.
 ///
 /// A login needs no entry until it is renewed or revoked. From then on it has one, until its tokens
@@ -224,7 +226,7 @@ extension EndedLogins.End {
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {
-        guard let object = JSONObject(unsafe Array(encoded)) else {
+        guard let object = JSONText(object: unsafe Array(encoded)) else {
             return nil
         }
         let user = object.text("user").flatMap { unsafe Identifier($0.bytes) }

@@ -1,4 +1,5 @@
 import Safety
+
 /// Walks one flat JSON object, the only JSON a token of ours holds: strings of plain printable
 /// ASCII without escapes, and whole numbers.
 ///

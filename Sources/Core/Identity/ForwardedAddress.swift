@@ -1,4 +1,5 @@
 import Safety
+
 /// The proxies that we trust to report client addresses (`--trusted-proxy`).
 public struct TrustedProxies: Sendable {
     /// Enough for a hand-written list. Each block is checked for each hop of each request.

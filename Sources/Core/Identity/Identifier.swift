@@ -1,4 +1,5 @@
 import Safety
+
 /// A permanent 128-bit id of a user (`sub`), a login (`sid`), a token (`jti`) or an API key.
 ///
 /// It consists of 16 random bytes from the caller, so it reveals no creation time or order. Its
@@ -59,7 +60,7 @@ public struct Identifier: Hashable, Sendable, BitwiseCopyable {
     public var isForLocalAdmin: Bool { high == 0 }
 
     private static func character(_ value: UInt8) -> UInt8 {
-        unsafe ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).bytes[Int(value)]
+        ("0123456789abcdefghjkmnpqrstvwxyz" as StaticString).bytes[Int(value)]
     }
 
     private static func value(_ character: UInt8) -> UInt8? {

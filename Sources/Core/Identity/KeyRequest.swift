@@ -1,3 +1,4 @@
+import Safety
 internal import Wire
 
 /// A request to create an API key: `{"name":"siren","scopes":["write"],"write":["alerts/*"]}`.
@@ -19,14 +20,14 @@ public struct KeyRequest: Equatable, Sendable {
     public let write: TopicList?
 
     public init(_ body: [UInt8]) throws(Fault) {
-        guard let object = JSONObject(body, membersMax: 8) else { throw .notAnObject }
+        guard let object = JSONText(object: body, membersMax: 8) else { throw .notAnObject }
         let known = ["name", "scopes", "expires_in_days", "read", "write"]
         if let other = object.names.first(where: { !known.contains($0) }) {
             throw .unknown(Array(other.utf8))
         }
         guard let name = object.text("name"),
             (1...StoredKey.nameCharactersMax).contains(name.characterCount),
-            unsafe UTF8Text.isValid(name.bytes),
+            UTF8Text.isValid(name.bytes),
             name.allSatisfy({ $0 >= 0x20 && $0 != 0x7f })
         else { throw .name }
         self.name = name
@@ -51,12 +52,12 @@ public struct KeyRequest: Equatable, Sendable {
     }
 
     /// A member's value; nil where it is absent or null.
-    private static func given(_ name: String, _ object: JSONObject) -> [UInt8]? {
-        object[name].flatMap { $0 == Array("null".utf8) ? nil : $0 }
+    private static func given(_ name: String, _ object: JSONText) -> [UInt8]? {
+        object[name].flatMap { $0 == .null ? nil : $0.bytes }
     }
 
     private static func topics(
-        _ name: String, _ object: JSONObject
+        _ name: String, _ object: JSONText
     ) throws(Fault) -> TopicList? {
         guard let value = given(name, object) else { return nil }
         guard let list = TopicList(array: value) else { throw .topics }

@@ -1,4 +1,6 @@
 import Safety
+import Wire
+
 /// The body of a sign-up, or of a login with an e-mail address.
 public struct SignupRequest: Sendable {
     public enum Fault: Error, Equatable, Sendable {
@@ -18,7 +20,7 @@ public struct SignupRequest: Sendable {
     public init(signingUp body: [UInt8]) throws(Fault) {
         let object = try Self.object(body)
         guard let email = object.text("email").flatMap({ EMailAddress($0) }) else { throw .email }
-        guard let name = object.text("username").flatMap({ unsafe UserName($0.bytes) }) else {
+        guard let name = object.text("username").flatMap({ UserName($0.bytes) }) else {
             throw .username
         }
         guard let password = object.text("password"),
@@ -40,7 +42,7 @@ public struct SignupRequest: Sendable {
             name = nil
         } else {
             guard object.has("username") else { throw .email }
-            guard let name = object.text("username").flatMap({ unsafe UserName($0.bytes) })
+            guard let name = object.text("username").flatMap({ UserName($0.bytes) })
             else { throw .username }
             self.name = name
             email = nil
@@ -51,8 +53,8 @@ public struct SignupRequest: Sendable {
         self.password = password
     }
 
-    private static func object(_ body: [UInt8]) throws(Fault) -> JSONObject {
-        guard let object = JSONObject(body, membersMax: 8) else { throw .notAnObject }
+    private static func object(_ body: [UInt8]) throws(Fault) -> JSONText {
+        guard let object = JSONText(object: body, membersMax: 8) else { throw .notAnObject }
         let known = ["email", "username", "password"]
         if let other = object.names.first(where: { !known.contains($0) }) {
             throw .unknown(Array(other.utf8))
@@ -62,7 +64,8 @@ public struct SignupRequest: Sendable {
 
     /// The token of `{"refresh_token":"…"}`; nil for any other body.
     public static func refreshToken(in body: [UInt8]) -> [UInt8]? {
-        guard let object = JSONObject(body, membersMax: 8), object.names == ["refresh_token"] else {
+        guard let object = JSONText(object: body, membersMax: 8), object.names == ["refresh_token"]
+        else {
             return nil
         }
         return object.text("refresh_token")

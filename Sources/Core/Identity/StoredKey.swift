@@ -36,7 +36,7 @@ public struct StoredKey: Equatable, Sendable {
         scopes: Scopes, read: TopicList?, write: TopicList?, expiresAtMs: UInt64,
         createdAtMs: UInt64
     ) {
-        let digest = unsafe APIKey.digest(of: key.bytes)
+        let digest = APIKey.digest(of: key.bytes)
         invariant(digest != nil, "an API key that is none")
         self.id = id
         self.user = user
@@ -70,7 +70,7 @@ public struct StoredKey: Equatable, Sendable {
         output.append(ascii: #"","hash":""#)
         var bytes: [UInt8] = []
         digest.append(to: &bytes)
-        unsafe Base64.append(bytes.bytes, .urlSafe, to: &output)
+        Base64.append(bytes.bytes, .urlSafe, to: &output)
         output.append(ascii: #"","#)
         appendMembers(to: &output) { "\($0)" }
         output.append(ascii: "}")
@@ -96,7 +96,7 @@ public struct StoredKey: Equatable, Sendable {
 
     private func appendMembers(to output: inout [UInt8], time: (UInt64) -> String) {
         output.append(ascii: #""name":"#)
-        JSONObject.append(name, to: &output)
+        JSONString.append(name, to: &output)
         output.append(ascii: #","key_prefix":""#)
         output += prefix
         output.append(ascii: #"","scopes":["#)
@@ -108,8 +108,8 @@ public struct StoredKey: Equatable, Sendable {
             isFirst = false
         }
         output.append(ascii: "]")
-        if let read { JSONObject.append(read.topics, as: #","read":["#, to: &output) }
-        if let write { JSONObject.append(write.topics, as: #","write":["#, to: &output) }
+        if let read { JSONText.append(read.topics, as: #","read":["#, to: &output) }
+        if let write { JSONText.append(write.topics, as: #","write":["#, to: &output) }
         output += #","expires_at":\#(expiresAtMs == 0 ? "null" : time(expiresAtMs))"#.utf8
         output += #","created_at":\#(time(createdAtMs))"#.utf8
         output += #","last_used_at":\#(lastUsedAtMs == 0 ? "null" : time(lastUsedAtMs))"#.utf8
@@ -127,18 +127,18 @@ public struct StoredKey: Equatable, Sendable {
             "expires_at", "created_at", "last_used_at",
         ]
         guard encoded.count <= Self.encodedBytesMax,
-            let object = JSONObject(encoded, membersMax: 16),
+            let object = JSONText(object: encoded, membersMax: 16),
             object.names.allSatisfy({ known.contains($0) }),
-            let id = object.text("id").flatMap({ unsafe Identifier($0.bytes) }),
-            let user = object.text("user").flatMap({ unsafe Identifier($0.bytes) }),
-            let owner = object.text("owner").flatMap({ unsafe UserName($0.bytes) }),
-            let digest = object.number("hash").flatMap({ unsafe Digest($0.bytes) }),
+            let id = object.text("id").flatMap({ Identifier($0.bytes) }),
+            let user = object.text("user").flatMap({ Identifier($0.bytes) }),
+            let owner = object.text("owner").flatMap({ UserName($0.bytes) }),
+            let digest = object.number("hash").flatMap({ Digest($0.bytes) }),
             let name = object.text("name"), let prefix = object.text("key_prefix"),
-            let scopes = object["scopes"].flatMap(Scopes.init(list:)),
+            let scopes = object["scopes"].flatMap({ Scopes(list: $0.bytes) }),
             let createdAtMs = object.seconds("created_at")
         else { return nil }
-        read = object["read"].flatMap { TopicList(array: $0) }
-        write = object["write"].flatMap { TopicList(array: $0) }
+        read = object["read"].flatMap { TopicList(array: $0.bytes) }
+        write = object["write"].flatMap { TopicList(array: $0.bytes) }
         guard (read != nil) == object.has("read"), (write != nil) == object.has("write") else {
             return nil
         }
@@ -158,10 +158,10 @@ public struct StoredKey: Equatable, Sendable {
 extension Scopes {
     /// Reads a JSON array of scope names; nil for any other value or an unknown scope.
     public init?(list: [UInt8]) {
-        guard let words = JSONObject.array(list) else { return nil }
+        guard let words = JSONText(unchecked: list).elements else { return nil }
         self = []
         for word in words {
-            guard let name = JSONObject.string(word), let one = unsafe Scopes(name: name.bytes)
+            guard let name = word.string, let one = Scopes(name: name.bytes)
             else { return nil }
             insert(one)
         }
@@ -171,10 +171,10 @@ extension Scopes {
 extension TopicList {
     /// A JSON array of topics; nil for any other value, or if it has too many.
     public init?(array: [UInt8]) {
-        guard let words = JSONObject.array(array) else { return nil }
+        guard let words = JSONText(unchecked: array).elements else { return nil }
         self.init()
         for word in words {
-            guard let topic = JSONObject.string(word), unsafe add(topic.bytes) else {
+            guard let topic = word.string, add(topic.bytes) else {
                 return nil
             }
         }

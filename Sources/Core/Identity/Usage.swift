@@ -136,8 +136,8 @@ public struct UsageHistory: Equatable, Sendable {
     }
 
     public init?(encoded: [UInt8]) {
-        guard let object = JSONObject(encoded, membersMax: 8),
-            let total = object["total"].flatMap({ UsageCounts(encoded: $0) }),
+        guard let object = JSONText(object: encoded, membersMax: 8),
+            let total = object["total"].flatMap({ UsageCounts(encoded: $0.bytes) }),
             let hours = object["hours"].flatMap(Self.periods),
             let days = object["days"].flatMap(Self.periods)
         else { return nil }
@@ -146,8 +146,8 @@ public struct UsageHistory: Equatable, Sendable {
         self.days = days
     }
 
-    private static func periods(_ text: [UInt8]) -> [Period]? {
-        guard let rows = JSONObject.array(text) else { return nil }
+    private static func periods(_ text: JSONText) -> [Period]? {
+        guard let rows = text.elements?.map(\.bytes) else { return nil }
         var periods: [Period] = []
         for row in rows {
             guard let numbers = numbers(row), let number = numbers.first,
@@ -159,7 +159,7 @@ public struct UsageHistory: Equatable, Sendable {
     }
 
     static func numbers(_ text: [UInt8]) -> [UInt64]? {
-        guard let words = JSONObject.array(text) else { return nil }
+        guard let words = JSONText(unchecked: text).elements?.map(\.bytes) else { return nil }
         var numbers: [UInt64] = []
         for word in words {
             guard (1...19).contains(word.count),

@@ -1,4 +1,5 @@
 import Safety
+
 /// A user's name: 1 to 64 of `A-Za-z0-9._-`, beginning with a letter or a digit.
 ///
 /// Table names use the same characters. A name needs no escaping in URLs, JSON, RESP, log lines and
@@ -31,7 +32,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
 
     public init?(_ text: RawSpan) { self.init(text, 0..<text.byteCount) }
 
-    public init?(_ text: String) { self.init(unsafe Array(text.utf8).bytes) }
+    public init?(_ text: String) { self.init(Array(text.utf8).bytes) }
 
     /// A placeholder name for an unknown e-mail address. No account can have it, because it begins
     /// with an underscore. So such a login is refused, counted and throttled like any other.
@@ -39,7 +40,7 @@ public struct UserName: Hashable, Sendable, BitwiseCopyable {
         words = InlineArray(repeating: 0)
         length = 0
         var text = Array("_".utf8)
-        let digest = Digest.sha256(unsafe email.folded.bytes)
+        let digest = Digest.sha256(email.folded.bytes)
         for place in 0..<16 { text.append(UInt8(ascii: "a") + digest.bytes[place] % 26) }
         for (position, byte) in text.enumerated() {
             words[position / 8] |= UInt64(byte) << UInt64(8 * (position % 8))

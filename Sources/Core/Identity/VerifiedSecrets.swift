@@ -1,4 +1,5 @@
 import Safety
+
 /// Secrets that a password hash has confirmed in the last minutes, so that the next connections of
 /// a pool cost no hash.
 ///
@@ -54,7 +55,7 @@ struct VerifiedSecrets: ~Copyable {
         var message = account.password.encoded
         account.name.append(to: &message)
         secret.append(to: &message)
-        return key.code(of: unsafe message.bytes)
+        return key.code(of: message.bytes)
     }
 
     private func ways(of proof: Digest) -> Range<Int> {

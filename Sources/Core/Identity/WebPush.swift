@@ -50,11 +50,11 @@ public enum WebPush {
         {
             var claims: [UInt8] = []
             claims.append(ascii: #"{"aud":"#)
-            JSONObject.append(origin, to: &claims)
+            JSONString.append(origin, to: &claims)
             claims.append(ascii: #","exp":"#)
             claims.append(decimal: expiresAtS)
             claims.append(ascii: #","sub":"#)
-            JSONObject.append(contact, to: &claims)
+            JSONString.append(contact, to: &claims)
             claims.append(ascii: "}")
             let dot = [UInt8(ascii: ".")]
             let signed =

@@ -1,5 +1,6 @@
 public import Cluster
 internal import Identity
+import Wire
 
 /// Carries out an `EarlyElection` over a connection to the engine's system account. No call blocks.
 ///
@@ -61,9 +62,9 @@ public final class ElectionLink {
     /// The reports since the last call. Call it also while none is expected, several times a second,
     /// because it keeps the connection.
     public func takeReports() -> [EarlyElection.Report] {
-        var answers: [JSONObject] = []
+        var answers: [JSONText] = []
         for case .message(let subject, let payload, _) in link.takeEvents() {
-            guard let answer = JSONObject(payload) else { continue }
+            guard let answer = JSONText(object: payload) else { continue }
             if subject == streamsInbox { group = Self.group(of: stream, in: answer) ?? group }
             if subject == reportsInbox { answers.append(answer) }
         }
@@ -73,13 +74,13 @@ public final class ElectionLink {
         return reports
     }
 
-    private static func group(of stream: String, in answer: JSONObject) -> String? {
+    private static func group(of stream: String, in answer: JSONText) -> String? {
         let accounts = answer.object("data")?.objects("account_details") ?? []
         let streams = accounts.flatMap { $0.objects("stream_detail") }
         return streams.first { $0.word("name") == stream }?.word("stream_raft_group")
     }
 
-    private static func report(on group: String, in answer: JSONObject) -> EarlyElection.Report? {
+    private static func report(on group: String, in answer: JSONText) -> EarlyElection.Report? {
         let roles: [String: EarlyElection.Report.Role] = [
             "FOLLOWER": .follower, "CANDIDATE": .candidate, "LEADER": .leader,
         ]
@@ -101,11 +102,13 @@ public final class ElectionLink {
     }
 }
 
-extension JSONObject {
-    fileprivate func object(_ name: String) -> JSONObject? { self[name].flatMap { JSONObject($0) } }
+extension JSONText {
+    fileprivate func object(_ name: String) -> JSONText? {
+        self[name].flatMap { JSONText(object: $0.bytes) }
+    }
 
-    fileprivate func objects(_ name: String) -> [JSONObject] {
-        self[name].flatMap(Self.array)?.compactMap { JSONObject($0) } ?? []
+    fileprivate func objects(_ name: String) -> [JSONText] {
+        self[name]?.elements?.compactMap { JSONText(object: $0.bytes) } ?? []
     }
 
     fileprivate func word(_ name: String) -> String? {
@@ -113,6 +116,6 @@ extension JSONObject {
     }
 
     fileprivate func integer(_ name: String) -> UInt64? {
-        self[name].flatMap { UInt64(String(decoding: $0, as: UTF8.self)) }
+        self[name].flatMap { UInt64(String(decoding: $0.bytes, as: UTF8.self)) }
     }
 }

@@ -38,7 +38,7 @@ public enum AccountBody {
         if let type = request.value(of: .contentType), !Request.isJSON(type) {
             throw RequestRefusal(status: .unsupportedMediaType, sentence: .notSentAsJSON)
         }
-        var room = ByteWriter(scratch, capacity: scratchBytes)
+        var room = unsafe ByteWriter(scratch, capacity: scratchBytes)
         guard Percent.decode(user, as: .path, into: &room) != nil else {
             throw .bad(.badEscape)
         }
@@ -57,7 +57,7 @@ public enum AccountBody {
         guard raw.count <= secretTextBytesMax,
             JSONString.writeDecoded(raw, bytesMax: room.remaining, into: &room)
         else { throw .bad("A secret must be 1 to 1024 bytes") }
-        return (name.unsafeBuffer, room.bytes(from: name.count).unsafeBuffer)
+        return unsafe (name.unsafeBuffer, room.bytes(from: name.count).unsafeBuffer)
     }
 
     /// `secret` and `new_secret`, decoded into `room`.
@@ -67,14 +67,16 @@ public enum AccountBody {
         var members = JSONMembers(body)
         var present: Range<Int>?
         var new: Range<Int>?
-        var writer = ByteWriter(over: room)
+        var writer = unsafe ByteWriter(over: room)
         while true {
             switch members.next() {
             case .invalid: return nil
             case .end:
                 guard let present, let new else { return nil }
                 let text = writer.bytes()
-                return (text.extracting(present).unsafeBuffer, text.extracting(new).unsafeBuffer)
+                return unsafe (
+                    text.extracting(present).unsafeBuffer, text.extracting(new).unsafeBuffer
+                )
             case .member(let member):
                 let raw = body.extracting(member.value)
                 let start = writer.count
@@ -98,14 +100,14 @@ public enum AccountBody {
     public static func revocation(_ body: [UInt8], nowS: UInt64) throws(RequestRefusal)
         -> Revocation
     {
-        let object = JSONObject(body, membersMax: 8)
+        let object = JSONText(object: body, membersMax: 8)
         if let other = object?.names.first(where: { !["sub", "sid", "iss", "keep"].contains($0) }) {
             throw .bad(unknownMember(Array(other.utf8)))
         }
         guard let object, let (user, session) = Revocation.target(of: object) else {
             throw .bad("The body must be JSON like {'sub':'alice'}. sub and sid must not be empty")
         }
-        let keep = object.text("keep") ?? object["keep"] ?? Array("30d".utf8)
+        let keep = object["keep"]?.text ?? Array("30d".utf8)
         guard let keepMs = TTL.parse(keep.bytes) else {
             throw .bad("keep must be a duration such as 90d")
         }

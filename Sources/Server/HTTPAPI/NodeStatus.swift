@@ -15,44 +15,45 @@ public struct NodeStatus: Equatable, Sendable {
     /// Takes the bodies of `/ready`, `/metrics` and `/membership?detail=1`. nil: they are not a
     /// node's.
     public init?(ready: [UInt8], metrics: [UInt8], membership: [UInt8]) {
-        let (ready, metrics) = (Field(ready), Field(metrics))
-        let members = Field(membership).members
-        let id = metrics["node_id"].text
-        guard !id.isEmpty, ready["status"].text == "ready" || !ready["error"].text.isEmpty,
-            let own = members.first(where: { $0.value["node_id"].text == id })
+        let (ready, metrics) = (JSONText(unchecked: ready), JSONText(unchecked: metrics))
+        let members = JSONText(unchecked: membership).fields
+        let id = metrics.at("node_id").shown
+        guard !id.isEmpty, ready.at("status").shown == "ready" || !ready.at("error").shown.isEmpty,
+            let own = members.first(where: { $0.value.at("node_id").shown == id })
         else { return nil }
         let problems = Self.problems(metrics, members: members.map(\.value))
         isWell = problems.isEmpty
 
-        let alive = members.filter { $0.value["status"].text != "dead" }
-        let lagMs = alive.map { $0.value["lag_ms"].number }.max() ?? 0
-        let connections = metrics["connections"]
-        let size = { (field: Field) in Self.size(field.number) }
+        let alive = members.filter { $0.value.at("status").shown != "dead" }
+        let lagMs = alive.map { $0.value.at("lag_ms").number }.max() ?? 0
+        let connections = metrics.at("connections")
+        let size = { (field: JSONText) in Self.size(field.number) }
         let verdict = problems.isEmpty ? ["All is well."] : problems
         let figures: [String] =
             [
-                "node     \(id) at \(own.name), version \(metrics["version"].text), "
-                    + "up for \(Self.time(ms: metrics["uptime_seconds"].number * 1000))",
-                "data     \(Self.count(metrics["key_count"].number, "key")) in "
-                    + "\(Self.count(metrics["tables"].number, "table")), "
-                    + "\(size(metrics["keyspace_bytes"])) of \(size(metrics["memory"]["limit_bytes"]))",
-                "clients  \(connections["open"].number) of \(connections["limit"].number) connections, "
-                    + Self.count(metrics["streams"]["open"].number, "listener"),
+                "node     \(id) at \(own.name.shown), version \(metrics.at("version").shown), "
+                    + "up for \(Self.time(ms: metrics.at("uptime_seconds").number * 1000))",
+                "data     \(Self.count(metrics.at("key_count").number, "key")) in "
+                    + "\(Self.count(metrics.at("tables").number, "table")), "
+                    + "\(size(metrics.at("keyspace_bytes"))) of \(size(metrics.at("memory").at("limit_bytes")))",
+                "clients  \(connections.at("open").number) of \(connections.at("limit").number) connections, "
+                    + Self.count(metrics.at("streams").at("open").number, "listener"),
                 members.count == 1
                     ? "cluster  this node runs alone"
                     : "cluster  \(alive.count) of \(members.count) nodes alive, "
                         + "at most \(Self.time(ms: lagMs)) behind",
             ]
-        let files = metrics["files"]
+        let files = metrics.at("files")
         lines = verdict + figures + Self.copies(own.value, metrics) + Self.spread(own.value, files)
     }
 
-    private static func copies(_ own: Field, _ metrics: Field) -> [String] {
-        let (copies, files) = (own["copies"], metrics["files"])
+    private static func copies(_ own: JSONText, _ metrics: JSONText) -> [String] {
+        let (copies, files) = (own.at("copies"), metrics.at("files"))
         guard !copies.bytes.isEmpty else { return [] }
-        let (groups, short) = (copies["short_groups"].number, copies["short_files"].number)
-        let (refusing, missing) = (copies["refusing_groups"].number, files["missing"].number)
-        var parts = copies["counted"].bytes == Array("false".utf8) ? ["still counting files"] : []
+        let (groups, short) = (copies.at("short_groups").number, copies.at("short_files").number)
+        let (refusing, missing) = (copies.at("refusing_groups").number, files.at("missing").number)
+        var parts =
+            copies.at("counted").bytes == Array("false".utf8) ? ["still counting files"] : []
         if groups + short > 0 {
             parts.append("too few of \(count(groups, "group")) and \(count(short, "file"))")
         }
@@ -60,44 +61,44 @@ public struct NodeStatus: Equatable, Sendable {
             parts.append("read-modify-writes refused in \(count(refusing, "group"))")
         }
         if missing > 0 { parts.append("this node lacks \(count(missing, "file"))") }
-        let problems = metrics["problems"].elements.map { $0["name"].text }
+        let problems = metrics.at("problems").list.map { $0.at("name").shown }
         if problems.contains("member_behind") || problems.contains("disk_refuses_writes") {
             parts.append("a node is not storing new writes")
         }
         return ["copies   " + (parts.isEmpty ? "complete" : parts.joined(separator: ", "))]
     }
 
-    private static func spread(_ own: Field, _ files: Field) -> [String] {
-        let map = own["map"]
-        guard map["number"].number > 0 else { return [] }
-        let moving = map["moving"].number
+    private static func spread(_ own: JSONText, _ files: JSONText) -> [String] {
+        let map = own.at("map")
+        guard map.at("number").number > 0 else { return [] }
+        let moving = map.at("moving").number
         // Operators stop a node once it "holds 0 of 128 groups", so it must have nothing else then.
         let (held, left) = (
-            own["groups"].number + map["leaving"].number, files["to_hand_over"].number
+            own.at("groups").number + map.at("leaving").number, files.at("to_hand_over").number
         )
         let rest = held == 0 && left > 0 ? "\(count(left, "file")) and " : ""
         return [
-            "spread   \(map["replicas"].number) copies, this node holds \(rest)\(held) "
+            "spread   \(map.at("replicas").number) copies, this node holds \(rest)\(held) "
                 + "of 128 groups, \(moving == 0 ? "none" : "\(moving)") moving"
         ]
     }
 
     /// One line for each problem: what is wrong, and what to do about it.
-    private static func problems(_ metrics: Field, members: [Field]) -> [String] {
-        guard !metrics["problems"].bytes.isEmpty else {
+    private static func problems(_ metrics: JSONText, members: [JSONText]) -> [String] {
+        guard !metrics.at("problems").bytes.isEmpty else {
             return ["This node is too old to list its problems. Use its own needletail binary."]
         }
-        func line(_ problem: Field) -> String {
-            let age = time(ms: metrics["timestamp"].number - problem["since"].number)
-            return "\(problem["message"].text) \(problem["remedy"].text) "
-                + "(\(problem["name"].text), for \(age))"
+        func line(_ problem: JSONText) -> String {
+            let age = time(ms: metrics.at("timestamp").number - problem.at("since").number)
+            return "\(problem.at("message").shown) \(problem.at("remedy").shown) "
+                + "(\(problem.at("name").shown), for \(age))"
         }
-        let own = metrics["problems"].elements
-        let others = members.flatMap { $0["problems"].elements }.filter { problem in
-            let isSaid = own.contains { $0["message"].text == problem["message"].text }
-            return !isSaid || !clusterProblems.contains(problem["name"].text)
+        let own = metrics.at("problems").list
+        let others = members.flatMap { $0.at("problems").list }.filter { problem in
+            let isSaid = own.contains { $0.at("message").shown == problem.at("message").shown }
+            return !isSaid || !clusterProblems.contains(problem.at("name").shown)
         }
-        return own.map(line) + others.map { "On \($0["node"].text): \(line($0))" }
+        return own.map(line) + others.map { "On \($0.at("node").shown): \(line($0))" }
     }
 
     private static func count(_ number: Int, _ noun: String) -> String {
@@ -105,8 +106,8 @@ public struct NodeStatus: Equatable, Sendable {
     }
 
     private static func size(_ bytes: Int) -> String {
-        bytes >= 10 << 30
-            ? "\(bytes >> 30) GiB" : bytes >= 1 << 20 ? "\(bytes >> 20) MiB" : "\(bytes >> 10) KiB"
+        if bytes >= 10 << 30 { return "\(bytes >> 30) GiB" }
+        return bytes >= 1 << 20 ? "\(bytes >> 20) MiB" : "\(bytes >> 10) KiB"
     }
 
     private static func time(ms: Int) -> String {
@@ -117,39 +118,21 @@ public struct NodeStatus: Equatable, Sendable {
     }
 }
 
-/// A JSON value. What it lacks reads as empty, or as 0.
-private struct Field {
-    let bytes: [UInt8]
-
-    init(_ bytes: some Sequence<UInt8>) { self.bytes = Array(bytes) }
-
-    var members: [(name: String, value: Field)] {
-        unsafe bytes.withUnsafeBytes { raw in
-            var all: [(name: String, value: Field)] = []
-            var walk = unsafe JSONMembers(raw)
-            while case .member(let member) = walk.next() {
-                all.append((Field(bytes[member.name]).text, Field(bytes[member.value])))
-            }
-            return all
-        }
+/// What an answer lacks reads as empty, or as 0.
+extension JSONText {
+    fileprivate func at(_ name: String) -> JSONText {
+        fields.first { $0.name.shown == name }?.value ?? JSONText(unchecked: [])
     }
 
-    var elements: [Field] {
-        unsafe bytes.withUnsafeBytes { raw in
-            var all: [Field] = []
-            var walk = unsafe JSONElements(raw)
-            while case .element(let range) = walk.next() { all.append(Field(bytes[range])) }
-            return all
-        }
-    }
-
-    subscript(name: String) -> Field { members.first { $0.name == name }?.value ?? Field([]) }
+    fileprivate var list: [JSONText] { elements ?? [] }
 
     /// Escapes stay as they are, so that an answer cannot steer the terminal.
-    var text: String {
+    fileprivate var shown: String {
         bytes.first == 0x22 ? String(decoding: bytes.dropFirst().dropLast(), as: UTF8.self) : ""
     }
 
     /// Bounded, so that no answer makes the arithmetic overflow.
-    var number: Int { Int(min(UInt64(String(decoding: bytes, as: UTF8.self)) ?? 0, 1 << 50)) }
+    fileprivate var number: Int {
+        Int(min(UInt64(String(decoding: bytes, as: UTF8.self)) ?? 0, 1 << 50))
+    }
 }

@@ -1,4 +1,5 @@
 import Safety
+
 /// A count in a query or a body.
 public enum WholeNumber {
     /// Up to 15 decimal digits, which JavaScript can count too.

@@ -86,8 +86,8 @@ public struct HookReading: Sendable {
             body =
                 record.kind == .bytes
                 ? Array(record.value)
-                : JSONObject([UInt8](capacity: text.byteCount, writing: text.write))?["value"]
-                    .flatMap(Self.raw)
+                : JSONText(object: [UInt8](capacity: text.byteCount, writing: text.write))?["value"]
+                    .flatMap { Self.raw($0.bytes) }
         }
         return message(
             fitting(body, "Updated"), "\(record.revision)", part, expiresAtMs: record.expiresAt)
@@ -184,7 +184,7 @@ public struct HookReading: Sendable {
 
     /// The field `value` of an object: a string as it is, other JSON as its text.
     private static func raw(_ object: [UInt8]) -> [UInt8]? {
-        JSONObject(object)?["value"].map { JSONObject.string($0) ?? $0 }
+        JSONText(object: object)?["value"]?.text
     }
 
     private static func quoted(_ text: RawSpan) -> String {

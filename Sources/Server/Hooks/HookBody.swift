@@ -27,11 +27,11 @@ public enum HookBody {
         guard let object = object(body, of: ["topics", "url", "push", "wait", "unless"]) else {
             throw HookFault("The body needs topics, and url or push; wait and unless are optional")
         }
-        func given(_ name: String) -> [UInt8]? {
-            object[name].flatMap { $0.elementsEqual("null".utf8) ? nil : $0 }
+        func given(_ name: String) -> JSONText? {
+            object[name].flatMap { $0 == .null ? nil : $0 }
         }
-        let texts = given("topics").flatMap(JSONObject.array) ?? []
-        let topics = texts.compactMap { subject(JSONObject.string($0)) }
+        let texts = given("topics")?.elements ?? []
+        let topics = texts.compactMap { subject($0.string) }
         guard (1...TopicList.topicsMax).contains(texts.count), topics.count == texts.count else {
             throw HookFault("topics must be a list of 1 to 64 strings: table/key, or table/prefix*")
         }
@@ -42,8 +42,8 @@ public enum HookBody {
             throw HookFault("A hook needs either url or push")
         }
         if let push = given("push") {
-            let subscription = JSONObject(push, membersMax: 16)
-            let keys = subscription?["keys"].flatMap { JSONObject($0, membersMax: 16) }
+            let subscription = JSONText(object: push.bytes, membersMax: 16)
+            let keys = subscription?["keys"].flatMap { JSONText(object: $0.bytes, membersMax: 16) }
             guard let endpoint = subscription?.text("endpoint"),
                 let receiver = WebPush.Receiver(
                     p256dh: keys?.text("p256dh") ?? [], auth: keys?.text("auth") ?? [])
@@ -55,10 +55,10 @@ public enum HookBody {
             (hook.url, hook.secret, hook.point) = (endpoint, receiver.secret, receiver.point)
         }
         if let wait = given("wait") {
-            hook.waitMs = try milliseconds(JSONObject.string(wait) ?? wait)
+            hook.waitMs = try milliseconds(wait.text)
         }
         if let unless = given("unless") {
-            hook.unless = subject(JSONObject.string(unless))
+            hook.unless = subject(unless.string)
             guard hook.unless?.isPrefix == false else {
                 throw HookFault("unless must be one table/key")
             }
@@ -77,8 +77,8 @@ public enum HookBody {
         return (log, offset)
     }
 
-    private static func object(_ body: [UInt8], of names: [String]) -> JSONObject? {
-        let object = JSONObject(body, membersMax: names.count)
+    private static func object(_ body: [UInt8], of names: [String]) -> JSONText? {
+        let object = JSONText(object: body, membersMax: names.count)
         return object?.names.allSatisfy(names.contains) == true ? object : nil
     }
 

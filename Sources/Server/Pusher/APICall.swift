@@ -88,7 +88,7 @@ public struct APICall: Sendable {
         func counts(_ channel: ChannelName, _ info: Info, isOccupied: Bool? = nil) -> JSONText {
             let hasUsers = info.users && channel.kind == .presence
             return JSONText([
-                "occupied": isOccupied.map { JSONText(valid: Array("\($0)".utf8)) },
+                "occupied": isOccupied.map { JSONText(unchecked: Array("\($0)".utf8)) },
                 "user_count": hasUsers ? JSONText(census.users[channel]?.count ?? 0) : nil,
                 "subscription_count": info.subscriptions
                     ? JSONText(census.subscriptions[channel] ?? 0) : nil,
@@ -125,7 +125,7 @@ public struct APICall: Sendable {
 
     private mutating func readTrigger(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
         let names =
-            body["channels"].flatMap { JSONObject.array($0.bytes) }?.map(JSONText.init(valid:))
+            body["channels"]?.elements
             ?? body["channel"].map { [$0] } ?? []
         guard (1...Self.channelsMax).contains(names.count) else {
             throw APIRefusal(
@@ -147,7 +147,7 @@ public struct APICall: Sendable {
     }
 
     private mutating func readBatch(_ body: JSONText, _ app: PusherApp) throws(APIRefusal) {
-        guard let batch = body["batch"].flatMap({ JSONObject.array($0.bytes) }) else {
+        guard let batch = body["batch"]?.elements else {
             throw APIRefusal("batch must be an array of events")
         }
         guard batch.count <= Self.batchMax else {
@@ -155,7 +155,7 @@ public struct APICall: Sendable {
             throw APIRefusal("Batch too large: it may have at most \(Self.batchMax) events")
         }
         var events: [(channel: ChannelName, info: Info)] = []
-        for event in batch.map(JSONText.init(valid:)) {
+        for event in batch {
             let channel = try Self.channel(event["channel"]?.string)
             try add(event, to: [channel], app)
             let text = event["info"]?.string.map { String(decoding: $0, as: UTF8.self) }

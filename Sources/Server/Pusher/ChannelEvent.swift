@@ -1,3 +1,5 @@
+public import Wire
+
 /// An event on a channel. It travels as the value of a message in the table `pusher`.
 public struct ChannelEvent: Equatable, Sendable {
     public var name: [UInt8]

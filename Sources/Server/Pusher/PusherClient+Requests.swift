@@ -1,3 +1,5 @@
+import Wire
+
 /// What a client sends. It is a stranger: anybody may connect, and only signatures give rights.
 extension PusherClient {
     /// Whether the node speaks the version that the URL names.

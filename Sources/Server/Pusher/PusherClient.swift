@@ -1,4 +1,5 @@
 public import Pools
+import Wire
 
 /// The state of one connection. Each input returns what the node must do, in order.
 ///

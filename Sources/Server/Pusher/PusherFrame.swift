@@ -1,3 +1,5 @@
+import Wire
+
 /// The protocol's own messages to a client.
 enum PusherFrame {
     /// After so many silent seconds a client sends `pusher:ping`. The node's own pings do not count,

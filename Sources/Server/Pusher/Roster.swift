@@ -1,3 +1,5 @@
+import Wire
+
 /// A user on a presence channel.
 struct Member: Equatable {
     let id: [UInt8]

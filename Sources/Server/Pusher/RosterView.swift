@@ -1,3 +1,5 @@
+import Wire
+
 /// Which members of a `Roster` one client knows. Records may be written twice, be conflated or be
 /// listed again, but the client hears of each arrival and departure once.
 final class RosterView {

@@ -1,3 +1,5 @@
+import Wire
+
 /// The events that the app's backend is told of, and their signed requests.
 public enum Webhook {
     /// The held records whose beginning and end are events.
@@ -28,7 +30,8 @@ public enum Webhook {
         -> (fields: [String], body: [UInt8])
     {
         let body = JSONText([
-            "time_ms": JSONText(Int(nowMs)), "events": JSONText(array: [JSONText(valid: event)]),
+            "time_ms": JSONText(Int(nowMs)),
+            "events": JSONText(array: [JSONText(unchecked: event)]),
         ]).bytes
         let fields = [
             "Content-Type: application/json",

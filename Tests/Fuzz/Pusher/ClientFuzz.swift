@@ -1,4 +1,5 @@
 import Options
+import Wire
 
 @testable import Pusher
 

@@ -1,4 +1,6 @@
 import Safety
+import Wire
+
 /// The claims we use from a token issued by an application's backend or its login service. Every
 /// other claim is ignored (RFC 7519 section 4).
 public struct ApplicationClaims: Equatable, Sendable {
@@ -24,7 +26,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     /// Throws if a claim that we use is missing or malformed. The whole token is then refused,
     /// because that claim might have restricted it.
     init(_ payload: [UInt8]) throws(TokenRefusal) {
-        guard let object = JSONObject(payload) else { throw .wrongClaims }
+        guard let object = JSONText(object: payload) else { throw .wrongClaims }
         guard let subject = object.name("sub") else { throw .wrongClaim(.sub) }
         guard let expiresAtS = object.seconds("exp") else { throw .wrongClaim(.exp) }
         if object.has("iss"), object.text("iss") == nil { throw .wrongClaim(.iss) }
@@ -39,10 +41,10 @@ public struct ApplicationClaims: Equatable, Sendable {
         isAdmin = object.text("needletail") == Array("admin".utf8)
         isBackend = object.text("needletail") == Array("backend".utf8)
         if let audience = object["aud"] {
-            if let one = JSONObject.string(audience) {
+            if let one = audience.string {
                 audiences = [one]
-            } else if let list = JSONObject.array(audience) {
-                let texts = list.compactMap(JSONObject.string)
+            } else if let list = audience.elements {
+                let texts = list.compactMap(\.string)
                 guard texts.count == list.count else { throw .wrongClaim(.aud) }
                 audiences = texts
             } else {
@@ -78,7 +80,7 @@ public struct ApplicationClaims: Equatable, Sendable {
     }
 
     private static func hash(_ text: [UInt8]) -> Identifier {
-        let digest = Digest.sha256(unsafe text.bytes)
+        let digest = Digest.sha256(text.bytes)
         var high: UInt64 = 0
         var low: UInt64 = 0
         for index in 0..<8 {
@@ -120,7 +122,7 @@ private struct TopicLists {
     var read: TopicList?
     var write: TopicList?
 
-    init(_ object: JSONObject) throws(TokenRefusal) {
+    init(_ object: JSONText) throws(TokenRefusal) {
         guard let read = Self.list(object["read"]) else { throw .wrongClaim(.read) }
         guard let write = Self.list(object["write"]) else { throw .wrongClaim(.write) }
         self.read = read
@@ -130,30 +132,33 @@ private struct TopicLists {
 
     /// Reads `authorization_details` as in Mercure 1.0: rows of `actions` and `topics`. Only rows
     /// of Mercure's type count. A malformed row invalidates the token, as Mercure requires.
-    mutating func add(details: [UInt8]) -> Bool {
-        guard let rows = JSONObject.array(details) else { return false }
+    mutating func add(details: JSONText) -> Bool {
+        guard let rows = details.elements else { return false }
         for row in rows {
-            guard let row = JSONObject(row), let type = row.text("type") else { return false }
+            guard let row = JSONText(object: row.bytes), let type = row.text("type") else {
+                return false
+            }
             guard
                 type == Array("mercure".utf8)
                     || type == Array("https://mercure.rocks/authorization-detail".utf8)
             else { continue }
-            guard let actions = row["actions"].flatMap(JSONObject.array), !actions.isEmpty,
-                let topics = row["topics"].flatMap(JSONObject.array), !topics.isEmpty
+            guard let actions = row["actions"]?.elements, !actions.isEmpty,
+                let topics = row["topics"]?.elements, !topics.isEmpty
             else { return false }
             for action in actions {
-                let name = JSONObject.string(action)
+                let name = action.string
                 let reads = name == Array("subscribe".utf8)
                 guard reads || name == Array("publish".utf8) else { return false }
                 var list = (reads ? read : write) ?? TopicList()
                 for topic in topics {
-                    guard let matcher = JSONObject(topic), let text = matcher.text("match"),
+                    guard let matcher = JSONText(object: topic.bytes),
+                        let text = matcher.text("match"),
                         // URL patterns do not apply to our topics.
-                        matcher["match_type"].map(JSONObject.string) ?? Array("exact".utf8)
+                        matcher["match_type"].map(\.string) ?? Array("exact".utf8)
                             == Array("exact".utf8),
                         // An exact match must not become a prefix. A star alone is every topic.
                         text.count == 1 || text.last != UInt8(ascii: "*"),
-                        list.add(unsafe text.bytes)
+                        list.add(text.bytes)
                     else { return false }
                 }
                 if reads { read = list } else { write = list }
@@ -171,12 +176,12 @@ private struct TopicLists {
     }
 
     /// Returns `.some(nil)` if the member is absent, and nil if it is not a list of topics.
-    private static func list(_ value: [UInt8]?) -> TopicList?? {
+    private static func list(_ value: JSONText?) -> TopicList?? {
         guard let value else { return .some(nil) }
-        guard let elements = JSONObject.array(value) else { return nil }
+        guard let elements = value.elements else { return nil }
         var list = TopicList()
         for element in elements {
-            guard let topic = JSONObject.string(element), list.add(unsafe topic.bytes) else {
+            guard let topic = element.string, list.add(topic.bytes) else {
                 return nil
             }
         }

@@ -52,7 +52,7 @@ public struct ApplicationVerifier: ~Copyable {
         else { return nil }
         self.secret = HMACKey(secret)
         if let formerSecret {
-            self.formerSecret = HMACKey(unsafe formerSecret.bytes)
+            self.formerSecret = HMACKey(formerSecret.bytes)
         } else {
             self.formerSecret = nil
         }
@@ -78,14 +78,14 @@ public struct ApplicationVerifier: ~Copyable {
         else { return false }
         return keys.verify(
             token.extracting(0..<parts.payload.upperBound),
-            signature: unsafe signature.bytes, algorithm: algorithm, name: header.text("kid"))
+            signature: signature.bytes, algorithm: algorithm, name: header.text("kid"))
     }
 
-    private static func header(of token: RawSpan, _ parts: TokenVerifier.Parts) -> JSONObject? {
+    private static func header(of token: RawSpan, _ parts: TokenVerifier.Parts) -> JSONText? {
         guard parts.header.count <= headerBytesMax, let text = decoded(token, parts.header) else {
             return nil
         }
-        return JSONObject(text, membersMax: headerMembersMax)
+        return JSONText(object: text, membersMax: headerMembersMax)
     }
 
     /// Checks the signature first, so that a forged token reaches little code. A public-key check
@@ -136,7 +136,7 @@ public struct ApplicationVerifier: ~Copyable {
         }
         let message = token.extracting(0..<parts.payload.upperBound)
         if algorithm == .hs256 {
-            guard let code = Digest(unsafe signature.bytes), isOurs(message, code) else {
+            guard let code = Digest(signature.bytes), isOurs(message, code) else {
                 return .refused(.wrongSignature)
             }
         } else {
@@ -145,7 +145,7 @@ public struct ApplicationVerifier: ~Copyable {
             guard
                 isSigned
                     ?? keys.verify(
-                        message, signature: unsafe signature.bytes, algorithm: algorithm,
+                        message, signature: signature.bytes, algorithm: algorithm,
                         name: keyName)
             else {
                 if let keyName, keys.lacks(keyName) { return .unknownKey }

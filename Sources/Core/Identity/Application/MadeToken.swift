@@ -1,3 +1,5 @@
+import Wire
+
 extension ApplicationClaims {
     /// The claims of an application token that the command line creates.
     public struct Made: Sendable {
@@ -23,15 +25,15 @@ extension ApplicationClaims {
         var payload: [UInt8] {
             var output: [UInt8] = []
             output.append(ascii: #"{"sub":"#)
-            JSONObject.append(subject, to: &output)
+            JSONString.append(subject, to: &output)
             output.append(ascii: #","exp":"#)
             output.append(decimal: expiresAtS)
             if let issuedAtS {
                 output.append(ascii: #","iat":"#)
                 output.append(decimal: issuedAtS)
             }
-            if let read { JSONObject.append(read, as: #","read":["#, to: &output) }
-            if let write { JSONObject.append(write, as: #","write":["#, to: &output) }
+            if let read { JSONText.append(read, as: #","read":["#, to: &output) }
+            if let write { JSONText.append(write, as: #","write":["#, to: &output) }
             if isAdmin { output.append(ascii: #","needletail":"admin""#) }
             if isBackend { output.append(ascii: #","needletail":"backend""#) }
             output.append(ascii: "}")

@@ -1,5 +1,6 @@
 internal import COpenSSL
 import Safety
+import Wire
 
 /// How a token is signed (RFC 7518 section 3.1). Anything else is refused, `none` above all.
 public enum TokenAlgorithm: Sendable, BitwiseCopyable, CaseIterable {
@@ -35,10 +36,10 @@ public final class PublicKeys: @unchecked Sendable {
         init(algorithm: TokenAlgorithm, name: [UInt8]?, key: OpaquePointer) {
             self.algorithm = algorithm
             self.name = name
-            self.key = key
+            unsafe self.key = unsafe key
         }
 
-        deinit { EVP_PKEY_free(key) }
+        deinit { unsafe EVP_PKEY_free(key) }
     }
 
     /// Why a key file is unusable, as a message for the operator.
@@ -109,7 +110,7 @@ public final class PublicKeys: @unchecked Sendable {
             given = der
         }
         let text = Array(message)
-        return EVP_DigestVerify(context, given, given.count, text, text.count) == 1
+        return unsafe EVP_DigestVerify(context, given, given.count, text, text.count) == 1
     }
 
     /// Converts an ECDSA signature to DER for OpenSSL. A token holds its two numbers side by side,
@@ -117,8 +118,8 @@ public final class PublicKeys: @unchecked Sendable {
     private static func der(ofPair pair: [UInt8]) -> [UInt8]? {
         guard pair.count == 64, let signature = unsafe ECDSA_SIG_new() else { return nil }
         defer { unsafe ECDSA_SIG_free(signature) }
-        let r = BN_bin2bn(pair, 32, nil)
-        let s = BN_bin2bn(Array(pair[32...]), 32, nil)
+        let r = unsafe BN_bin2bn(pair, 32, nil)
+        let s = unsafe BN_bin2bn(Array(pair[32...]), 32, nil)
         guard unsafe ECDSA_SIG_set0(signature, r, s) == 1 else {
             unsafe BN_free(r)
             unsafe BN_free(s)
@@ -137,7 +138,8 @@ public final class PublicKeys: @unchecked Sendable {
         startCryptography()
         // OpenSSL reads the text in place.
         defer { extendLifetime(text) }
-        let bio = BIO_new_mem_buf(text.bytes.unsafeBuffer.baseAddress, Int32(clamping: text.count))
+        let bio = unsafe BIO_new_mem_buf(
+            text.bytes.unsafeBuffer.baseAddress, Int32(clamping: text.count))
         defer { unsafe BIO_free(bio) }
         while count < Self.keysMax {
             guard let key = unsafe PEM_read_bio_PUBKEY(bio, nil, nil, nil) else { break }
@@ -177,23 +179,27 @@ public final class PublicKeys: @unchecked Sendable {
 
     private func addSet(_ text: [UInt8]) throws(Fault) {
         startCryptography()
-        guard let set = JSONObject(text) else { throw Fault(reason: "is neither PEM nor JSON") }
+        guard let set = JSONText(object: text) else {
+            throw Fault(reason: "is neither PEM nor JSON")
+        }
         // A single key is treated as a set with one key.
         guard let list = set["keys"] else {
             if let key = Self.key(set) { keys.append(key) }
             return
         }
-        guard let elements = JSONObject.array(list) else {
+        guard let elements = list.elements else {
             throw Fault(reason: "has a field \"keys\" that is not an array")
         }
         for element in elements.prefix(Self.keysMax) {
             // Providers also publish encryption keys and other kinds. They are skipped.
-            guard let object = JSONObject(element), let key = Self.key(object) else { continue }
+            guard let object = JSONText(object: element.bytes), let key = Self.key(object) else {
+                continue
+            }
             keys.append(key)
         }
     }
 
-    private static func key(_ object: JSONObject) -> Key? {
+    private static func key(_ object: JSONText) -> Key? {
         if let use = object.text("use"), use != Array("sig".utf8) { return nil }
         let kind = object.text("kty").map { String(decoding: $0, as: UTF8.self) }
         let curve = object.text("crv").map { String(decoding: $0, as: UTF8.self) }

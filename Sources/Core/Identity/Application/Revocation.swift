@@ -1,3 +1,5 @@
+public import Wire
+
 /// The end of the tokens that an application has signed for a user, or for one of the user's
 /// devices.
 public struct Revocation: Equatable, Sendable, BitwiseCopyable {
@@ -20,7 +22,7 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
 
     /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a member is
     /// empty or of the wrong type. An empty `sid` must not sign out all devices.
-    public static func target(of body: JSONObject) -> (user: Identifier, session: Identifier)? {
+    public static func target(of body: JSONText) -> (user: Identifier, session: Identifier)? {
         guard let subject = body.name("sub"), !body.has("sid") || body.name("sid") != nil,
             let issuer = body.has("iss") ? body.text("iss") : []
         else { return nil }

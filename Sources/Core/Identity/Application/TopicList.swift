@@ -1,4 +1,5 @@
 import Safety
+
 /// The topics of a token or an API key: `table/key`, or a prefix followed by `*`. The keyspace's
 /// `Grants` decides which keys they match.
 public struct TopicList: Equatable, Sendable {
@@ -16,7 +17,7 @@ public struct TopicList: Equatable, Sendable {
         guard topic.byteCount > 0, topic.byteCount <= Self.topicBytesMax,
             topics.count < Self.topicsMax
         else { return false }
-        topics.append(unsafe Array(topic))
+        topics.append(Array(topic))
         return true
     }
 }

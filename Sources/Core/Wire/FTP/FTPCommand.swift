@@ -1,4 +1,5 @@
 import Safety
+
 /// One line of FTP's control connection (RFC 959 5.3): a verb, and perhaps a space and an argument.
 public struct FTPCommand: Equatable, Sendable {
     public enum Verb: String, CaseIterable, Sendable {

@@ -1,4 +1,5 @@
 import Safety
+
 /// A time in HTTP's format: `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110 5.6.7, IMF-fixdate).
 ///
 /// A plain value of 29 bytes, made once a second and copied into every reply.
@@ -65,7 +66,7 @@ public struct HTTPDate: Sendable, BitwiseCopyable {
 
     private mutating func place(_ source: StaticString, from: Int64, count: Int, at place: Int) {
         for index in 0..<count {
-            text[place + index] = unsafe source.bytes[Int(from) + index]
+            text[place + index] = source.bytes[Int(from) + index]
         }
     }
 

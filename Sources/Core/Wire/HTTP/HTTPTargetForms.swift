@@ -1,4 +1,5 @@
 import Safety
+
 /// Parses request targets other than a path (RFC 9112 3.2.2 to 3.2.4), and validates hosts. A host
 /// has the same grammar in a target and in the Host field.
 enum HTTPTargetForms {
@@ -87,7 +88,7 @@ enum HTTPTargetForms {
         let name: StaticString = "http"
         for letter in 0..<name.utf8CodeUnitCount {
             guard index < end else { return .ranOut }
-            guard unsafe bytes.byte(index) | 0x20 == name.bytes[letter] else {
+            guard bytes.byte(index) | 0x20 == name.bytes[letter] else {
                 return .wrong(.malformedTarget)
             }
             index += 1
@@ -97,7 +98,7 @@ enum HTTPTargetForms {
         let mark: StaticString = "://"
         for letter in 0..<mark.utf8CodeUnitCount {
             guard index < end else { return .ranOut }
-            guard unsafe bytes.byte(index) == mark.bytes[letter] else {
+            guard bytes.byte(index) == mark.bytes[letter] else {
                 return .wrong(.malformedTarget)
             }
             index += 1

@@ -1,4 +1,5 @@
 import Safety
+
 /// Base64 (RFC 4648): the padded standard alphabet for bytes shown in JSON, the same without
 /// padding for password hashes, and the URL-safe one without padding for tokens (RFC 7515 §2).
 ///

@@ -1,4 +1,5 @@
 public import Safety
+
 /// JSON merge patch, RFC 7396: what PATCH does to a stored value.
 ///
 /// No tree is built for the target. It is walked twice: once to find the last occurrence of each

@@ -1,4 +1,5 @@
 import Safety
+
 /// Parses JSON integers exactly. Counters need this: a double loses precision above 2^53.
 public enum JSONNumber {
     @frozen

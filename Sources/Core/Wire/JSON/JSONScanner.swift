@@ -12,13 +12,17 @@ public enum JSONScanner {
     /// A repeated `name` returns `.repeated`. Parsers disagree on which duplicate counts, so one
     /// could check a different value than another uses. Other names are not checked for duplicates.
     public static func find(_ name: StaticString, in bytes: RawSpan) -> JSONFound {
+        find(in: bytes) { $0.isNamed(name, in: bytes) }
+    }
+
+    static func find(in bytes: RawSpan, where isWanted: (JSONMember) -> Bool) -> JSONFound {
         var members = JSONMembers(bytes)
         var found: Range<Int>?
         var repeated = false
         while true {
             switch members.next() {
             case .member(let member):
-                guard member.isNamed(name, in: bytes) else { continue }
+                guard isWanted(member) else { continue }
                 if found != nil { repeated = true }
                 found = member.value
             case .end:

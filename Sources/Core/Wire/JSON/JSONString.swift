@@ -1,4 +1,5 @@
 public import Safety
+
 /// Decodes and encodes JSON strings. HTTP shows a value of UTF-8 bytes as a JSON string, RESP sees
 /// a JSON string as its raw characters, and member names are compared decoded.
 public enum JSONString {

@@ -1,4 +1,5 @@
 public import Safety
+
 /// Any bytes as a JSON string. Names and keys are nearly always UTF-8, but need not be.
 ///
 /// Each byte that belongs to no character becomes U+FFFD. So the text is always JSON, and such a

@@ -1,4 +1,5 @@
 import Safety
+
 /// Whether bytes are UTF-8, by the table of RFC 3629 §4: no overlong forms, no surrogates, nothing
 /// above U+10FFFF.
 ///

@@ -1,4 +1,5 @@
 import Safety
+
 /// The parts of a JetStream reply that the node uses.
 public struct JetStreamAnswer: Equatable, Sendable {
     /// The sequence number of a stored message.

@@ -1,4 +1,5 @@
 import Safety
+
 /// Whether bytes that arrive in pieces are UTF-8 so far, by the table of RFC 3629 §4.
 ///
 /// RFC 6455 8.1 requires that a text message fails if it is not UTF-8. Frames and reads can split a

@@ -1,4 +1,5 @@
 import Safety
+
 /// The result of reading the next bytes of a WebSocket connection.
 public enum WebSocketStep: Equatable, Sendable, BitwiseCopyable {
     /// Keep these bytes and read again when more have arrived. At most
@@ -59,13 +60,13 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     public mutating func read(
         _ buffer: UnsafeMutableRawBufferPointer, messageBytesMax: Int
     ) -> WebSocketStep {
-        let bytes = RawSpan(unsafeBuffer: UnsafeRawBufferPointer(buffer))
+        let bytes = unsafe RawSpan(unsafeBuffer: UnsafeRawBufferPointer(buffer))
         if isInFrame {
             if bytes.count == 0 { return .needMore }
-            return part(buffer, from: 0)
+            return unsafe part(buffer, from: 0)
         }
         guard bytes.count > 0 else { return .needMore }
-        let first = unsafe bytes[0]
+        let first = bytes[0]
         if first & 0x70 != 0 { return .violation(.reservedBit) }
         let isFinal = first & 0x80 != 0
         let opcode = first & 0x0F
@@ -79,12 +80,12 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         default: return .violation(.unknownOpcode)
         }
         guard bytes.count > 1 else { return .needMore }
-        let second = unsafe bytes[1]
+        let second = bytes[1]
         if second & 0x80 == 0 { return .violation(.unmasked) }
         let short = second & 0x7F
         if opcode >= 8 {
             if Int(short) > Self.controlBytesMax { return .violation(.longControl) }
-            return control(opcode, buffer, count: Int(short))
+            return unsafe control(opcode, buffer, count: Int(short))
         }
         let lengthCount =
             switch short {
@@ -92,9 +93,9 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
             case 127: 8
             default: 0
             }
-        if let fault = unsafe longLengthFault(bytes, lengthCount) { return .violation(fault) }
+        if let fault = longLengthFault(bytes, lengthCount) { return .violation(fault) }
         guard bytes.count >= 2 + lengthCount else { return .needMore }
-        let length = unsafe lengthCount == 0 ? UInt64(short) : number(bytes, lengthCount)
+        let length = lengthCount == 0 ? UInt64(short) : number(bytes, lengthCount)
         let before = opcode == 0 ? messageBytes : 0
         // Checks the announced length against the limit before the payload arrives.
         if length > UInt64(messageBytesMax) || before > UInt64(messageBytesMax) - length {
@@ -102,10 +103,10 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         }
         let headCount = 2 + lengthCount + 4
         guard bytes.count >= headCount else { return .needMore }
-        unsafe begin(opcode, isFinal, bytes, headCount)
+        begin(opcode, isFinal, bytes, headCount)
         frameBytes = length
         messageBytes = before + length
-        return part(buffer, from: headCount)
+        return unsafe part(buffer, from: headCount)
     }
 
     // MARK: Data
@@ -113,7 +114,7 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
     private mutating func begin(
         _ opcode: UInt8, _ isFinal: Bool, _ bytes: RawSpan, _ headCount: Int
     ) {
-        mask = unsafe WebSocketMask(
+        mask = WebSocketMask(
             key: bytes.integer(at: headCount - 4))
         isInFrame = true
         isLastFrame = isFinal
@@ -190,15 +191,15 @@ public struct WebSocketReader: Sendable, BitwiseCopyable {
         _ bytes: RawSpan, _ count: Int
     ) -> WebSocketViolation? {
         guard count > 0, bytes.count > 2 else { return nil }
-        if count == 8, unsafe bytes[2] & 0x80 != 0 { return .lengthTooLong }
+        if count == 8, bytes[2] & 0x80 != 0 { return .lengthTooLong }
         guard bytes.count >= 2 + count else { return nil }
         let least: UInt64 = count == 2 ? 126 : 65536
-        return unsafe number(bytes, count) < least ? .lengthNotMinimal : nil
+        return number(bytes, count) < least ? .lengthNotMinimal : nil
     }
 
     private func number(_ bytes: RawSpan, _ count: Int) -> UInt64 {
         var number: UInt64 = 0
-        for index in 0..<count { number = unsafe number << 8 | UInt64(bytes[2 + index]) }
+        for index in 0..<count { number = number << 8 | UInt64(bytes[2 + index]) }
         return number
     }
 }

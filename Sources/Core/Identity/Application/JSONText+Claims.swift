@@ -1,0 +1,44 @@
+import Safety
+internal import Wire
+
+/// The kinds of field that tokens, key sets and stored records have.
+extension JSONText {
+
+    /// A member that names somebody: a string that is not empty, or the digits of a whole number.
+    func name(_ name: String) -> [UInt8]? {
+        let digits = (self[name]?.bytes).flatMap { raw in
+            raw.allSatisfy { $0 &- 0x30 < 10 } ? raw : nil
+        }
+        return (text(name) ?? digits).flatMap { $0.isEmpty ? nil : $0 }
+    }
+
+    /// Decodes a member from URL-safe base64, which key sets use for numbers.
+    func number(_ name: String) -> [UInt8]? {
+        guard let text = text(name) else { return nil }
+        return Base64.decoded(text.bytes, .urlSafe)
+    }
+
+    /// Seconds since 1970, without the fraction that RFC 7519 section 2 allows. nil if the member
+    /// is not such a number.
+    func seconds(_ name: String) -> UInt64? {
+        guard let value = self[name]?.bytes else { return nil }
+        let whole = value.prefix { $0 != UInt8(ascii: ".") }
+        let fraction = value.dropFirst(whole.count + 1)
+        guard !whole.isEmpty, whole.count <= FlatObject.digitsMax,
+            whole.allSatisfy({ $0 &- UInt8(ascii: "0") < 10 }),
+            fraction.allSatisfy({ $0 &- UInt8(ascii: "0") < 10 })
+        else { return nil }
+        return whole.reduce(0) { $0 * 10 + UInt64($1 - UInt8(ascii: "0")) }
+    }
+
+    /// Writes texts as a JSON array. `member` is what precedes them, up to the opening bracket.
+    static func append(_ texts: [[UInt8]], as member: StaticString, to output: inout [UInt8]) {
+        output.append(ascii: member)
+        for (place, text) in texts.enumerated() {
+            if place > 0 { output.append(ascii: ",") }
+            JSONString.append(text, to: &output)
+        }
+        output.append(ascii: "]")
+    }
+
+}
