@@ -57,7 +57,7 @@ public struct Logins: ~Copyable {
     }
 
     /// The verdict for one waiting client.
-    public struct Answer: Equatable, Sendable {
+    public struct LoginResult: Equatable, Sendable {
         public let asker: UInt64
         public let verdict: Verdict
         public let name: UserName
@@ -173,7 +173,7 @@ public struct Logins: ~Copyable {
     private var toStore: [(attempt: UInt64, account: Account)] = []
     /// Accounts whose state the admin has changed, while that change is not yet stored.
     private var changing: Set<UserName> = []
-    private var answers: [Answer] = []
+    private var answers: [LoginResult] = []
 
     /// 128 random bytes: three keys, and a hash that nothing matches.
     public static let randomBytes = 128
@@ -207,7 +207,7 @@ public struct Logins: ~Copyable {
         if users.account(named: account.name)?.password != account.password {
             for (index, old) in answers.enumerated()
             where old.verdict == .accepted(account.id, account.name) {
-                answers[index] = Answer(
+                answers[index] = LoginResult(
                     asker: old.asker, verdict: .busy, name: old.name, address: old.address)
             }
         }
@@ -355,7 +355,7 @@ public struct Logins: ~Copyable {
     public var hasAnswers: Bool { !answers.isEmpty }
 
     /// The next verdict for a waiting client.
-    public mutating func nextAnswer() -> Answer? { answers.popLast() }
+    public mutating func nextAnswer() -> LoginResult? { answers.popLast() }
 
     // MARK: Results from the caller
 
@@ -554,7 +554,7 @@ public struct Logins: ~Copyable {
         for asker in attempt.askers {
             attemptOfAsker[asker] = nil
             answers.append(
-                Answer(
+                LoginResult(
                     asker: asker, verdict: verdict, name: attempt.name, address: attempt.address))
             if case .created(let id, let name) = verdict { verdict = .accepted(id, name) }
         }

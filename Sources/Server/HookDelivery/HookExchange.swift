@@ -35,7 +35,7 @@ public final class HookExchange: @unchecked Sendable {
         let pushKey: [UInt8]
     }
 
-    struct Answer {
+    struct PostResult {
         let number: UInt64
         /// 0: there was none, for this reason.
         var status = 0
@@ -59,7 +59,7 @@ public final class HookExchange: @unchecked Sendable {
     let notices = Guarded(NoticeQueue())
     let backlogs = Guarded(HookBacklogs())
     let posts = Guarded<[Post]>([])
-    let answers = Guarded<[Answer]>([])
+    let answers = Guarded<[PostResult]>([])
     let metrics = Guarded(HookMetrics())
     /// When the thread calls shard 0 next, by the monotonic clock. So the shards' loop needs no
     /// timer for hooks.

@@ -18,7 +18,7 @@ public struct HookOrder: Sendable {
         case pushKey
     }
 
-    public typealias Answer = (status: HTTPStatus, body: ReplyBody)
+    public typealias HTTPReply = (status: HTTPStatus, body: ReplyBody)
 
     /// Users can make no more hooks when the node has this many records of hooks.
     private static let recordsMax = 1_000_000
@@ -57,7 +57,7 @@ public struct HookOrder: Sendable {
         }
     }
 
-    public func run(_ service: HookService, _ store: inout Store) -> Answer {
+    public func run(_ service: HookService, _ store: inout Store) -> HTTPReply {
         if case .list(let after, let limit, let owner) = verb {
             return (.ok, ReplyBody(json: list(after, limit: limit, owner: owner, service, &store)))
         }
@@ -98,7 +98,7 @@ public struct HookOrder: Sendable {
     private func put(
         _ hook: Hook, replacing old: Hook?, _ service: HookService, _ store: inout Store
     )
-        -> Answer
+        -> HTTPReply
     {
         if let why = refusal(of: hook, &store) { return Self.error(.forbidden, why) }
         if let old, old.isPush != hook.isPush || !isShown(old, &store) {
@@ -244,11 +244,11 @@ public struct HookOrder: Sendable {
             """
     }
 
-    public static func error(_ status: HTTPStatus, _ sentence: StaticString) -> Answer {
+    public static func error(_ status: HTTPStatus, _ sentence: StaticString) -> HTTPReply {
         (status, .error(ErrorText(sentence)))
     }
 
-    private static func refusal(_ status: Reply.Status) -> Answer? {
+    private static func refusal(_ status: Reply.Status) -> HTTPReply? {
         switch status {
         case _ where status.isStored: nil
         case .unwritable: error(.serviceUnavailable, "The disk refuses writes: see /ready")

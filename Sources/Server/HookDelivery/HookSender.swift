@@ -56,10 +56,10 @@ import Synchronization
                 waiting += $0.filter { $0.delivery.hook.isPush }
                 $0 = []
             }
-            var answers: [HookExchange.Answer] = []
+            var answers: [HookExchange.PostResult] = []
             for post in waiting.prefix(Self.batchMax) {
                 guard let reason = begin(post) else { continue }
-                answers.append(HookExchange.Answer(number: post.number, reason: reason))
+                answers.append(HookExchange.PostResult(number: post.number, reason: reason))
             }
             waiting = waiting.count > Self.batchMax ? waiting.dropFirst(Self.batchMax) : []
             let alarmMs = exchange.alarmMs.load(ordering: .sequentiallyConsistent)
@@ -134,8 +134,8 @@ import Synchronization
         return unsafe reason.map { unsafe String(cString: $0) }
     }
 
-    private func answer(_ result: posts_result) -> HookExchange.Answer {
-        var answer = unsafe HookExchange.Answer(
+    private func answer(_ result: posts_result) -> HookExchange.PostResult {
+        var answer = unsafe HookExchange.PostResult(
             number: result.number, status: result.status, retryAfterS: result.retry_after_s)
         guard answer.status < 200 else { return answer }
         answer.status = 0

@@ -442,7 +442,7 @@ public final class HookService {
         }
     }
 
-    func receive(_ answer: HookExchange.Answer, _ store: inout Store) {
+    func receive(_ answer: HookExchange.PostResult, _ store: inout Store) {
         guard let flight = flights[answer.number] else { return }
         if (200..<300).contains(answer.status) {
             metrics.deliveries += 1

@@ -12,7 +12,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
     }
 
     /// How to respond to a received Close.
-    public enum Answer: Equatable, Sendable {
+    public enum CloseReaction: Equatable, Sendable {
         /// Send a Close with this code (nil: an empty Close), then end the connection.
         case echo(WebSocketCode?)
         /// The peer has replied to our Close: end the connection.
@@ -36,7 +36,7 @@ public struct WebSocketEnding: Equatable, Sendable, BitwiseCopyable {
         return true
     }
 
-    public mutating func receivedClose(_ code: WebSocketCode?) -> Answer {
+    public mutating func receivedClose(_ code: WebSocketCode?) -> CloseReaction {
         switch stage {
         case .open:
             stage = .over

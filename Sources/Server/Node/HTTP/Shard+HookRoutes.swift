@@ -133,13 +133,13 @@ extension Shard {
         return .list(after: after, limit: limit, owner: owner)
     }
 
-    private mutating func replyHooks(_ answer: HookOrder.Answer, ticket: UInt64) {
+    private mutating func replyHooks(_ answer: HookOrder.HTTPReply, ticket: UInt64) {
         deliverInOrder(ticket) { shard, line, shape in
             guard answer.status == .noContent else {
                 let extras = AnswerExtras(noStore: true)
                 return shard.replyBody(line, shape, answer.status, extras, answer.body)
             }
-            var writer = shard.beginReply(line, shape, .noContent)
+            var writer = unsafe shard.beginReply(line, shape, .noContent)
             HTTPReplyHead.finish(into: &writer)
             shard.commit(line, writer)
         }
@@ -149,7 +149,7 @@ extension Shard {
 
     /// Calls `then` once what the answer reveals is safe, and the other nodes have it.
     private mutating func carryOut(
-        _ order: HookOrder, _ then: @escaping (inout Shard, HookOrder.Answer) -> Void
+        _ order: HookOrder, _ then: @escaping (inout Shard, HookOrder.HTTPReply) -> Void
     ) {
         if isLoading {
             return then(&self, HookOrder.error(.serviceUnavailable, "The node is still loading"))
