@@ -79,7 +79,8 @@ public struct EndedLogins: ~Copyable {
         public let loggedOutS: UInt64
 
         public init(password: UInt32, loggedOutS: UInt64) {
-            (self.password, self.loggedOutS) = (password, loggedOutS)
+            self.password = password
+            self.loggedOutS = loggedOutS
         }
 
         public func hasEnded(by present: Era) -> Bool {
@@ -119,7 +120,8 @@ public struct EndedLogins: ~Copyable {
     /// the `sid` and the number of renewals. So one counter detects every token that was used.
     public func renew(_ claims: Claims, nowS: UInt64, lifetimeS: UInt64) -> Renewal {
         guard isInForce(claims) else { return .ended }
-        let (id, user) = (claims.login, claims.subject)
+        let id = claims.login
+        let user = claims.subject
         let number = claims.token.high == id.high ? claims.token.low : 0
         guard number >= entries[user]?[id.counterKey]?.renewals ?? 0,
             entries[nil]?[claims.token] == nil
@@ -226,10 +228,10 @@ extension EndedLogins.End {
     }
 
     public init?(_ identifier: Identifier, encoded: RawSpan) {
-        guard let object = JSONText(object: unsafe Array(encoded)) else {
+        guard let object = JSONText(object: Array(encoded)) else {
             return nil
         }
-        let user = object.text("user").flatMap { unsafe Identifier($0.bytes) }
+        let user = object.text("user").flatMap { Identifier($0.bytes) }
         if let lastS = object.seconds("issued_up_to") {
             if let user, let untilS = object.seconds("until") {
                 let isByBackend = object.has("by")

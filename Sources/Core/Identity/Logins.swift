@@ -193,8 +193,8 @@ public struct Logins: ~Copyable {
         throttle = LoginThrottle(
             settings.throttle,
             seed: SipKey(
-                low: unsafe seed.integer(at: 0, as: UInt64.self),
-                high: unsafe seed.integer(at: 8, as: UInt64.self)))
+                low: seed.integer(at: 0, as: UInt64.self),
+                high: seed.integer(at: 8, as: UInt64.self)))
     }
 
     public var accountCount: Int { users.count }
@@ -440,7 +440,8 @@ public struct Logins: ~Copyable {
 
     /// Decides an attempt's next step. The throttle is checked before any comparison.
     private mutating func judge(_ attempt: inout Attempt, nowNs: UInt64) -> Judgement {
-        let (name, address) = (attempt.name, attempt.address)
+        let name = attempt.name
+        let address = attempt.address
         if let seconds = throttle.waitS(name, from: address, nowNs: nowNs) {
             return .verdict(.throttled(retryAfterS: seconds))
         }

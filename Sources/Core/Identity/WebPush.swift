@@ -17,7 +17,8 @@ public enum WebPush {
         /// nil unless `point` is on the curve and not compressed, and `secret` has 16 bytes.
         public init?(point: [UInt8], secret: [UInt8]) {
             guard secret.count == 16, P256.has(point) else { return nil }
-            (self.point, self.secret) = (point, secret)
+            self.point = point
+            self.secret = secret
         }
 
         /// Takes `keys.p256dh` and `keys.auth` as a browser writes them, in base64url.
@@ -38,7 +39,8 @@ public enum WebPush {
         public init?(secret: [UInt8]) {
             guard secret.count == Self.secretBytes, let point = P256.multiply(nil, by: secret)
             else { return nil }
-            (self.secret, self.point) = (secret, point)
+            self.secret = secret
+            self.point = point
         }
 
         /// The public key in base64url: a browser's `applicationServerKey`.
@@ -101,8 +103,8 @@ public enum WebPush {
     /// HMAC-SHA256.
     public static func code(of message: [UInt8], key: [UInt8]) -> [UInt8] {
         var output: [UInt8] = []
-        let expanded = unsafe HMACKey(key.bytes)
-        unsafe expanded.code(of: message.bytes).append(to: &output)
+        let expanded = HMACKey(key.bytes)
+        expanded.code(of: message.bytes).append(to: &output)
         return output
     }
 
@@ -125,7 +127,7 @@ public enum WebPush {
 
 private func encoded(_ bytes: [UInt8]) -> [UInt8] {
     var text: [UInt8] = []
-    unsafe Base64.append(bytes.bytes, .urlSafe, to: &text)
+    Base64.append(bytes.bytes, .urlSafe, to: &text)
     return text
 }
 
@@ -134,7 +136,7 @@ private func decoded(_ padded: [UInt8]) -> [UInt8]? {
     let text = Array(padded.prefix { $0 != UInt8(ascii: "=") })
     var bytes = [UInt8](repeating: 0, count: Base64.decodedCountMax(text.count))
     let count = unsafe bytes.withUnsafeMutableBytes { output in
-        unsafe text.withUnsafeBytes { unsafe Base64.decode($0, .urlSafe, into: output) }
+        unsafe text.withUnsafeBytes { unsafe Base64.decode($0.bytes, .urlSafe, into: output) }
     }
     return count.map { Array(bytes.prefix($0)) }
 }
@@ -183,7 +185,7 @@ private enum P256 {
         guard let key = unsafe EC_KEY_new() else { return nil }
         defer { unsafe EC_KEY_free(key) }
         var hash: [UInt8] = []
-        unsafe Digest.sha256(message.bytes).append(to: &hash)
+        Digest.sha256(message.bytes).append(to: &hash)
         guard unsafe EC_KEY_set_group(key, group) == 1,
             unsafe EC_KEY_set_private_key(key, number) == 1,
             let signature = unsafe ECDSA_do_sign(hash, Int32(hash.count), key)

@@ -15,7 +15,8 @@ public struct NodeStatus: Equatable, Sendable {
     /// Takes the bodies of `/ready`, `/metrics` and `/membership?detail=1`. nil: they are not a
     /// node's.
     public init?(ready: [UInt8], metrics: [UInt8], membership: [UInt8]) {
-        let (ready, metrics) = (JSONText(unchecked: ready), JSONText(unchecked: metrics))
+        let ready = JSONText(unchecked: ready)
+        let metrics = JSONText(unchecked: metrics)
         let members = JSONText(unchecked: membership).fields
         let id = metrics.at("node_id").shown
         guard !id.isEmpty, ready.at("status").shown == "ready" || !ready.at("error").shown.isEmpty,
@@ -48,10 +49,13 @@ public struct NodeStatus: Equatable, Sendable {
     }
 
     private static func copies(_ own: JSONText, _ metrics: JSONText) -> [String] {
-        let (copies, files) = (own.at("copies"), metrics.at("files"))
+        let copies = own.at("copies")
+        let files = metrics.at("files")
         guard !copies.bytes.isEmpty else { return [] }
-        let (groups, short) = (copies.at("short_groups").number, copies.at("short_files").number)
-        let (refusing, missing) = (copies.at("refusing_groups").number, files.at("missing").number)
+        let groups = copies.at("short_groups").number
+        let short = copies.at("short_files").number
+        let refusing = copies.at("refusing_groups").number
+        let missing = files.at("missing").number
         var parts =
             copies.at("counted").bytes == Array("false".utf8) ? ["still counting files"] : []
         if groups + short > 0 {
@@ -73,9 +77,8 @@ public struct NodeStatus: Equatable, Sendable {
         guard map.at("number").number > 0 else { return [] }
         let moving = map.at("moving").number
         // Operators stop a node once it "holds 0 of 128 groups", so it must have nothing else then.
-        let (held, left) = (
-            own.at("groups").number + map.at("leaving").number, files.at("to_hand_over").number
-        )
+        let held = own.at("groups").number + map.at("leaving").number
+        let left = files.at("to_hand_over").number
         let rest = held == 0 && left > 0 ? "\(count(left, "file")) and " : ""
         return [
             "spread   \(map.at("replicas").number) copies, this node holds \(rest)\(held) "

@@ -113,8 +113,11 @@ public enum Route: UInt8, CaseIterable, Sendable {
             isUpgrade: Bool = false
         ) {
             self.path = path
-            (self.get, self.put, self.post) = (get, put, post)
-            (self.patch, self.delete) = (patch, delete)
+            self.get = get
+            self.put = put
+            self.post = post
+            self.patch = patch
+            self.delete = delete
             self.isUpgrade = isUpgrade
         }
 

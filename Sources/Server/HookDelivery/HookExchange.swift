@@ -8,6 +8,7 @@ public import Options
 import Pools
 import Pusher
 public import Replication
+import Safety
 public import Storage
 public import Synchronization
 
@@ -81,7 +82,9 @@ public final class HookExchange: @unchecked Sendable {
     ) {
         pushContact = configuration.pushContact
         rules = AddressRules(allowed: configuration.pushNetworks)
-        (self.credentials, self.cluster, self.log) = (credentials, cluster, log)
+        self.credentials = credentials
+        self.cluster = cluster
+        self.log = log
         pusherApp = PusherApp(configuration)
         pusherURL = pusherApp?.webhookURL.map { Array($0.utf8) }
         hasHooks.store(pusherURL != nil, ordering: .relaxed)
@@ -129,12 +132,14 @@ public final class HookExchange: @unchecked Sendable {
         }
         store.hooked.missed = [:]
         guard !notes.isEmpty || !missed.isEmpty else { return ownKeys }
-        let (filter, bytesMax) = (store.hooked.filter, store.replyMemory.client.bytesMax / 4)
+        let filter = store.hooked.filter
+        let bytesMax = store.replyMemory.client.bytesMax / 4
         backlogs.withLock { backlogs in
             for note in notes {
-                var (hasWebhook, hasPush) = (false, false)
-                _ = unsafe note.subject.withParts { table, key in
-                    unsafe filter?.hasTopic(table.bytes, key.bytes) {
+                var hasWebhook = false
+                var hasPush = false
+                _ = note.subject.withParts { table, key in
+                    unsafe filter?.hasTopic(table.unsafeBuffer, key.unsafeBuffer) {
                         hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
                         hasPush = hasPush || backlogs.pushes.topics.contains($0)
                         return false

@@ -38,7 +38,10 @@ public struct HookOrder: Sendable {
     let isOfAll: Bool
 
     public init(verb: Verb, id: [UInt8], asker: Asker, isOfAll: Bool) {
-        (self.verb, self.id, self.asker, self.isOfAll) = (verb, id, asker, isOfAll)
+        self.verb = verb
+        self.id = id
+        self.asker = asker
+        self.isOfAll = isOfAll
     }
 
     public var writes: Bool {

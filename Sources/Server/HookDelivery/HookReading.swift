@@ -52,7 +52,8 @@ public struct HookReading: Sendable {
                 last.expiry == nil ? .deleted : .expired, revision: last.stamp.rawValue,
                 version: last.version)
         } else if isRestored, last == nil, event.kind == .updated {
-            (end.kind, end.version) = (.deleted, event.version + 1)
+            end.kind = .deleted
+            end.version = event.version + 1
         }
         // If the key has changed again, the note of that change follows.
         guard !hook.isPush, !isUnwanted, end.kind != .updated,
@@ -60,7 +61,9 @@ public struct HookReading: Sendable {
         else { return .outcome(.dropped(.all)) }
         if hook.isForPusher { return pusherMessage(isHeld: false, .all) }
         let text = subject.withParts { table, key in
-            let text = EventText(gone: key, table: table, version: end.version, as: end.kind)
+            let text = unsafe EventText(
+                gone: key.unsafeBuffer, table: table.unsafeBuffer, version: end.version,
+                as: end.kind)
             return [UInt8](capacity: text.byteCount, writing: text.write)
         }
         return message(text, "\(end.revision) gone", .all)
@@ -70,7 +73,7 @@ public struct HookReading: Sendable {
         let part = DeliveryQueue.Part.value(revision: record.revision)
         if isUnwanted { return .outcome(.dropped(part)) }
         if hook.isForPusher { return pusherMessage(isHeld: true, part) }
-        var text = EventText(
+        var text = unsafe EventText(
             .updated, table: store.tableName(record.table), record: record,
             owner: store.owners.name(of: record.owner.rawValue).unsafeBuffer,
             version: record.version)
@@ -84,7 +87,7 @@ public struct HookReading: Sendable {
             body = [UInt8](capacity: text.byteCount, writing: text.write)
         } else if record.valueCount <= Self.pushedBytesMax {
             body =
-                record.kind == .bytes
+                unsafe record.kind == .bytes
                 ? Array(record.value)
                 : JSONText(object: [UInt8](capacity: text.byteCount, writing: text.write))?["value"]
                     .flatMap { Self.raw($0.bytes) }
@@ -124,13 +127,13 @@ public struct HookReading: Sendable {
         if isUnwanted { return .outcome(.dropped(part)) }
         var body: [UInt8]?
         if !hook.isPush {
-            guard store.hasRoom(forText: entry.bytes.count) else {
+            guard unsafe store.hasRoom(forText: entry.bytes.count) else {
                 return later(store.wallMs)
             }
             body = text(.appended, entry, log)
-        } else if entry.bytes.count <= Self.pushedBytesMax {
+        } else if unsafe entry.bytes.count <= Self.pushedBytesMax {
             body =
-                entry.kind == .data && !log.holdsJSON
+                unsafe entry.kind == .data && !log.holdsJSON
                 ? Array(entry.bytes) : Self.raw(text(.appended, entry, log))
         }
         return message(
@@ -174,8 +177,9 @@ public struct HookReading: Sendable {
 
     private func text(_ kind: LogEventHead.Kind, _ entry: LogEntry?, _ log: Log) -> [UInt8] {
         subject.withParts { table, key in
-            let text = LogEventText(
-                LogEventHead(kind, at: entry?.offset ?? log.end), table: table, key: key,
+            let text = unsafe LogEventText(
+                LogEventHead(kind, at: entry?.offset ?? log.end), table: table.unsafeBuffer,
+                key: key.unsafeBuffer,
                 entry: entry,
                 isJSON: log.holdsJSON)
             return [UInt8](capacity: text.byteCount, writing: text.write)

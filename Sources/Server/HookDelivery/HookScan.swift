@@ -30,7 +30,9 @@ public struct HookScan: Sendable {
     public mutating func advance(backlogBytes: Int, _ store: inout Store) -> Bool {
         let bytesMax = store.replyMemory.client.bytesMax / Self.memoryPart
         guard backlogBytes + store.hooked.bytes < bytesMax else { return false }
-        let (checkpoint, checkpointsOfGroups, sinceMs) = (checkpoint, checkpointsOfGroups, sinceMs)
+        let checkpoint = checkpoint
+        let checkpointsOfGroups = checkpointsOfGroups
+        let sinceMs = sinceMs
         var found: [HookedChange] = []
         isAtEnd = !store.findHooked(&cursor, into: &found) { stamp, expiry, group in
             (expiry ?? stamp).milliseconds >= sinceMs && !checkpoint.covers(stamp, expiry: expiry)

@@ -107,7 +107,8 @@ import Synchronization
 
     /// Returns why the request could not begin.
     private func begin(_ post: HookExchange.Post) -> String? {
-        let (hook, nowMs) = (post.delivery.hook, Int64(Clock.wallMs()))
+        let hook = post.delivery.hook
+        let nowMs = Int64(Clock.wallMs())
         guard let url = Destination(hook.url) else { return "The URL is not valid" }
         var request = (fields: [String](), body: post.delivery.message)
         if hook.isPush {

@@ -94,7 +94,8 @@ extension HookService {
     public func beginScan(isWhole: Bool) -> HookScan? {
         guard let filter else { return nil }
         if isWhole { phase = .scanning }
-        (seenBefore, isScanningForPushes) = (checkpoint, !isWhole)
+        seenBefore = checkpoint
+        isScanningForPushes = !isWhole
         let number = exchange.backlogs.withLock {
             let missed = $0.pushes.takeMissed()
             $0.pushes.sought = isWhole ? nil : missed
@@ -109,7 +110,8 @@ extension HookService {
 
     public func endScan(_ scan: HookScan) {
         guard exchange.backlogs.withLock({ $0.scan }) == scan.number else { return }
-        (phase, isScanningForPushes) = (.sending, false)
+        phase = .sending
+        isScanningForPushes = false
         exchange.call()
     }
 

@@ -6,6 +6,7 @@ public import Identity
 import Keyspace
 import Machine
 import Pools
+import Safety
 public import Storage
 import Synchronization
 
@@ -108,7 +109,8 @@ public final class HookService {
         firstCheckpoints = store.hookCheckpoints(of: groups ?? .all)
         checkpoint =
             groups == nil ? Checkpoint(encoded: store.value(.checkpoint) ?? []) : Checkpoint()
-        (seen, seenBefore) = (checkpoint, checkpoint)
+        seen = checkpoint
+        seenBefore = checkpoint
         phase = .indexing([])
     }
 
@@ -116,10 +118,21 @@ public final class HookService {
     func end(_ store: inout Store) {
         term += 1
         queue.removeAll()
-        (phase, saving, filter, indexes) = (.off, .idle, nil, [HookIndex(), HookIndex()])
-        (flights, dealing, unsaved, sinceMs, endsSeen) = ([:], [nil, nil], [], .max, -1)
-        (flyingBytes, handover, isScanningForPushes, browsers) = (0, nil, false, HookIndex())
-        (recovery, checkpointLimitMs) = (nil, nil)
+        phase = .off
+        saving = .idle
+        filter = nil
+        indexes = [HookIndex(), HookIndex()]
+        flights = [:]
+        dealing = [nil, nil]
+        unsaved = []
+        sinceMs = .max
+        endsSeen = -1
+        flyingBytes = 0
+        handover = nil
+        isScanningForPushes = false
+        browsers = HookIndex()
+        recovery = nil
+        checkpointLimitMs = nil
         exchange.backlogs.withLock { $0 = HookBacklogs(scan: $0.scan + 1) }
         reportLateWebhooks(atMs: store.wallMs)
         countMemory(&store)
@@ -173,7 +186,8 @@ public final class HookService {
         guard let filter, let name = HookRecord(key) else { return }
         switch name {
         case .hook(let id):
-            let (number, hook) = (store.hookNumber(id), store.hook(id)?.hook)
+            let number = store.hookNumber(id)
+            let hook = store.hook(id)?.hook
             let topics = (hook?.topics ?? []).map(self.number)
             for isPush in [false, true] {
                 let own = hook?.isPush == isPush ? Set(topics) : []
@@ -271,7 +285,8 @@ public final class HookService {
     /// revocation. Then it is deleted.
     func living(_ stored: StoredHook?, _ store: inout Store) -> StoredHook? {
         guard let stored else { return nil }
-        let (maker, credentials) = (stored.hook.maker, exchange.credentials)
+        let maker = stored.hook.maker
+        let credentials = exchange.credentials
         let hasKey = maker.apiKey.map { credentials.keys.isInForce($0, atMs: UInt64(store.wallMs)) }
         let era = credentials.ends.era(
             of: maker.user, session: maker.session ?? maker.user,
@@ -284,7 +299,8 @@ public final class HookService {
 
     /// nil: the node has no room for another user or topic list.
     func asker(of hook: Hook, _ store: inout Store) -> Asker? {
-        let (maker, nowS) = (hook.maker, UInt64(store.wallMs / 1000))
+        let maker = hook.maker
+        let nowS = UInt64(store.wallMs / 1000)
         // The list is needed until the key's shard has read the record.
         let grants = maker.grants.map {
             exchange.credentials.grants.number(
@@ -382,7 +398,7 @@ public final class HookService {
         }
         // Records that the maker may not read must not show in `owed`, nor displace others.
         guard hook.isPush, let asker = asker(of: hook, &store) else { return true }
-        return unsafe store.with(note.subject) { store, table, key in
+        return store.with(note.subject) { store, table, key in
             guard let table else { return false }
             return unsafe store.reading(table, asker).covers(
                 key.bytes, of: RecordOwner(rawValue: note.owner))
@@ -430,8 +446,10 @@ public final class HookService {
                 return finish(
                     number, .failed("The node that sends hooks has no --push-contact"), &store)
             }
-            (flight.part, flight.bytes) = (part, delivery.message.count)
-            (flight.url, flight.isPush) = (delivery.hook.url, delivery.hook.isPush)
+            flight.part = part
+            flight.bytes = delivery.message.count
+            flight.url = delivery.hook.url
+            flight.isPush = delivery.hook.isPush
             flight.followsGap = followsGap
             flights[number] = flight
             flyingBytes += flight.bytes
@@ -488,9 +506,8 @@ public final class HookService {
             // The checkpoint must not pass a change that only a scan can find.
             let keepsCheckpoint = needsScan || isScanningForPushes
             guard isDealt || keepsCheckpoint else { return false }
-            (saving, unsaved) = (
-                .writing(keepsCheckpoint ? checkpoint : next), queue.takeUnsaved()[...]
-            )
+            saving = .writing(keepsCheckpoint ? checkpoint : next)
+            unsaved = queue.takeUnsaved()[...]
         }
         guard case .writing(let next) = saving else { return false }
         if let record = unsaved.first {
@@ -521,7 +538,9 @@ public final class HookService {
             guard store.write(name, value).isStored else { return false }
         }
         checkpointLimitMs = limitMs
-        (checkpoint, saving, unsaved) = (next, .idle, [])
+        checkpoint = next
+        saving = .idle
+        unsaved = []
         return false
     }
 
@@ -534,7 +553,8 @@ public final class HookService {
                 ("hint", "fix its receiver, then PUT the hook again"))
         }
         queue.stops = []
-        (metrics.count, metrics.owed) = (hookCount, queue.owed)
+        metrics.count = hookCount
+        metrics.owed = queue.owed
         metrics.stopped = queue.stoppedCount
         let metrics = metrics
         exchange.metrics.withLock { $0 = metrics }

@@ -34,7 +34,9 @@ public struct Backlog: Sendable {
     public var hasDealtEarlier: Bool { earlierCount == 0 && !isTakenEarlier }
 
     public mutating func beginPeriod() {
-        (period, earlierCount, isTakenEarlier) = (period + 1, notes.count, true)
+        period = period + 1
+        earlierCount = notes.count
+        isTakenEarlier = true
     }
 
     public mutating func add(_ note: HookNote, bytesMax: Int = .max) {

@@ -1,4 +1,5 @@
 public import Identity
+import Safety
 import Wire
 
 /// One POST, before it is signed or encrypted.
@@ -20,8 +21,12 @@ public struct Delivery: Sendable {
         _ hook: Hook, _ message: [UInt8], about subject: Subject, change: String, isEntry: Bool,
         expiresAtMs: Int64
     ) {
-        (self.hook, self.message, self.subject) = (hook, message, subject)
-        (self.change, self.isEntry, self.expiresAtMs) = (change, isEntry, expiresAtMs)
+        self.hook = hook
+        self.message = message
+        self.subject = subject
+        self.change = change
+        self.isEntry = isEntry
+        self.expiresAtMs = expiresAtMs
     }
 
     /// A webhook's secret, as the libraries of Standard Webhooks take it.
@@ -68,7 +73,7 @@ public struct Delivery: Sendable {
 
     private static func base64(_ bytes: [UInt8]) -> String {
         var text: [UInt8] = []
-        unsafe Base64.append(bytes.bytes, .standard, to: &text)
+        Base64.append(bytes.bytes, .standard, to: &text)
         return String(decoding: text, as: UTF8.self)
     }
 }
@@ -90,7 +95,8 @@ public struct PushTokens: Sendable {
         -> [UInt8]?
     {
         if secret != self.secret || tokens.count >= Self.countMax {
-            (self.secret, tokens) = (secret, [:])
+            self.secret = secret
+            tokens = [:]
         }
         if let token = tokens[origin], nowS < token.renewAtS { return token.text }
         let text = WebPush.Key(secret: secret)?

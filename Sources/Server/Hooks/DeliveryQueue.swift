@@ -143,12 +143,14 @@ public struct DeliveryQueue {
             return close(account)
         }
         guard hook.putMs != account.putMs else { return }
-        (account.putMs, account.waitMs) = (hook.putMs, hook.waitMs)
+        account.putMs = hook.putMs
+        account.waitMs = hook.waitMs
         leaveLane(account)
         account.lane = enterLane(of: hook, id: account.id)
         if account.isStopped {
             stoppedCount -= 1
-            (account.status.stoppedPutMs, account.status.failingSinceMs) = (0, 0)
+            account.status.stoppedPutMs = 0
+            account.status.failingSinceMs = 0
             touch(account)
         }
         // The receiver may have been mended.
@@ -169,13 +171,15 @@ public struct DeliveryQueue {
         if isStatus {
             guard var status = HookStatus(encoded: encoded, of: hook) else { return false }
             if status.stoppedPutMs != 0, !status.isStopped(hook) {
-                (status.stoppedPutMs, status.failingSinceMs) = (0, 0)
+                status.stoppedPutMs = 0
+                status.failingSinceMs = 0
             }
             stoppedCount += (status.stoppedPutMs != 0 ? 1 : 0) - (account.isStopped ? 1 : 0)
             status.owed = account.status.owed
             var missed = status.missed
             status.missed = account.status.missed
-            (account.status, account.isStored) = (status, true)
+            account.status = status
+            account.isStored = true
             if missed.sinceMs < status.missed.sinceMs {
                 // The payers of Pusher's members differ from process to process.
                 if hook.isForPusher { missed = MissedChanges(of: nil, sinceMs: missed.sinceMs) }
@@ -232,7 +236,8 @@ public struct DeliveryQueue {
             let changedMs = isRecovered ? min(note.sinceMs, nowMs) : nowMs
             let pending = PendingDelivery(note.subject, event, dueMs: changedMs + hook.waitMs)
             pending.payer = note.payer
-            (pending.isRecovered, pending.isRestored) = (isRecovered, isRecovered)
+            pending.isRecovered = isRecovered
+            pending.isRestored = isRecovered
             if note.isFound, !isRecovered { pending.sinceMs = hook.sinceMs }
             if hook.isPush, !hasRoom || !admits(pending, to: account, bytesMax: bytesMax) {
                 report("A change was dropped, because --client-memory is full", account, nowMs)
@@ -293,7 +298,8 @@ public struct DeliveryQueue {
     public mutating func nextRecovery(atMs nowMs: Int64) -> Recovery? {
         let first = webhooks.values.lazy.compactMap(\.readyRecovery).min { $0.dueMs < $1.dueMs }
         guard let first, first.dueMs <= nowMs else { return nil }
-        (first.hasBegun, first.dueMs) = (true, nowMs)
+        first.hasBegun = true
+        first.dueMs = nowMs
         webhooks[first.hook]?.scannedPayer = first.payer
         return first
     }
@@ -357,7 +363,8 @@ public struct DeliveryQueue {
     public mutating func finish(
         _ attempt: Attempt, _ outcome: Outcome, atMs nowMs: Int64, random: UInt64
     ) {
-        let (account, pending) = (attempt.account, attempt.pending)
+        let account = attempt.account
+        let pending = attempt.pending
         account.sendingCount -= 1
         attempt.lane.sendingCount -= 1
         sendingCounts[account.isPush ? 1 : 0] -= 1
@@ -394,7 +401,8 @@ public struct DeliveryQueue {
                 stop(account, "It has failed for three days (\(reason))", nowMs)
             }
         }
-        (pending.isSending, pending.changedMs) = (false, nil)
+        pending.isSending = false
+        pending.changedMs = nil
         if dueMs == nil { settle(pending, of: account) }
         if !pending.isSettled { account.waiting.set(pending, dueMs: dueMs) }
         schedule(account, nowMs)
@@ -402,7 +410,8 @@ public struct DeliveryQueue {
 
     /// When the rest of the delivery is due; nil: there is none.
     private mutating func pay(_ part: Part, _ attempt: Attempt, _ nowMs: Int64) -> Int64? {
-        let (account, pending) = (attempt.account, attempt.pending)
+        let account = attempt.account
+        let pending = attempt.pending
         pending.failures = 0
         account.failing.remove(pending.number)
         if pending.isSettled { return nil }
@@ -458,9 +467,11 @@ public struct DeliveryQueue {
             return false
         }
         if let pending = record.pending {
-            (pending.isStored, pending.isUnsaved) = (value != nil, false)
+            pending.isStored = value != nil
+            pending.isUnsaved = false
         } else {
-            (account.isStored, account.isUnsaved) = (value != nil, false)
+            account.isStored = value != nil
+            account.isUnsaved = false
         }
         return true
     }
@@ -573,7 +584,8 @@ public struct DeliveryQueue {
     private mutating func open(_ number: UInt64, id: [UInt8], _ hook: Hook) -> HookAccount {
         if let account = accounts[number] { return account }
         let account = HookAccount(number, id: id, hook, lane: enterLane(of: hook, id: id))
-        (account.putMs, account.waitMs) = (hook.putMs, hook.waitMs)
+        account.putMs = hook.putMs
+        account.waitMs = hook.waitMs
         accounts[number] = account
         if !account.isPush { webhooks[number] = account }
         return account
@@ -587,12 +599,14 @@ public struct DeliveryQueue {
     }
 
     private mutating func report(_ error: String, _ account: HookAccount, _ nowMs: Int64) {
-        (account.status.lastError, account.status.lastErrorMs) = (error, nowMs)
+        account.status.lastError = error
+        account.status.lastErrorMs = nowMs
         touch(account)
     }
 
     private mutating func clearError(of account: HookAccount) {
-        (account.status.lastError, account.status.lastErrorMs) = (nil, 0)
+        account.status.lastError = nil
+        account.status.lastErrorMs = 0
         touch(account)
     }
 

@@ -25,8 +25,11 @@ public struct Hook: Equatable, Sendable {
             user: Identifier, apiKey: Identifier?, rights: UInt32, grants: [UInt8]?,
             era: EndedLogins.Era
         ) {
-            (self.user, self.apiKey, self.rights) = (user, apiKey, rights)
-            (self.grants, self.era) = (grants, era)
+            self.user = user
+            self.apiKey = apiKey
+            self.rights = rights
+            self.grants = grants
+            self.era = era
         }
     }
 
@@ -56,7 +59,9 @@ public struct Hook: Equatable, Sendable {
     /// webhook its secret.
     public mutating func begin(atMs nowMs: Int64, replacing old: Hook?) {
         // Changes of this millisecond may have come before the hook.
-        (createdMs, sinceMs, putMs) = (nowMs, nowMs + 1, nowMs)
+        createdMs = nowMs
+        sinceMs = nowMs + 1
+        putMs = nowMs
         guard let old else { return }
         createdMs = old.createdMs
         putMs = max(nowMs, old.putMs + 1)
@@ -90,19 +95,27 @@ public struct Hook: Equatable, Sendable {
 extension Hook {
     /// A hook that `isForPusher`.
     public init(topics: [Subject], url: [UInt8], maker: Maker) {
-        (self.topics, self.url, self.maker) = (topics, url, maker)
-        (secret, point, waitMs) = ([], [], 0)
+        self.topics = topics
+        self.url = url
+        self.maker = maker
+        secret = []
+        point = []
+        waitMs = 0
     }
 
     public init?(encoded: [UInt8]) {
         var read = Unpacker(encoded)
         topics = (0..<read.count()).map { _ in Subject(read.text()) }
-        (url, secret, point) = (read.text(), read.text(), read.text())
-        let (held, grants) = (read.text(), read.text())
+        url = read.text()
+        secret = read.text()
+        point = read.text()
+        let held = read.text()
+        let grants = read.text()
         unless = held.isEmpty ? nil : Subject(held)
-        (waitMs, createdMs, sinceMs, putMs) = (
-            read.number(), read.number(), read.number(), read.number()
-        )
+        waitMs = read.number()
+        createdMs = read.number()
+        sinceMs = read.number()
+        putMs = read.number()
         let user = Identifier(high: read.number(), low: read.number())
         let key = Identifier(high: read.number(), low: read.number())
         maker = Maker(
@@ -151,7 +164,7 @@ public struct Subject: Hashable, Sendable {
     /// The placement group of the key.
     public var group: Int {
         withParts { table, key in
-            Slot.group(Slot.of(key.bytes, offset: Slot.offset(.shared, table: table.bytes)))
+            Slot.group(Slot.of(key, offset: Slot.offset(.shared, table: table)))
         }
     }
 
@@ -160,7 +173,7 @@ public struct Subject: Hashable, Sendable {
 
     /// Hashes the text in one call. `Array` would hash its bytes one by one.
     public func hash(into hasher: inout Hasher) {
-        text.withUnsafeBytes { hasher.combine(bytes: $0) }
+        unsafe text.withUnsafeBytes { unsafe hasher.combine(bytes: $0) }
     }
 }
 

@@ -46,8 +46,12 @@ final class HookAccount: Scheduled {
     var isUnsaved = false
 
     init(_ number: UInt64, id: [UInt8], _ hook: Hook, lane: Lane) {
-        (self.number, self.id, self.lane) = (number, id, lane)
-        (isPush, maker, createdMs) = (hook.isPush, hook.maker.user, hook.createdMs)
+        self.number = number
+        self.id = id
+        self.lane = lane
+        isPush = hook.isPush
+        maker = hook.maker.user
+        createdMs = hook.createdMs
         due = FairQueue(hook.isForPusher ? .pusherWebhooks : .hookQueue, capacity: 0)
     }
 

@@ -1,6 +1,7 @@
 import HTTPAPI
 import Identity
 public import Keyspace
+import Safety
 import Wire
 
 /// Why the body or the address of a hook is refused.
@@ -52,7 +53,9 @@ public enum HookBody {
                     "push must be a browser's PushSubscription: endpoint, and keys with p256dh and auth"
                 )
             }
-            (hook.url, hook.secret, hook.point) = (endpoint, receiver.secret, receiver.point)
+            hook.url = endpoint
+            hook.secret = receiver.secret
+            hook.point = receiver.point
         }
         if let wait = given("wait") {
             hook.waitMs = try milliseconds(wait.text)
@@ -69,7 +72,7 @@ public enum HookBody {
     public static func seen(_ body: [UInt8]) throws(HookFault) -> (Subject, LogOffset) {
         guard let object = object(body, of: ["seen", "offset"]),
             let log = subject(object.text("seen")), let text = object.text("offset"),
-            let offset = unsafe LogOffset(text.bytes)
+            let offset = LogOffset(text.bytes)
         else {
             throw HookFault(
                 "The body needs seen (a log's table/key) and offset (an entry's offset)")
@@ -85,8 +88,8 @@ public enum HookBody {
     private static func subject(_ text: [UInt8]?) -> Subject? {
         guard let text, text.contains(UInt8(ascii: "/")) else { return nil }
         let subject = Subject(text)
-        let isValid = unsafe subject.withParts(asTopic: true) { table, key in
-            unsafe TableName.judge(table) == .good && key.count <= Key.bytesMax
+        let isValid = subject.withParts(asTopic: true) { table, key in
+            TableName.judge(table) == .good && key.count <= Key.bytesMax
                 && (key.count > 0 || subject.isPrefix) && UTF8Text.isValid(key)
         }
         return isValid ? subject : nil
@@ -94,7 +97,7 @@ public enum HookBody {
 
     private static func milliseconds(_ text: [UInt8]) throws(HookFault) -> Int64 {
         if ["0", "0s", "0ms"].contains(String(decoding: text, as: UTF8.self)) { return 0 }
-        guard let waitMs = unsafe TTL.parse(text.bytes), waitMs <= waitMsMax else {
+        guard let waitMs = TTL.parse(text.bytes), waitMs <= waitMsMax else {
             throw HookFault("wait must be a duration such as 10s or 5m, at most 24h")
         }
         return waitMs

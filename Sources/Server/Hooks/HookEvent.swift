@@ -14,7 +14,10 @@ public struct HookEvent: Equatable, Sendable {
         public var closes: Bool
 
         public init(after: LogOffset, end: LogOffset, count: Int, closes: Bool) {
-            (self.after, self.end, self.count, self.closes) = (after, end, count, closes)
+            self.after = after
+            self.end = end
+            self.count = count
+            self.closes = closes
         }
 
         /// Drops the entries up to an offset. False: nothing is left.
@@ -32,7 +35,10 @@ public struct HookEvent: Equatable, Sendable {
     public var entries: Entries?
 
     public init(_ kind: Change.Kind, revision: UInt64, version: UInt64, entries: Entries? = nil) {
-        (self.kind, self.revision, self.version, self.entries) = (kind, revision, version, entries)
+        self.kind = kind
+        self.revision = revision
+        self.version = version
+        self.entries = entries
     }
 
     /// How many requests it takes.
@@ -72,8 +78,12 @@ public struct HookNote: Sendable {
         _ subject: Subject, _ event: HookEvent, owner: UInt32, stamp: Stamp, expiry: Stamp?,
         isFound: Bool
     ) {
-        (self.subject, self.event, self.owner) = (subject, event, owner)
-        (self.stamp, self.expiry, self.isFound) = (stamp, expiry, isFound)
+        self.subject = subject
+        self.event = event
+        self.owner = owner
+        self.stamp = stamp
+        self.expiry = expiry
+        self.isFound = isFound
         payer = .user(owner)
         sinceMs = (expiry ?? stamp).milliseconds
     }

@@ -59,7 +59,8 @@ struct Unpacker {
     mutating func count() -> Int {
         let count: Int = number()
         if (0...rest.count).contains(count) { return count }
-        (rest, isValid) = ([], false)
+        rest = []
+        isValid = false
         return 0
     }
 

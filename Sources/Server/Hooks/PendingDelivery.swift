@@ -33,7 +33,9 @@ public final class PendingDelivery: Scheduled {
     var isUnsaved = false
 
     init(_ subject: Subject, _ event: HookEvent, dueMs: Int64) {
-        (self.subject, self.event, firstDueMs) = (subject, event, dueMs)
+        self.subject = subject
+        self.event = event
+        firstDueMs = dueMs
     }
 
     /// Its memory, and that of its places in the queue.
@@ -78,7 +80,9 @@ public final class PendingDelivery: Scheduled {
         let payer = read.isAtEnd ? nil : Payer(number: read.number())
         guard read.isValid else { return nil }
         self.init(subject, event, dueMs: dueMs)
-        (self.sinceMs, isRestored, isStored) = (sinceMs, true, true)
+        self.sinceMs = sinceMs
+        isRestored = true
+        isStored = true
         if let payer { self.payer = payer }
     }
 }
@@ -103,7 +107,8 @@ public struct HookStatus: Equatable, Sendable {
     public mutating func add(_ other: HookStatus) {
         owed += other.owed
         if (other.stoppedPutMs, other.lastErrorMs) > (stoppedPutMs, lastErrorMs) {
-            (lastError, lastErrorMs) = (other.lastError, other.lastErrorMs)
+            lastError = other.lastError
+            lastErrorMs = other.lastErrorMs
             stoppedPutMs = other.stoppedPutMs
         }
     }
@@ -121,8 +126,10 @@ public struct HookStatus: Equatable, Sendable {
     public init?(encoded: [UInt8], of hook: Hook) {
         var read = Unpacker(encoded)
         guard read.number() == hook.createdMs else { return nil }
-        (owed, lastErrorMs) = (read.number(), read.number())
-        (failingSinceMs, stoppedPutMs) = (read.number(), read.number())
+        owed = read.number()
+        lastErrorMs = read.number()
+        failingSinceMs = read.number()
+        stoppedPutMs = read.number()
         let error = read.text()
         lastError = error.isEmpty ? nil : String(decoding: error, as: UTF8.self)
         if !read.isAtEnd { missed = MissedChanges(from: &read) }

@@ -25,7 +25,8 @@ struct Schedule<Element: Scheduled> {
         }
         if place >= 0, dueMs == element.dueMs { return }
         turns += 1
-        (element.dueMs, element.turn) = (dueMs, turns)
+        element.dueMs = dueMs
+        element.turn = turns
         if place < 0 { elements.append(element) }
         settle(element, from: place < 0 ? elements.count - 1 : place)
     }

@@ -67,7 +67,8 @@ extension CallRun {
         let untilMs = from.take(Int64.self)
         var runs: [CallRun] = []
         for _ in 0..<from.takeCount(bytesMin: 17) {
-            let (table, key) = (from.takeBytes(), from.takeBytes())
+            let table = from.takeBytes()
+            let key = from.takeBytes()
             guard let kind = Kind(rawValue: from.take(UInt8.self)) else { return nil }
             let keep = Int(from.take(Int32.self))
             var run = CallRun(table: table, key: key, kind: kind, keep: keep < 0 ? nil : keep)

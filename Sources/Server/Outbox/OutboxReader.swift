@@ -13,7 +13,9 @@ public final class OutboxRound: Sendable {
     private let waker: Waker
 
     fileprivate init(_ runs: [CallRun], deadlineMs: UInt64, _ waker: Waker) {
-        (self.runs, self.deadlineMs, self.waker) = (runs, deadlineMs, waker)
+        self.runs = runs
+        self.deadlineMs = deadlineMs
+        self.waker = waker
         let silent = RunResult(delay: "The write was not confirmed in time")
         state = Guarded((Array(repeating: silent, count: runs.count), runs.count))
     }
@@ -45,7 +47,9 @@ public final class OutboxReader: @unchecked Sendable {
             apply: @escaping @Sendable (OutboxRound) -> Void
         ) {
             self.lineage = lineage
-            (self.isReady, self.isInCluster, self.apply) = (isReady, isInCluster, apply)
+            self.isReady = isReady
+            self.isInCluster = isInCluster
+            self.apply = apply
         }
     }
 
@@ -83,7 +87,8 @@ public final class OutboxReader: @unchecked Sendable {
     public init(_ url: Secret, valueBytesMax: Int, _ log: Logger) throws {
         postgres = try Postgres(url, for: .outbox)
         waker = try Waker.make()
-        (self.valueBytesMax, self.log) = (valueBytesMax, log)
+        self.valueBytesMax = valueBytesMax
+        self.log = log
     }
 
     /// The age of the oldest call that waits in the outbox.
@@ -154,7 +159,8 @@ public final class OutboxReader: @unchecked Sendable {
     private func advance(as name: String, of lineage: String, mayRead: Bool) throws(Postgres
         .Failure) -> Bool
     {
-        let (askedMs, hadLease) = (Clock.monotonicMs(), state.hasLease)
+        let askedMs = Clock.monotonicMs()
+        let hadLease = state.hasLease
         let request = state.request(at: askedMs, mayRead: mayRead)
         _ = try postgres.takeNotifications()
         let failures = settlement.failures.map { "\"\($0.number)\":\(Logger.quoted($0.reason))" }

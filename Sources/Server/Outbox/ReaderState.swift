@@ -95,7 +95,8 @@ struct ReaderState {
         guard isInCluster, !hasProgress else { return }
         stuckSinceMs = stuckSinceMs ?? nowMs
         if nowMs >= (stuckSinceMs ?? nowMs) + Self.patienceMs {
-            (restsUntilMs, stuckSinceMs) = (nowMs + Self.restMs, nil)
+            restsUntilMs = nowMs + Self.restMs
+            stuckSinceMs = nil
         }
     }
 

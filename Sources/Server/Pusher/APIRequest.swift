@@ -1,4 +1,5 @@
 import COpenSSL
+import Safety
 public import Wire
 
 /// Why a request of the HTTP API is refused.
@@ -7,7 +8,8 @@ public struct APIRefusal: Error, Equatable, Sendable {
     public let sentence: String
 
     init(_ sentence: String, _ status: HTTPStatus = .badRequest) {
-        (self.status, self.sentence) = (status, sentence)
+        self.status = status
+        self.sentence = sentence
     }
 }
 

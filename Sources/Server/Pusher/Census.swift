@@ -11,8 +11,10 @@ public struct Census: Sendable {
         public let subscriptions: Bool
 
         init(prefix: [UInt8] = [], names: [ChannelName] = [], users: Bool, subscriptions: Bool) {
-            (self.prefix, self.names) = (prefix, Set(names))
-            (self.users, self.subscriptions) = (users, subscriptions)
+            self.prefix = prefix
+            self.names = Set(names)
+            self.users = users
+            self.subscriptions = subscriptions
         }
 
         public func covers(_ channel: ChannelName) -> Bool {

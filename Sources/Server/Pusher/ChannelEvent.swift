@@ -10,7 +10,10 @@ public struct ChannelEvent: Equatable, Sendable {
     public var user: [UInt8]?
 
     public init(name: [UInt8], data: [UInt8], socket: SocketID? = nil, user: [UInt8]? = nil) {
-        (self.name, self.data, self.socket, self.user) = (name, data, socket, user)
+        self.name = name
+        self.data = data
+        self.socket = socket
+        self.user = user
     }
 
     /// Any value can be published to a channel's topic. One that names no event, or one of the

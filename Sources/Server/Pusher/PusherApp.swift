@@ -19,7 +19,8 @@ public final class PusherApp: Sendable {
         guard let id = configuration.pusherAppID, let key = configuration.pusherAppKey,
             let secret = configuration.pusherAppSecret
         else { return nil }
-        (self.id, self.key) = (Array(id.utf8), Array(key.utf8))
+        self.id = Array(id.utf8)
+        self.key = Array(key.utf8)
         self.secret = Array(secret.exposed.utf8)
         webhookURL = configuration.pusherWebhookURL?.exposed
         allowsClientEvents = configuration.pusherClientEvents

@@ -64,7 +64,9 @@ public struct PusherClient {
     public private(set) var isSettled = true
 
     public init(_ app: PusherApp, socket: SocketID, network: UInt64, rosters: Rosters) {
-        (self.app, self.socket, self.rosters) = (app, socket, rosters)
+        self.app = app
+        self.socket = socket
+        self.rosters = rosters
         payer = .address(network)
     }
 

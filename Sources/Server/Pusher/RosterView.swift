@@ -21,7 +21,9 @@ final class RosterView {
     private var isJoining = true
 
     init(of channel: ChannelName, in rosters: Rosters, me: Member) {
-        (self.me, self.channel, self.rosters) = (me, channel, rosters)
+        self.me = me
+        self.channel = channel
+        self.rosters = rosters
         roster = rosters.all[channel] ?? Roster()
         rosters.all[channel] = roster
         roster.viewCount += 1

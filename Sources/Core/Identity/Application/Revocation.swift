@@ -16,8 +16,10 @@ public struct Revocation: Equatable, Sendable, BitwiseCopyable {
     var key: Identifier { sparesPrivileged ? session.twin : session }
 
     public init(user: Identifier, session: Identifier, issuedUpToS: UInt64, untilS: UInt64) {
-        (self.user, self.session) = (user, session)
-        (self.issuedUpToS, self.untilS) = (issuedUpToS, untilS)
+        self.user = user
+        self.session = session
+        self.issuedUpToS = issuedUpToS
+        self.untilS = untilS
     }
 
     /// Whose tokens the body of `POST /token/revoke` names. nil: `sub` is missing, or a member is

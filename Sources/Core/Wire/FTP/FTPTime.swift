@@ -13,7 +13,8 @@ public enum FTPTime {
             whole.count == text.count || FTPCommand.number(text.dropFirst(15)) != nil
         else { return nil }
         let (date, clock) = digits.quotientAndRemainder(dividingBy: 1_000_000)
-        let (year, month) = (date / 10_000, date / 100 % 100)
+        let year = date / 10_000
+        let month = date / 100 % 100
         guard year >= 1970, (1...12).contains(month) else { return nil }
         let leapYear = month > 2 ? year : year - 1
         let leapDays = leapYear / 4 - leapYear / 100 + leapYear / 400 - leapDaysBefore1970

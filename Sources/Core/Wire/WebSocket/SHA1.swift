@@ -42,7 +42,11 @@ enum SHA1 {
     private static func absorb(
         _ words: inout InlineArray<16, UInt32>, into state: inout InlineArray<5, UInt32>
     ) {
-        var (a, b, c, d, e) = (state[0], state[1], state[2], state[3], state[4])
+        var a = state[0]
+        var b = state[1]
+        var c = state[2]
+        var d = state[3]
+        var e = state[4]
         for round in 0..<80 {
             let place = round & 15
             if round >= 16 {
@@ -60,7 +64,11 @@ enum SHA1 {
             default: (choice, constant) = (b ^ c ^ d, 0xCA62_C1D6)
             }
             let next = rotate(a, by: 5) &+ choice &+ e &+ constant &+ words[place]
-            (e, d, c, b, a) = (d, c, rotate(b, by: 30), a, next)
+            e = d
+            d = c
+            c = rotate(b, by: 30)
+            b = a
+            a = next
         }
         state[0] &+= a
         state[1] &+= b

@@ -19,7 +19,8 @@ public struct DurableReply: Error {
     public var mustWait = false
 
     public init(_ status: HTTPStatus, error: ErrorText? = nil) {
-        (self.status, self.error) = (status, error)
+        self.status = status
+        self.error = error
     }
 
     public static func error(_ status: HTTPStatus, _ sentence: ErrorText) -> DurableReply {

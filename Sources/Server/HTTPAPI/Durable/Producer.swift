@@ -9,7 +9,9 @@ public struct Producer: Equatable, Sendable {
     public let sequence: UInt64
 
     init(id: [UInt8], epoch: UInt64, sequence: UInt64) {
-        (self.id, self.epoch, self.sequence) = (id, epoch, sequence)
+        self.id = id
+        self.epoch = epoch
+        self.sequence = sequence
     }
 
     init?(_ fields: [String: String]) throws(DurableReply) {
@@ -40,8 +42,11 @@ public struct LastAppend: Equatable, Sendable {
     public var isLost = false
 
     public init(end: LogOffset, closes: Bool, _ producer: Producer?, text: [UInt8] = []) {
-        (self.end, self.closes, self.text) = (end, closes, text)
-        (epoch, sequence) = (producer?.epoch ?? 0, producer?.sequence ?? 0)
+        self.end = end
+        self.closes = closes
+        self.text = text
+        epoch = producer?.epoch ?? 0
+        sequence = producer?.sequence ?? 0
     }
 
     /// `END CLOSES EPOCH SEQUENCE TEXT`
@@ -61,8 +66,11 @@ public struct LastAppend: Equatable, Sendable {
         guard parts.count == 5, let end = try? DurableRequest.offset(words[0]),
             let epoch = UInt64(words[2]), let sequence = UInt64(words[3])
         else { return nil }
-        (self.end, closes, text) = (end, words[1] == "1", Array(parts[4]))
-        (self.epoch, self.sequence) = (epoch, sequence)
+        self.end = end
+        closes = words[1] == "1"
+        text = Array(parts[4])
+        self.epoch = epoch
+        self.sequence = sequence
     }
 }
 
@@ -76,7 +84,9 @@ public struct AppendRules {
     public var sequenced: LastAppend?
 
     public init(type: MediaType, end: LogOffset, isClosed: Bool) {
-        (self.type, self.end, self.isClosed) = (type, end, isClosed)
+        self.type = type
+        self.end = end
+        self.isClosed = isClosed
     }
 
     /// The reply to a request that is refused or repeated; nil if it is to be carried out.
