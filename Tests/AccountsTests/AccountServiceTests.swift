@@ -1,6 +1,7 @@
 import Glibc
 import Identity
 import Machine
+import Safety
 import Testing
 
 @testable import Accounts
@@ -33,14 +34,10 @@ struct Front: ~Copyable {
     ) -> LoginAnswer? {
         let name = Array(name.utf8)
         let secret = Array(secret.utf8)
-        return name.withUnsafeBytes { name in
-            secret.withUnsafeBytes { secret in
-                service.login(
-                    name: name.bytes, secret: secret.bytes, from: address, asker: asker,
-                    nowMs: noonMs,
-                    monotonicNs: elapsedS * 1_000_000_000)
-            }
-        }
+        return service.login(
+            name: name.bytes, secret: secret.bytes, from: address, asker: asker,
+            nowMs: noonMs,
+            monotonicNs: elapsedS * 1_000_000_000)
     }
 
     /// The answers to `count` askers, waited for as a shard does: by its eventfd.

@@ -188,11 +188,7 @@ extension Shard {
         case .published(let channel, let message, let isSharded):
             peers.exchange.mergingBytes.subtract(
                 ClusterExchange.publishedBytes(channel, message), ordering: .relaxed)
-            unsafe channel.withUnsafeBytes { channel in
-                unsafe message.withUnsafeBytes {
-                    unsafe deliverPublished(channel.bytes, $0.bytes, isSharded: isSharded)
-                }
-            }
+            deliverPublished(channel.bytes, message.bytes, isSharded: isSharded)
         }
         return true
     }
@@ -353,10 +349,12 @@ extension Shard {
 
     /// Applies a record of an internal table as soon as it arrives.
     mutating func takeEffect(_ record: borrowing JournalRecord, in table: TableNumber) {
-        if table == ReservedTable.hooks { return unsafe hookRecordArrived(Array(record.key)) }
-        if table == ReservedTable.apiKeys, let id = unsafe Identifier(record.key.bytes) {
+        let recordKey = unsafe RawSpan(unsafeBuffer: record.key)
+        let stored = unsafe RawSpan(unsafeBuffer: record.value)
+        if table == ReservedTable.hooks { return hookRecordArrived(Array(recordKey)) }
+        if table == ReservedTable.apiKeys, let id = Identifier(recordKey) {
             if record.kind == .updated {
-                if let key = unsafe StoredKey(encoded: Array(record.value)) {
+                if let key = StoredKey(encoded: Array(stored)) {
                     accounts.keyRing.adopt(key)
                 }
             } else if let key = accounts.keyRing.key(id) {
@@ -367,35 +365,36 @@ extension Shard {
         }
         guard record.kind == .updated else { return }
         switch table {
-        case ReservedTable.accounts: peers.accounts.append(unsafe Array(record.value))
+        case ReservedTable.accounts: peers.accounts.append(Array(stored))
         case ReservedTable.logs: store.scheduleSweep()
         case ReservedTable.owners:
-            unsafe store.limits.quota?.adoptBackend(recordKey: record.key.bytes, store.owners)
-            guard let id = unsafe Identifier(record.key.bytes), unsafe record.value.count > 2 else {
+            store.limits.quota?.adoptBackend(recordKey: recordKey, store.owners)
+            guard let id = Identifier(recordKey), stored.count > 2 else {
                 return
             }
-            let name = unsafe UnsafeRawBufferPointer(
-                rebasing: record.value[1..<record.value.count - 1])
-            _ = unsafe store.owners.number(adding: id, name: name.bytes)
+            let name = stored.extracting(1..<stored.count - 1)
+            _ = store.owners.number(adding: id, name: name)
         case ReservedTable.logins:
-            if let id = unsafe Identifier(record.key.bytes),
-                let end = unsafe EndedLogins.End(id, encoded: record.value.bytes)
+            if let id = Identifier(recordKey),
+                let end = EndedLogins.End(id, encoded: stored)
             {
                 applyEnd(end)
             }
         case ReservedTable.settings
-        where unsafe record.key.elementsEqual(StoredSetting.functionsName):
-            guard let texts = try? unsafe RDBPayload.readLibraries(record.value) else { return }
+        where Array(recordKey).elementsEqual(StoredSetting.functionsName):
+            guard let texts = try? unsafe RDBPayload.readLibraries(stored.unsafeBuffer) else {
+                return
+            }
             FunctionLibraries.adopt(
                 texts, into: nodeState.scripts, countedIn: nodeState.clientMemory, log)
         case ReservedTable.settings:
-            if let (option, value) = unsafe SharedOption.stored(
-                record.key.bytes, record.value.bytes)
+            if let (option, value) = SharedOption.stored(
+                recordKey, stored)
             {
                 return enforce(option, value, at: record.stamp)
             }
-            guard let settings = unsafe TableSettingsBody.readStored(Array(record.value)),
-                let table = unsafe self.store.table(.shared, record.key.bytes)
+            guard let settings = TableSettingsBody.readStored(Array(stored)),
+                let table = self.store.table(.shared, recordKey)
             else { return }
             store.registry.change(table, settings)
             nodeState.wakeAll()
