@@ -310,6 +310,7 @@ extension Shard {
         while let key = keys.next() {
             let hash = unsafe store.keyspace.hashing.hash(
                 head.pointee.table, key.bytes)
+            checkIndex(count, count: 2 * PlainRead.aheadMax)
             let read = unsafe mail.askedReads + count
             unsafe read.pointee.head = head
             unsafe read.pointee.name = key.bytes.unsafeBuffer
