@@ -10,6 +10,8 @@ import Safety
 ///
 /// Changes have their own sequence numbers 1, 2, 3…, because an expiry has no position in the
 /// journal. A change that no subscriber wants gets a number but no text.
+///
+/// It is safe because it owns its segments, and hands out their bytes only as unsafe pointers.
 @safe
 public struct RecentChanges: ~Copyable {
     /// The header of one change. The key and the text follow it.
@@ -58,6 +60,8 @@ public struct RecentChanges: ~Copyable {
     }
 
     /// An in-place view of a change. Valid until the next `trim`.
+    ///
+    /// It is safe because it reads nothing: each use of its pointers is marked.
     @safe
     public struct Look {
         public let entry: Entry
@@ -71,6 +75,7 @@ public struct RecentChanges: ~Copyable {
         var offset: Int
     }
 
+    /// It is safe because it reads nothing: each use of its pointer is marked.
     @safe
     private struct Segment: BitwiseCopyable {
         let base: UnsafeMutableRawPointer
@@ -209,6 +214,9 @@ public struct RecentChanges: ~Copyable {
             cursor.offset = 0
         }
         guard place < segments.count else { return nil }
+        invariant(
+            cursor.offset + MemoryLayout<Entry>.size <= segments[place].used,
+            "a cursor is outside its segment")
         let start = unsafe segments[place].base + cursor.offset
         let entry = unsafe start.load(as: Entry.self)
         let key = unsafe start + MemoryLayout<Entry>.size

@@ -18,17 +18,17 @@ struct BatchReader {
 
     /// nil: the stream's bytes are its own. It has a form, is catching up, or its ids name other
     /// shards or other logs.
-    init?(_ stream: Subscriber, of topic: Topic) {
+    init?(_ stream: Subscriber, of queue: TopicQueue) {
         layout = Layout(format: stream.format)
         if stream.sharesIDs { return }
-        guard stream.isPlain, topic.isKey, let logs = stream.logs, logs.dialect == .events,
-            case let logsInID = stream.logsInID, logsInID <= 1,
+        guard stream.isPlain, queue.isOfKey, let logs = stream.logs, logs.dialect == .events,
+            stream.logsInID <= 1, let topic = queue.events.last?.frame.topic,
             let index = logs.index(of: topic), logs.places[index].isNamed,
             let offset = logs.places[index].from.offset
         else { return nil }
         layout.followsLog = true
-        layout.hasPosition = stream.hasPositionInID(besideLogs: logsInID)
-        layout.hasOffset = logsInID == 1
+        layout.hasPosition = stream.hasPositionInID(besideLogs: stream.logsInID)
+        layout.hasOffset = stream.logsInID == 1
         log = (index, offset)
     }
 }

@@ -53,7 +53,9 @@ extension Unpacker {
 
     mutating func takeWish() -> Message.Ask.OfLog? {
         guard takeFlag() else { return nil }
-        let (kind, count, offset) = (take(UInt8.self), take(UInt16.self), takeOffset())
+        let kind = take(UInt8.self)
+        let count = take(UInt16.self)
+        let offset = takeOffset()
         let from: LogFrom =
             switch kind {
             case 0: .start

@@ -68,6 +68,8 @@ final class SourceChange: Sendable {
     let table: TableNumber?
 
     init(_ groups: GroupSet, map: Placement? = nil, table: TableNumber? = nil) {
-        (self.groups, self.map, self.table) = (groups, map, table)
+        self.groups = groups
+        self.map = map
+        self.table = table
     }
 }

@@ -48,7 +48,8 @@ struct MessageShares {
 
     /// `count` is negative for messages that leave.
     mutating func add(_ count: Int, of publisher: Principal) -> [Change] {
-        let (before, wasCrowded) = (bytes[publisher, default: 0], isCrowded)
+        let before = bytes[publisher, default: 0]
+        let wasCrowded = isCrowded
         let after = before + count
         bytes[publisher] = after > 0 ? after : nil
         commonBytes += min(after, shareBytes) - min(before, shareBytes)

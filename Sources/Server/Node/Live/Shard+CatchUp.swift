@@ -151,7 +151,10 @@ extension Shard {
         else { return }
         let state = subscribers.topics[subscription].state
         let line = transport.line(head.connection)
-        var single = false
+        invariant(
+            subscribers[stream].pending <= subscribers[stream].subscriptionCount,
+            "more subscriptions catch up than there are")
+        var isSingleReplay = false
 
         if let catchUp = subscribers.catchUps[subscription] {
             guard isAwaited(catchUp, head) else { return }
@@ -162,7 +165,7 @@ extension Shard {
                 return askNext(stream)
             }
             continueCatchUp(catchUp, page)
-            single =
+            isSingleReplay =
                 catchUp.missing == .replay && subscribers[stream].subscriptionCount == 1
                 && !subscribers[stream].spansShards
             if isDone(catchUp) {
@@ -194,7 +197,7 @@ extension Shard {
         sendHeadIfChecked(stream)
         if !page.entries.isEmpty { subscribers[stream].lastEventMs = turn.wallMs }
         let isCurrent = subscribers[stream].pending == 0
-        if !single { subscribers.advance(stream, to: head.seq, on: Int(head.from)) }
+        if !isSingleReplay { subscribers.advance(stream, to: head.seq, on: Int(head.from)) }
         if let translator = translator(of: stream) {
             return translatePage(page, for: translator, stream)
         }
@@ -205,8 +208,8 @@ extension Shard {
         for (index, entry) in page.entries.enumerated() where !isOfLog {
             let isLast = index == page.entries.count - 1
             // With one topic on one shard, the client can resume after any of the missed changes.
-            if single { subscribers.advance(stream, to: entry.seq, on: Int(head.from)) }
-            let withID = single || isCurrent && isLast
+            if isSingleReplay { subscribers.advance(stream, to: entry.seq, on: Int(head.from)) }
+            let withID = isSingleReplay || isCurrent && isLast
             if let logHead = unsafe LogEventHead(in: entry.text.bytes.unsafeBuffer) {
                 replay(logHead, entry, to: head.subscription, stream, withID: withID)
             } else if let long = entry.long {
@@ -225,7 +228,7 @@ extension Shard {
             let isAwaited = !subscribers[stream].flags.isDisjoint(with: [
                 .skipsInitial, .isUnended,
             ])
-            if isAwaited, !isOfLog, page.entries.isEmpty || single {
+            if isAwaited, !isOfLog, page.entries.isEmpty || isSingleReplay {
                 sendID(stream)
             } else if !isOfLog, page.entries.isEmpty {
                 // Until it learns that nothing more comes, a client shows records that are gone.

@@ -67,7 +67,8 @@ extension Shard {
         if let framing = wish.framing, page.entries.isEmpty,
             addRun(framing, of: log, topic, &cursor, &page)
         {
-            (page.head.logEnd, page.head.isLast) = (cursor.offset, false)
+            page.head.logEnd = cursor.offset
+            page.head.isLast = false
             return .done
         }
         var idBytes = 0

@@ -26,10 +26,9 @@ extension Shard {
         if let known = live.runs.find(name, first.offset, logEnd: log.end),
             let start = pass(known, from: first.offset, &cursor)
         {
-            defer { withExtendedLifetime(known) {} }
             if known.count - start < known.count / Self.copiedRunPart,
                 let rest = unsafe sharedCopy(
-                    UnsafeRawBufferPointer(rebasing: known.bytes[start...]))
+                    known.span.extracting(start...))
             {
                 page.add(run: rest, from: 0, of: topic)
             } else {
@@ -79,7 +78,8 @@ extension Shard {
             room -> SharedBytes? in
             var writer = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: room.count)
             var marks: [EntryRun.Mark] = []
-            var (ahead, end) = (cursor, cursor)
+            var ahead = cursor
+            var end = cursor
             while let entry = nextInRun(&ahead, of: log, name.framing) {
                 let entryBytes = unsafe entry.bytes.count
                 guard entryBytes <= ReplyMemory.inlineBytesMax else { break }
@@ -105,7 +105,7 @@ extension Shard {
         }
     }
 
-    private mutating func sharedCopy(_ bytes: UnsafeRawBufferPointer) -> SharedBytes? {
+    private mutating func sharedCopy(_ bytes: RawSpan) -> SharedBytes? {
         SharedBytes.make(bytes.count, countedIn: clientMemory, for: replyMemory.payer) {
             unsafe $0.write(bytes)
         }

@@ -260,33 +260,42 @@ extension Shard {
     /// Gives the next subscriber the round's events that it lacks. Returns the cost.
     mutating func visitNext(of queue: TopicQueue) -> Int {
         let subscription = queue.nextSubscription
+        invariant(
+            subscribers.topics[subscription].topic == queue.topic, "a round has left its topic")
         queue.nextSubscription = subscribers.topics[subscription].next
         let stream = subscribers.topics[subscription].stream
         let heldBytes = subscribers[stream].heldBytes
         queue.visitedCount += 1
         let start = queue.index(after: subscribers[stream].served)
         guard start < queue.taken else { return Self.cost(events: 0) }
-        let (events, last) = (start..<queue.taken, queue.events[queue.taken - 1].order)
+        let events = start..<queue.taken
+        let last = queue.events[queue.taken - 1].order
         var count = events.count
         if subscribers[stream].subscriptionCount > 1, subscribers.queues.count > 1 {
             count = deliverAll(to: stream, through: last)
         } else {
             subscribers[stream].served = last
-            // A lone event is shared in its own frame, but that lacks the id of a log's reader.
-            let followsLogs = subscribers[stream].flags.contains(.followsLogs)
-            if count > 1 || followsLogs && queue.visitedCount > 1,
-                subscribers[stream].skipped == 0,
-                subscribers.topics[subscription].state.isLive,
-                !subscribers[stream].flags.contains(.isUnended),
-                let reader = BatchReader(
-                    subscribers[stream], of: subscribers.topics.topic(of: subscription))
-            {
+            if let reader = batchReader(of: subscription, for: events, of: queue) {
                 deliverBatch(events, of: queue, to: subscription, stream, reader)
             } else {
                 for place in events { deliverEvent(queue.events[place], to: subscription) }
             }
         }
         return Self.cost(events: count, bytes: Int(subscribers[stream].heldBytes &- heldBytes))
+    }
+
+    /// nil: the stream gets these events one by one.
+    private func batchReader(
+        of subscription: SubscriptionID, for events: Range<Int>, of queue: TopicQueue
+    ) -> BatchReader? {
+        let stream = subscribers.topics[subscription].stream
+        let flags = subscribers[stream].flags
+        // A lone event is shared in its own frame, but that lacks the id of a log's reader.
+        let sharesLogID = flags.contains(.followsLogs) && queue.visitedCount > 1
+        guard events.count > 1 || sharesLogID, !flags.contains(.isUnended),
+            subscribers[stream].skipped == 0, subscribers.topics[subscription].state.isLive
+        else { return nil }
+        return BatchReader(subscribers[stream], of: queue)
     }
 
     /// Delivers events to a stream whose bytes are those of other streams. The first stream at a
@@ -297,37 +306,57 @@ extension Shard {
         _ reader: BatchReader
     ) {
         let known = queue.batches.firstIndex { $0.layout == reader.layout }
-        if let known, case let batch = queue.batches[known], batch.events == events,
-            batch.logBefore == reader.log?.offset,
-            subscribers[stream].seq < queue.events[events.lowerBound].frame.change.seq,
-            canHold(stream, batch.bytes.count)
-                || batch.hasOnlyMessages && canHoldMessages(stream, batch.bytes.count),
-            mayReceive(stream, events, of: queue)
-        {
-            metrics.counters.eventsPushed &+= UInt64(events.count)
-            subscribers[stream].lastEventMs = turn.wallMs
-            subscribers[stream].seq = queue.events[events.upperBound - 1].frame.change.seq
-            if let log = reader.log, let offset = batch.logAfter {
-                subscribers[stream].logs?.places[log.index].from = .after(offset)
-            }
-            return add(
-                batch.frame, batch.bytes, to: stream)
+        if let known, queue.batches[known].events == events {
+            let isShared = share(queue.batches[known], of: queue, with: stream, reader)
+            if isShared { return }
         }
-        let (before, pushed) = (lastPiece(of: stream), metrics.counters.eventsPushed)
+        let before = lastPiece(of: stream)
+        let pushed = metrics.counters.eventsPushed
         for place in events { deliverEvent(queue.events[place], to: subscription) }
         guard metrics.counters.eventsPushed &- pushed == events.count,
             transport.line(subscribers[stream].connection).state == .open,
             reader.log == nil || queue.events[events].allSatisfy({ $0.keepsLog }),
             let after = BatchReader(
-                subscribers[stream], of: subscribers.topics.topic(of: subscription)),
+                subscribers[stream], of: queue),
             after.layout == reader.layout, let piece = onePiece(of: stream, after: before)
         else { return }
         if let known { queue.batches.remove(at: known) }
-        queue.batches.append(
-            TopicQueue.Batch(
-                events: events, layout: reader.layout, logBefore: reader.log?.offset,
-                logAfter: after.log?.offset, frame: piece.frame, bytes: piece.range,
-                hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 }))
+        let owner = queue.events[events.lowerBound].frame.change.owner
+        let hasOneOwner = queue.events[events].allSatisfy { $0.frame.change.owner == owner }
+        let batch = TopicQueue.Batch(
+            events: events, layout: reader.layout, logBefore: reader.log?.offset,
+            logAfter: after.log?.offset, frame: piece.frame, bytes: piece.range,
+            hasOnlyMessages: queue.events[events].allSatisfy { $0.messageBytes > 0 },
+            needsOneCheck: queue.isOfKey && hasOneOwner)
+        queue.batches.append(batch)
+    }
+
+    /// Gives a stream the bytes that another has got. False: they are not what it must get.
+    private mutating func share(
+        _ batch: TopicQueue.Batch, of queue: TopicQueue, with stream: SubscriberID,
+        _ reader: BatchReader
+    ) -> Bool {
+        let firstSeq = queue.events[batch.events.lowerBound].frame.change.seq
+        guard batch.logBefore == reader.log?.offset, subscribers[stream].seq < firstSeq,
+            hasRoom(stream, for: batch.bytes.count, areMessages: batch.hasOnlyMessages)
+        else { return false }
+        for index in batch.needsOneCheck ? batch.events.prefix(1) : batch.events {
+            guard mayReceive(stream, queue.events[index].frame) else { return false }
+        }
+        metrics.counters.eventsPushed &+= UInt64(batch.events.count)
+        subscribers[stream].lastEventMs = turn.wallMs
+        subscribers[stream].seq = queue.events[batch.events.upperBound - 1].frame.change.seq
+        if let log = reader.log, let offset = batch.logAfter {
+            subscribers[stream].logs?.places[log.index].from = .after(offset)
+        }
+        add(batch.frame, batch.bytes, to: stream)
+        return true
+    }
+
+    private mutating func hasRoom(_ stream: SubscriberID, for count: Int, areMessages: Bool) -> Bool
+    {
+        if canHold(stream, count) { return true }
+        return areMessages && canHoldMessages(stream, count)
     }
 
     /// All of a stream's output that follows `before`; nil if it can't be combined.
@@ -358,20 +387,19 @@ extension Shard {
             // A busy topic must not fill the stream's buffer before the other topics' events.
             queue.conflate(beyond: settings.streamBufferBytes / 2)
             if last.isAfter(queue.seen) { queue.seen = last }
-            var place = queue.index(after: subscribers[stream].served)
-            while place < queue.events.count, case let event = queue.events[place],
-                !event.order.isAfter(last)
-            {
+            let start = queue.index(after: subscribers[stream].served)
+            for event in queue.events[start...] {
+                if event.order.isAfter(last) { break }
                 // Of one event in several topics, the first counts: one that has left out less, or
                 // else the key's own, which follows a log.
-                due.append((event, subscription, 2 * Int(event.skipped) + (queue.isOfKey ? 0 : 1)))
-                place += 1
+                let rank = 2 * Int(event.skipped) + (queue.isOfKey ? 0 : 1)
+                due.append((event, subscription, rank))
             }
         }
         subscribers[stream].served = last
-        due.sort {
-            $0.event.order.number == $1.event.order.number
-                ? $0.rank < $1.rank : $1.event.order.isAfter($0.event.order)
+        due.sort { one, other in
+            if one.event.order.number == other.event.order.number { return one.rank < other.rank }
+            return other.event.order.isAfter(one.event.order)
         }
         for one in due { deliverEvent(one.event, to: one.subscription) }
         live.advancedBytes = 0
@@ -385,47 +413,27 @@ extension Shard {
         }
         let stream = subscribers.topics[subscription].stream
         let state = subscribers.topics[subscription].state
-        guard mayReceive(stream, frame), state.isLive || wants(subscription, state, event),
-            markReceived(frame, by: stream)
-        else { return }
-        let count = frame.chunk.frame.count
-        // An event without text says that the key's record has to be asked for.
-        if !event.isLost, !frame.json.isEmpty,
-            canHold(stream, count)
-                || (frame.change.isMessage || subscribers[stream].isTranslated)
-                    && canHoldMessages(stream, count)
-        {
-            // A gap between messages is reported where it is.
-            if frame.change.isMessage && subscribers[stream].skipped > 0 {
-                reportLag(stream)
-            }
-            if subscribers[stream].flags.contains(.followsLogs) {
-                guard leaveLog(frame, to: subscription, stream) else { return }
-            }
-            // Of the records under a prefix, a translator needs only the newest state.
-            if event.skipped > 0,
-                !subscribers[stream].isTranslated
-                    || subscribers.topics.isOfKey(subscription)
-            {
-                sendLagged(stream, UInt64(event.skipped))
-            }
-            push(frame, to: stream)
-        } else {
-            markStale(event, to: subscription, stream)
-        }
-    }
+        guard mayReceive(stream, frame) else { return }
+        guard state.isLive || wants(subscription, state, event) else { return }
+        guard markReceived(frame, by: stream) else { return }
 
-    private mutating func mayReceive(
-        _ stream: SubscriberID, _ events: Range<Int>, of queue: TopicQueue
-    ) -> Bool {
-        var checked: RecordOwner? = nil
-        for place in events {
-            let frame = queue.events[place].frame
-            if queue.isOfKey, checked == frame.change.owner { continue }
-            guard mayReceive(stream, frame) else { return false }
-            checked = frame.change.owner
+        let isMessage = frame.change.isMessage
+        let isTranslated = subscribers[stream].isTranslated
+        // An event without text says that the key's record has to be asked for.
+        guard !event.isLost, !frame.json.isEmpty,
+            hasRoom(stream, for: frame.chunk.frame.count, areMessages: isMessage || isTranslated)
+        else { return markStale(event, to: subscription, stream) }
+
+        // A gap between messages is reported where it is.
+        if isMessage, subscribers[stream].skipped > 0 { reportLag(stream) }
+        if subscribers[stream].flags.contains(.followsLogs) {
+            guard leaveLog(frame, to: subscription, stream) else { return }
         }
-        return true
+        // Of the records under a prefix, a translator needs only the newest state.
+        if event.skipped > 0, !isTranslated || subscribers.topics.isOfKey(subscription) {
+            sendLagged(stream, UInt64(event.skipped))
+        }
+        push(frame, to: stream)
     }
 
     /// Whether the stream is open, and its client may see the event.

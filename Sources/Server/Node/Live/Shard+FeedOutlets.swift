@@ -18,7 +18,8 @@ extension Shard {
 
     mutating func acceptFeed(_ flow: Flow) {
         let feeds = makeFeeds()
-        let (target, outlet) = (feeds.nextOutlet, Feeds.Outlet(flow))
+        let target = feeds.nextOutlet
+        let outlet = Feeds.Outlet(flow)
         feeds.nextOutlet += 1
         feeds.outlets[target] = outlet
         flow.handler = { shard, _, event in
@@ -67,18 +68,19 @@ extension Shard {
     /// A subscription makes no table, so the table may be an awaited one.
     private mutating func takeAwaitedTable(_ from: inout Unpacker, of peer: Origin) -> TableNumber?
     {
-        let (space, name) = (Space(rawValue: from.take(UInt64.self)), from.takeBytes())
-        return unsafe name.withUnsafeBytes {
-            unsafe space == .shared
-                ? awaitedTable($0, for: .address(UInt64(peer))) : store.table(space, $0.bytes)
-        }
+        let space = Space(rawValue: from.take(UInt64.self))
+        let name = from.takeBytes()
+        guard space == .shared else { return store.table(space, name.bytes) }
+        return awaitedTable(name.bytes, for: .address(UInt64(peer)))
     }
 
     private mutating func addTopic(
         _ from: inout Unpacker, to outlet: Feeds.Outlet, _ target: Int, _ feeds: Feeds
     ) {
-        let (id, table) = (from.take(UInt64.self), takeAwaitedTable(&from, of: outlet.flow.peer))
-        let (isKey, bytes) = (from.takeFlag(), from.takeBytes())
+        let id = from.take(UInt64.self)
+        let table = takeAwaitedTable(&from, of: outlet.flow.peer)
+        let isKey = from.takeFlag()
+        let bytes = from.takeBytes()
         if let old = outlet.subscriptions.removeValue(forKey: id) { removeTopic(old, feeds) }
         guard let table, from.isWhole, bytes.count <= Key.bytesMax else { return }
         let topic = Topic(table, isKey: isKey, bytes, store.keyspace.hashing)
@@ -154,13 +156,17 @@ extension Shard {
     // MARK: Pages
 
     private mutating func answer(_ from: inout Unpacker, of outlet: Feeds.Outlet, _ target: Int) {
-        let (ticket, id) = (from.take(UInt32.self), from.take(UInt64.self))
+        let ticket = from.take(UInt32.self)
+        let id = from.take(UInt64.self)
         let table = takeAwaitedTable(&from, of: outlet.flow.peer)
-        let (isKey, bytes, after) = (from.takeFlag(), from.takeBytes(), from.takeBytes())
+        let isKey = from.takeFlag()
+        let bytes = from.takeBytes()
+        let after = from.takeBytes()
         let isOfKey = from.takeFlag()
         let missing = SubscriptionState.Missing(rawValue: from.take(UInt8.self))
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
-        let (place, wish) = (from.takeListPlace(), from.takeWish())
+        let place = from.takeListPlace()
+        let wish = from.takeWish()
         guard let table, let missing, let asker = takeAsker(&from, for: outlet.flow), from.isWhole,
             max(bytes.count, after.count) <= Key.bytesMax,
             isOfKey || outlet.subscriptions[id] != nil

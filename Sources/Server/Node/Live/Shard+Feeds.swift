@@ -35,9 +35,8 @@ extension Shard {
         if mapView?.served != former?.served { reviewPresences() }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
-            let table = unsafe name.withUnsafeBytes {
-                unsafe store.registry.number(listenedTo: $0.bytes, updating: &store.tables)
-            }
+            let table = unsafe store.registry.number(
+                listenedTo: name.bytes, updating: &store.tables)
             guard let table else { continue }
             announce(
                 SourceChange(feeds.router.groups.subtracting(feeds.router.local), table: table))
@@ -158,7 +157,10 @@ extension Shard {
             id: ask.hash, table: ask.table, space: store.space(of: ask.table),
             tableName: Array(store.tableName(ask.table)), isKey: ask.isKey, bytes: request.bytes)
         let here = feeds.router.route(request, ask.isOfKey ? nil : wanted, place, at: turn.nowMs)
-        if let here { (ask.place, ask.routedMs) = (ListPlace(left: place.left, current: here), 0) }
+        if let here {
+            ask.place = ListPlace(left: place.left, current: here)
+            ask.routedMs = 0
+        }
         carryOut(feeds)
         return here != nil
     }
@@ -200,7 +202,8 @@ extension Shard {
         case .page: return receivePage(&from, of: source, feeds)
         case .postponed: feeds.router.postpone(from.take(UInt32.self), from: source, at: turn.nowMs)
         case .dropped:
-            let (groups, shards) = (from.take(UInt128.self), from.take(UInt16.self))
+            let groups = from.take(UInt128.self)
+            let shards = from.take(UInt16.self)
             guard shards > 0 else { return false }
             feeds.router.drop(
                 GroupSet(rawValue: groups), of: source, shards: Int(shards), at: turn.nowMs)
@@ -215,26 +218,27 @@ extension Shard {
         guard let table = takeTable(&from, adding: true), let owner = takeOwner(&from),
             let kind = Change.Kind(rawValue: from.take(UInt8.self))
         else { return false }
-        let (stamp, skipped) = (from.takeStamp(), from.take(UInt32.self))
-        let (key, text) = (from.takeBytes(), from.takeBytes())
+        let stamp = from.takeStamp()
+        let skipped = from.take(UInt32.self)
+        let key = from.takeBytes()
+        let text = from.takeBytes()
         guard from.isWhole, key.count <= Key.bytesMax else { return false }
-        unsafe key.withUnsafeBytes { key in
-            let group = unsafe store.group(of: key.bytes, in: table)
-            guard store.isSpread(table),
-                feeds.router.takeEvent(
-                    in: group, from: source, seq: store.events.recent.lastSeq + 1)
-            else { return }
-            unsafe store.recordForeign(
-                kind, of: key.bytes, in: table, owner: owner, stamp: stamp, skipped: skipped,
-                text: text)
-        }
+        let group = unsafe store.group(of: key.bytes, in: table)
+        guard store.isSpread(table),
+            feeds.router.takeEvent(
+                in: group, from: source, seq: store.events.recent.lastSeq + 1)
+        else { return true }
+        store.recordForeign(
+            kind, of: key.bytes, in: table, owner: owner, stamp: stamp, skipped: skipped, text: text
+        )
         return true
     }
 
     private mutating func receivePage(
         _ from: inout Unpacker, of source: FeedSource, _ feeds: Feeds
     ) -> Bool {
-        let (ticket, seq) = (from.take(UInt32.self), store.events.recent.passOver())
+        let ticket = from.take(UInt32.self)
+        let seq = store.events.recent.passOver()
         guard var request = feeds.router.takePage(ticket, from: source, seq: seq) else {
             return true
         }
@@ -257,7 +261,9 @@ extension Shard {
         if from.takeFlag() { page.head.logEnd = from.takeOffset() }
         page.head.place = from.takeListPlace()
         for _ in 0..<from.takeCount(bytesMin: 12) {
-            let (key, text, long) = (from.takeBytes(), from.takeBytes(), from.takeBytes())
+            let key = from.takeBytes()
+            let text = from.takeBytes()
+            let long = from.takeBytes()
             let event = long.isEmpty ? nil : shared(long)
             page.add(EventPage.Entry(seq: page.head.seq, key: key, text: text, long: event))
         }
@@ -294,7 +300,8 @@ extension Shard {
     @inline(never)
     mutating func restartStreams(after page: inout EventPage.Head, _ budget: inout Int) -> Bool {
         guard let change = page.sourceChange else { return true }
-        let (shard, first) = (Int(page.from), page.connection)
+        let shard = Int(page.from)
+        let first = page.connection
         for index in transport.lineNumbers.dropFirst(Int(first)) {
             page.connection = index
             guard budget > 0, index - first < Self.linesPerTurn else { return false }

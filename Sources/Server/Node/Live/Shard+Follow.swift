@@ -34,7 +34,7 @@ extension Shard {
         guard hasKeys else { return }
         // A key with `from` is not replayed. If it holds no log, its client needs a `reset`.
         listener.lastID =
-            hasUnknownLog ? nil : unsafe rest.withUnsafeBytes { unsafe EventID.parse($0.bytes) }
+            hasUnknownLog ? nil : unsafe EventID.parse(rest.bytes)
         listener.hasForeignID = listener.lastID == nil
     }
 
@@ -74,7 +74,8 @@ extension Shard {
         _ line: Line, _ log: Wanted, after offset: LogOffset, _ listener: Listener,
         timeoutMs: UInt64, then: @escaping (inout Shard, Line) -> Void
     ) -> Bool {
-        var (log, listener) = (log, listener)
+        var log = log
+        var listener = listener
         log.from = .after(offset)
         listener.dialect = .poll
         // A stream whose head waits sends nothing.

@@ -178,16 +178,12 @@ extension Shard {
         let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
         let owners = store.owners
         guard !isLoading,
-            let table = unsafe message.table.withUnsafeBytes({
-                unsafe store.table(.shared, $0.bytes)
-            }),
-            let owner = unsafe message.ownerName.withUnsafeBytes({
-                unsafe owners.number(adding: id, name: $0.bytes)
-            })
+            let table = unsafe store.table(.shared, message.table.bytes),
+            let owner = unsafe owners.number(adding: id, name: message.ownerName.bytes)
         else { return }
         if !message.isLost { deliverToChannel(message, in: table, by: Principal(rawValue: owner)) }
         guard
-            unsafe message.key.withUnsafeBytes({ unsafe store.shard(of: $0.bytes, in: table) })
+            unsafe store.shard(of: message.key.bytes, in: table)
                 == number
         else { return }
         // The other node has accepted the message, so it can't wait.

@@ -89,7 +89,8 @@ extension Shard {
     @inline(never)
     mutating func reserveLinkForWaiting(of stream: SubscriberID) -> Bool {
         let subscriber = subscribers[stream]
-        var (bytes, messages) = (Int(subscriber.heldBytes), Set<UInt32>())
+        var bytes = Int(subscriber.heldBytes)
+        var messages = Set<UInt32>()
         for subscription in subscribers.subscriptions(of: stream) {
             let topic = subscribers.topics[subscription].topic
             guard let queue = subscribers.queues[topic] else { continue }

@@ -69,10 +69,11 @@ extension Shard {
         then: @escaping (inout Shard, Outcome?, _ isWanted: Bool) -> Void
     ) {
         subscribers[stream].flags.formUnion([.hasPresence, .needsToken])
-        let (request, home) = (subscribers.nextStreamSerial(), number)
-        let (name, terms, asker) = (
-            wanted.name, wanted.terms, subscribers[stream].credential.asker(atMs: turn.wallMs)
-        )
+        let request = subscribers.nextStreamSerial()
+        let home = number
+        let name = wanted.name
+        let terms = wanted.terms
+        let asker = subscribers[stream].credential.asker(atMs: turn.wallMs)
         let line = transport.line(subscribers[stream].connection)
         noticeSilence(of: line)
         let held = memory(for: stream)
@@ -146,9 +147,7 @@ extension Shard {
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)
-            let reach = unsafe presence.name.key.withUnsafeBytes {
-                unsafe access.reach(at: $0.bytes)
-            }
+            let reach = unsafe access.reach(at: presence.name.key.bytes)
             let needed = presence.terms.reach.subtracting(.onlyNamed)
             if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
@@ -161,7 +160,7 @@ extension Shard {
     }
 
     private mutating func shard(of name: RecordName) -> Int {
-        unsafe name.key.withUnsafeBytes { unsafe store.shard(of: $0.bytes, in: name.table) }
+        unsafe store.shard(of: name.key.bytes, in: name.table)
     }
 }
 

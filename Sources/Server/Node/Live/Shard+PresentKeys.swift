@@ -157,7 +157,8 @@ extension Shard {
             keep(name, terms) { shard, status in
                 guard status.isDone || status == .notOwner else { return }
                 shard.store.events.presences.change(hash) {
-                    ($0.needsRecord, $0.riskMs) = (false, nil)
+                    $0.needsRecord = false
+                    $0.riskMs = nil
                 }
             }
         case .end:

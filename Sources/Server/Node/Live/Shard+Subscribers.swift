@@ -425,6 +425,8 @@ extension Shard {
     /// Releases what a stream holds. The driver must be done with the stream's bytes.
     mutating func dropStream(_ line: Line) {
         guard case .events(let stream) = line.stream else { return }
+        invariant(
+            subscribers[stream].connection == line.number, "a stream is of another connection")
         stopListening(stream)
         releasePieces(stream)
         if subscribers[stream].flags.contains(.hasForm) { setForm(nil, of: stream) }
@@ -449,6 +451,7 @@ extension Shard {
     mutating func endListening(_ subscription: SubscriptionID) {
         subscribers.catchUps[subscription] = nil
         let stream = subscribers.topics[subscription].stream
+        invariant(subscribers[stream].subscriptionCount > 0, "a subscription is not counted")
         subscribers[stream].subscriptionCount -= 1
         let isLast = subscribers[stream].subscriptionCount == 0
         if !isLast { subscribers.furtherTopics.give(1, from: subscribers[stream].payer) }

@@ -145,7 +145,8 @@ struct Subscribers: ~Copyable {
 
     /// The queue's events are dropped in its next turn.
     mutating func abandon(_ queue: TopicQueue) {
-        (queue.isAbandoned, queue.nextSubscription) = (true, .null)
+        queue.isAbandoned = true
+        queue.nextSubscription = .null
         queues[queue.topic] = nil
     }
 

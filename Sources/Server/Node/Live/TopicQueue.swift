@@ -46,6 +46,8 @@ final class TopicQueue {
         let frame: Frame
         let bytes: Range<Int>
         let hasOnlyMessages: Bool
+        /// Whoever may see the first event may see them all.
+        let needsOneCheck: Bool
     }
 
     /// The topic's use of the link since it was last idle, with `--bandwidth`.
@@ -116,7 +118,8 @@ final class TopicQueue {
 
     /// The index of the first event after `order`.
     func index(after order: EventOrder) -> Int {
-        var (low, high) = (first, events.count)
+        var low = first
+        var high = events.count
         while low < high {
             let middle = (low + high) / 2
             if events[middle].order.isAfter(order) { high = middle } else { low = middle + 1 }
@@ -140,7 +143,9 @@ final class TopicQueue {
                 takenBytes + bytes <= bytesMax
                 && events[taken].messageBytes <= Shard.gatheredPieceMax
             guard taken == first || fits else { return }
-            (takenBytes, laterBytes, taken) = (takenBytes + bytes, laterBytes - bytes, taken + 1)
+            takenBytes += bytes
+            laterBytes -= bytes
+            taken += 1
         }
     }
 
@@ -203,7 +208,8 @@ final class TopicQueue {
     }
 
     private func replace(_ event: Event, by later: Int) -> Bool {
-        let (old, new) = (event.frame, events[later].frame)
+        let old = event.frame
+        let new = events[later].frame
         let logHead = old.logHead
         guard old.topic.key == new.topic.key,
             (logHead == nil) == (new.logHead == nil),
