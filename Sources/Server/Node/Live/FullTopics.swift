@@ -36,6 +36,12 @@ final class FullTopics: Sendable {
     private let count = Atomic(0)
     /// By publisher; nil stands for all users.
     private let names = Guarded([Principal?: Names]())
+    private let waitingShards = Guarded(Set<Int>())
+
+    /// The shard wants to hear when any topic gets room.
+    func addWaitingShard(_ shard: Int) { _ = waitingShards.withLock { $0.insert(shard) } }
+
+    func takeWaitingShards() -> Set<Int> { waitingShards.withLock { exchange(&$0, with: []) } }
 
     func apply(_ change: MessageShares.Change, to name: Name) {
         let step = change.isFull ? 1 : -1

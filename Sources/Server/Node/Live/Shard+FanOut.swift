@@ -168,15 +168,23 @@ extension Shard {
     private mutating func countMessages(
         _ bytes: Int, of publisher: RecordOwner, in queue: TopicQueue
     ) {
-        let fullTopics = nodeState.fullTopics
         for change in queue.shares.add(bytes, of: publisher) {
             let name = queue.name ?? FullTopics.Name(subscribers.topic(of: queue))
             queue.name = name
-            fullTopics.apply(change, to: name)
+            announce(change, to: name)
         }
         if queue.shares.isEmpty { queue.name = nil }
         for change in live.messageShares.add(bytes, of: publisher) {
-            fullTopics.apply(change, to: .all)
+            announce(change, to: .all)
+        }
+    }
+
+    /// Makes a topic full for a publisher, or ends that and wakes the messages that wait.
+    mutating func announce(_ change: MessageShares.Change, to name: FullTopics.Name) {
+        nodeState.fullTopics.apply(change, to: name)
+        guard !change.isFull else { return }
+        for shard in nodeState.fullTopics.takeWaitingShards() {
+            run(on: shard) { $0.scheduleWaitingMessages() }
         }
     }
 

@@ -19,7 +19,13 @@ extension Shard {
     private static var resumedBytesMax: Int { 64 * 1024 }
 
     /// Why a message can't be accepted now.
-    enum MessageDelay { case ownFlood, others }
+    enum MessageDelay {
+        case ownFlood
+        /// The messages of other users fill the topic.
+        case fullTopic
+        /// Memory, or the way to other shards or nodes, has no room.
+        case busyNode
+    }
 
     /// nil: the node can send one more message of `valueBytes` to the listeners of the work's key.
     mutating func messageDelay(_ work: TableWork, by owner: RecordOwner, valueBytes: Int)
@@ -32,10 +38,10 @@ extension Shard {
         // Each listener that has stopped reading can keep a long message, until it has to give way.
         guard clientMemory.admits(valueBytes, for: payer) else {
             replyMemory.callForRoom()
-            return .others
+            return .busyNode
         }
-        if payer != .backend, fullTopics.cover(work, of: nil) { return .others }
-        return store.hasRoomForMessage && maySpread ? nil : .others
+        if payer != .backend, fullTopics.cover(work, of: nil) { return .fullTopic }
+        return store.hasRoomForMessage && maySpread ? nil : .busyNode
     }
 
     func countRefusedMessage(of asker: Asker, _ delay: MessageDelay) {
@@ -91,7 +97,7 @@ extension Shard {
         }
         clientMemory.hold(work.count, for: name.payer)
         let copy = KeptMessage(copying: work)
-        if live.waitingMessages.queues.isEmpty { runLater(on: number) { $0.resumeMessages() } }
+        scheduleWaitingMessages()
         if live.waitingMessages.queues[name] == nil {
             let queue = WaitingMessages.Queue(name)
             live.waitingMessages.queues[name] = queue
@@ -107,8 +113,32 @@ extension Shard {
         return unsafe work.count + (head.valueMemory == nil ? 0 : Int(head.valueCount))
     }
 
+    /// Lets the waiting messages try again in the next turn.
+    mutating func scheduleWaitingMessages() {
+        guard !live.waitingMessages.isScheduled else { return }
+        live.waitingMessages.isScheduled = true
+        runLater(on: number) { $0.resumeMessages() }
+    }
+
+    /// Wakes the shard when its oldest message has to be refused. No later message is due earlier.
+    private mutating func setMessageTimer() {
+        guard !live.waitingMessages.hasTimer else { return }
+        let arrivals = live.waitingMessages.turns.compactMap { $0.waiters.first?.sinceMs }
+        guard let sinceMs = arrivals.min() else { return }
+        let dueMs = max(sinceMs + Self.messageWaitMs, turn.nowMs)
+        live.waitingMessages.hasTimer = true
+        after(ms: dueMs - turn.nowMs) { shard in
+            shard.live.waitingMessages.hasTimer = false
+            shard.scheduleWaitingMessages()
+        }
+    }
+
     /// Gives each queue a turn, those of backends first. One that has sent goes to the back.
     private mutating func resumeMessages() {
+        live.waitingMessages.isScheduled = false
+        guard !live.waitingMessages.queues.isEmpty else { return }
+        // Before the topics are looked at, so that none can get room unnoticed.
+        nodeState.fullTopics.addWaitingShard(number)
         let turns = Swift.exchange(&live.waitingMessages.turns, with: [])
         let ofBackends = turns.filter { $0.name.payer == .backend }
         var sentBytes: [Payer: Int] = [:]
@@ -126,7 +156,7 @@ extension Shard {
             }
         }
         live.waitingMessages.turns += served
-        if !live.waitingMessages.queues.isEmpty { runLater(on: number) { $0.resumeMessages() } }
+        setMessageTimer()
     }
 
     /// Publishes what has room, and refuses what has waited too long. Returns the published bytes.
@@ -157,6 +187,9 @@ extension Shard {
                 }
                 refuseMessage(work, from: waiter.from)
             } else {
+                // Only a topic announces that it has room again.
+                let waitsForTopic = bytes < bytesMax && (delay == .ownFlood || delay == .fullTopic)
+                if !waitsForTopic { scheduleWaitingMessages() }
                 break
             }
             queue.waiters.removeFirst()

@@ -24,7 +24,7 @@ extension Shard {
         live.slowedUntilNs[slowed] = min(
             (known ?? turn.startNs) + pauseNs, turn.startNs + Self.pauseNsMax)
         guard known == nil else { return }
-        nodeState.fullTopics.apply(.init(publisher: publisher, isFull: true), to: topic)
+        announce(.init(publisher: publisher, isFull: true), to: topic)
         resumeInTime(slowed)
     }
 
@@ -33,7 +33,6 @@ extension Shard {
             return after(ms: 1 + (untilNs - turn.startNs) / 1_000_000) { $0.resumeInTime(slowed) }
         }
         live.slowedUntilNs[slowed] = nil
-        nodeState.fullTopics.apply(
-            .init(publisher: slowed.publisher, isFull: false), to: slowed.topic)
+        announce(.init(publisher: slowed.publisher, isFull: false), to: slowed.topic)
     }
 }

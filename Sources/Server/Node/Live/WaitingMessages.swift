@@ -25,6 +25,9 @@ struct WaitingMessages {
     var queues: [Name: Queue] = [:]
     /// The queue that has waited longest for its turn comes first.
     var turns: [Queue] = []
+    /// The queues try again in the next turn.
+    var isScheduled = false
+    var hasTimer = false
     private var pool: Pool
 
     init(bytesMax: Int) { pool = Pool(.waitingMessages, capacity: bytesMax) }
