@@ -230,6 +230,7 @@ let package = Package(
         tests("MonitoringTests", ["Monitoring", "Wire"]),
         tests("NodeTests", ["Node", "Subcommands", "CConsoleFiles"]),
         tests("PoolsTests", ["Pools"]),
+        tests("SafetyTests", ["Safety"]),
         tests("OptionsTests", ["Options"]),
         tests("CLITests", ["CLI", "Wire", "TestClient", "leash"]),
         tests("TidyTests", ["write-pages"]),

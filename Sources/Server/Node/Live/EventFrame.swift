@@ -46,7 +46,7 @@ final class EventFrame {
             EventID.write(origin: origin, into: &writer)
             EventID.write(shard, change.seq, isFirst: true, into: &writer)
             writer.write(byte: 0x0A)
-            unsafe EventStream.data(text.unsafeBuffer, into: &writer)
+            EventStream.data(text, into: &writer)
         }
         dataStart = chunk.content.upperBound - dataCount
         self.pool = pool

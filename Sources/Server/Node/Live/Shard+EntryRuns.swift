@@ -27,7 +27,7 @@ extension Shard {
             let start = pass(known, from: first.offset, &cursor)
         {
             if known.count - start < known.count / Self.copiedRunPart,
-                let rest = unsafe sharedCopy(
+                let rest = sharedCopy(
                     known.span.extracting(start...))
             {
                 page.add(run: rest, from: 0, of: topic)
@@ -97,7 +97,8 @@ extension Shard {
             guard !marks.isEmpty else { return nil }
             let framed = unsafe UnsafeRawBufferPointer(start: room.baseAddress, count: writer.count)
             let held = HeldBytes(countedIn: clientMemory, for: replyMemory.payer)
-            guard let run = EntryRun(marks, heldBy: held), let bytes = unsafe sharedCopy(framed)
+            guard let run = EntryRun(marks, heldBy: held),
+                let bytes = unsafe sharedCopy(framed.bytes)
             else { return nil }
             bytes.source = run
             cursor = end
@@ -107,7 +108,7 @@ extension Shard {
 
     private mutating func sharedCopy(_ bytes: RawSpan) -> SharedBytes? {
         SharedBytes.make(bytes.count, countedIn: clientMemory, for: replyMemory.payer) {
-            unsafe $0.write(bytes)
+            $0.write(bytes)
         }
     }
 }

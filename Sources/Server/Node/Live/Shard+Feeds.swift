@@ -35,7 +35,7 @@ extension Shard {
         if mapView?.served != former?.served { reviewPresences() }
         guard let old = former?.map, let new = mapView?.map else { return }
         for name in old.exceptions.symmetricDifference(new.exceptions) {
-            let table = unsafe store.registry.number(
+            let table = store.registry.number(
                 listenedTo: name.bytes, updating: &store.tables)
             guard let table else { continue }
             announce(
@@ -223,7 +223,7 @@ extension Shard {
         let key = from.takeBytes()
         let text = from.takeBytes()
         guard from.isWhole, key.count <= Key.bytesMax else { return false }
-        let group = unsafe store.group(of: key.bytes, in: table)
+        let group = store.group(of: key.bytes, in: table)
         guard store.isSpread(table),
             feeds.router.takeEvent(
                 in: group, from: source, seq: store.events.recent.lastSeq + 1)

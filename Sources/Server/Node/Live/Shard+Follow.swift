@@ -34,7 +34,7 @@ extension Shard {
         guard hasKeys else { return }
         // A key with `from` is not replayed. If it holds no log, its client needs a `reset`.
         listener.lastID =
-            hasUnknownLog ? nil : unsafe EventID.parse(rest.bytes)
+            hasUnknownLog ? nil : EventID.parse(rest.bytes)
         listener.hasForeignID = listener.lastID == nil
     }
 
@@ -64,7 +64,7 @@ extension Shard {
     }
 
     private mutating func logName(_ table: TableNumber, _ key: [UInt8]) -> UInt32 {
-        unsafe LogPlaces.name(table: store.tableName(table), key: key.bytes.unsafeBuffer)
+        unsafe LogPlaces.name(table: store.tableName(table).bytes, key: key.bytes)
     }
 
     /// Takes over the connection until the log has entries after `offset`, is closed or is gone,
@@ -312,7 +312,7 @@ extension Shard {
             writer.write(LogEventText.word(logHead.kind))
             writer.write(byte: 0x0A)
             if withID { shard.writeIDLine(stream, into: &writer) }
-            unsafe EventStream.data(json.unsafeBuffer, into: &writer)
+            EventStream.data(json, into: &writer)
         }
     }
 }

@@ -1,6 +1,7 @@
 import Cluster
 import HTTPAPI
 import Keyspace
+import Safety
 import Storage
 import Wire
 
@@ -16,13 +17,13 @@ extension Shard {
     }
 
     mutating func place(of name: RecordName) -> Place {
-        unsafe store.place(of: name.key.bytes, in: name.table)
+        store.place(of: name.key.bytes, in: name.table)
     }
 
     /// The living nodes that have a present record, in the order in which they act; nil: all nodes.
     mutating func replicas(of name: RecordName) -> [Origin]? {
         guard let mapView = store.mapView, store.isSpread(name.table) else { return nil }
-        let group = unsafe store.group(of: name.key.bytes, in: name.table)
+        let group = store.group(of: name.key.bytes, in: name.table)
         return mapView.map.replicas(of: group).filter {
             $0 == mapView.me || mapView.living.contains($0)
         }
@@ -34,7 +35,7 @@ extension Shard {
         retry: Retry? = nil, then: @escaping (inout Shard, Reply.Status) -> Void
     ) {
         let retry = retry ?? Retry(at: turn.nowMs)
-        let group = unsafe store.group(of: name.key.bytes, in: name.table)
+        let group = store.group(of: name.key.bytes, in: name.table)
         guard let node = replica(of: group, attempts: retry.attempts) else {
             return then(&self, .unwritable)
         }

@@ -211,12 +211,12 @@ extension Shard {
         let id = Identifier(high: message.ownerHigh, low: message.ownerLow)
         let owners = store.owners
         guard !isLoading,
-            let table = unsafe store.table(.shared, message.table.bytes),
-            let owner = unsafe owners.number(adding: id, name: message.ownerName.bytes)
+            let table = store.table(.shared, message.table.bytes),
+            let owner = owners.number(adding: id, name: message.ownerName.bytes)
         else { return }
         if !message.isLost { deliverToChannel(message, in: table, by: Principal(rawValue: owner)) }
         guard
-            unsafe store.shard(of: message.key.bytes, in: table)
+            store.shard(of: message.key.bytes, in: table)
                 == number
         else { return }
         // The other node has accepted the message, so it can't wait.

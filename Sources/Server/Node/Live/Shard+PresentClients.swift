@@ -147,7 +147,7 @@ extension Shard {
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)
-            let reach = unsafe access.reach(at: presence.name.key.bytes)
+            let reach = access.reach(at: presence.name.key.bytes)
             let needed = presence.terms.reach.subtracting(.onlyNamed)
             if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue
@@ -160,7 +160,7 @@ extension Shard {
     }
 
     private mutating func shard(of name: RecordName) -> Int {
-        unsafe store.shard(of: name.key.bytes, in: name.table)
+        store.shard(of: name.key.bytes, in: name.table)
     }
 }
 

@@ -33,7 +33,7 @@ extension Shard {
         of frame: EventFrame? = nil, long: SharedBytes? = nil
     ) {
         guard let form = live.forms.forms[stream] else { return }
-        let name = unsafe form.nameLine(of: event.unsafeBuffer)
+        let name = form.nameLine(of: event)
         let data: SharedBytes
         if let long {
             data = form.isRaw ? rawData(of: event, in: long) : long
@@ -91,7 +91,7 @@ extension Shard {
         replyMemory.countRendering(event.count)
         replyMemory.dropUnusedTexts(for: event.count)
         guard event.count <= ReplyMemory.copiedBytesMax || clientMemory.hasRoom(event.count),
-            let lines = unsafe StreamForm.rawData(of: event.unsafeBuffer)
+            let lines = StreamForm.rawData(of: event)
         else { return nil }
         return SharedBytes(lines.count + 2, countedIn: clientMemory) { writer in
             writer.write(lines.bytes)

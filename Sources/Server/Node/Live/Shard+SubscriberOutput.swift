@@ -220,7 +220,7 @@ extension Shard {
         sendEvent(stream, capacity: capacity) { shard, writer in
             if skipped > 0 { EventStream.lagged(UInt64(skipped), into: &writer) }
             if withID { shard.writeIDLine(stream, into: &writer) }
-            unsafe EventStream.data(text.unsafeBuffer, into: &writer)
+            EventStream.data(text, into: &writer)
         }
     }
 
@@ -285,7 +285,7 @@ extension Shard {
             return sendEvent(stream, text, withID: false)
         }
         sendEvent(stream, capacity: text.count + EventStream.dataOverhead) { shard, writer in
-            unsafe EventStream.data(text.unsafeBuffer, into: &writer)
+            EventStream.data(text, into: &writer)
             writer.rewind(to: writer.count - 1)
         }
         subscribers[stream].flags.insert(.isUnended)
