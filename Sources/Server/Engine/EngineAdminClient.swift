@@ -25,9 +25,7 @@ final class EngineAdminClient {
         guard case .info(let range) = try next(by: endMs) else { throw Self.strange }
         if let why = SocketOwner.objection(toPeerOf: socket.fd) { throw EngineFailure(why) }
         let info = socket.bytes(range)
-        serverID = unsafe info.withUnsafeBytes {
-            unsafe JetStreamAnswer.string("server_id", in: $0.bytes) ?? ""
-        }
+        serverID = JetStreamAnswer.string("server_id", in: info.bytes) ?? ""
         NATSWriter.connect(
             user: address.user, password: address.password, name: "needletail supervisor",
             needsTLS: false, to: &socket.output)
@@ -95,21 +93,14 @@ final class EngineAdminClient {
     /// `{"server":{…},"data":{"status":"ok"}}`, and likewise for JetStream's figures.
     func fill(_ health: inout EngineSupervisor.Health) throws(EngineFailure) {
         let state = try ask("$SYS.REQ.SERVER.\(serverID).HEALTHZ", "")
-        (health.isHealthy, health.why) = unsafe state.withUnsafeBytes { bytes in
-            guard let data = unsafe Self.member("data", of: bytes) else { return (false, "") }
-            let isHealthy = unsafe JetStreamAnswer.string("status", in: data.bytes) == "ok"
-            return unsafe (isHealthy, JetStreamAnswer.string("error", in: data.bytes) ?? "")
-        }
+        let verdict = Self.member("data", of: state)
+        health.isHealthy = JetStreamAnswer.string("status", in: verdict.bytes) == "ok"
+        health.why = JetStreamAnswer.string("error", in: verdict.bytes) ?? ""
         let figures = try ask("$SYS.REQ.SERVER.\(serverID).JSZ", "")
-        (health.leader, health.storedBytes) = unsafe figures.withUnsafeBytes { bytes in
-            guard let data = unsafe Self.member("data", of: bytes) else { return ("", 0) }
-            let leader = unsafe Self.member("meta_cluster", of: data).flatMap {
-                unsafe JetStreamAnswer.string("leader", in: $0.bytes)
-            }
-            return unsafe (
-                leader ?? "", Int(clamping: JetStreamAnswer.number("storage", in: data.bytes) ?? 0)
-            )
-        }
+        let data = Self.member("data", of: figures)
+        let cluster = Self.member("meta_cluster", of: data)
+        health.leader = JetStreamAnswer.string("leader", in: cluster.bytes) ?? ""
+        health.storedBytes = Int(clamping: JetStreamAnswer.number("storage", in: data.bytes) ?? 0)
     }
 
     /// Removes an engine by its peer id. A leader that has restarted no longer knows the name of a
@@ -135,12 +126,11 @@ final class EngineAdminClient {
         return String(digest.prefix(8).map { digits[Int($0) % digits.count] })
     }
 
-    private static func member(
-        _ name: StaticString, of bytes: UnsafeRawBufferPointer
-    ) -> UnsafeRawBufferPointer? {
-        guard case .found(let range) = unsafe JSONScanner.find(name, in: bytes.bytes) else {
-            return nil
+    /// An empty object if the field is missing.
+    private static func member(_ name: StaticString, of json: [UInt8]) -> [UInt8] {
+        guard case .found(let range) = JSONScanner.find(name, in: json.bytes) else {
+            return Array("{}".utf8)
         }
-        return unsafe UnsafeRawBufferPointer(rebasing: bytes[range])
+        return Array(json[range])
     }
 }

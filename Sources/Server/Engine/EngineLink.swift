@@ -1,6 +1,7 @@
 public import Cluster
 internal import Glibc
 internal import Machine
+import Safety
 internal import Wire
 
 /// One connection to the engine, for one thread. Only `wait` blocks; it also sends the output that
@@ -439,13 +440,10 @@ public final class EngineLink {
     }
 
     private static func wantsTLS(_ info: [UInt8]) -> Bool {
-        unsafe info.withUnsafeBytes { bytes in
-            guard case .found(let range) = unsafe JSONScanner.find("tls_required", in: bytes.bytes)
-            else {
-                return false
-            }
-            return unsafe bytes[range].elementsEqual("true".utf8)
+        guard case .found(let range) = JSONScanner.find("tls_required", in: info.bytes) else {
+            return false
         }
+        return info[range].elementsEqual("true".utf8)
     }
 
     private func stayAway() {

@@ -1,4 +1,5 @@
 internal import Machine
+import Safety
 internal import Wire
 
 /// `--engine`: where a node's engine comes from.
@@ -31,7 +32,7 @@ public enum EngineSource: Sendable {
             guard link.isConnected else {
                 throw EngineFailure("no connection to NATS", hint: link.trouble ?? "")
             }
-            guard unsafe link.greeting.withUnsafeBytes({ unsafe Self.isUsable($0) }) else {
+            guard Self.isUsable(link.greeting) else {
                 throw EngineFailure(
                     "NATS does not meet the requirements",
                     hint: "it needs version \(EngineBinary.text(EngineBinary.oldest)) or later, "
@@ -40,11 +41,11 @@ public enum EngineSource: Sendable {
         }
     }
 
-    private static func isUsable(_ greeting: UnsafeRawBufferPointer) -> Bool {
+    private static func isUsable(_ greeting: [UInt8]) -> Bool {
         // A server without JetStream omits the field `jetstream`.
-        guard case .found = unsafe JSONScanner.find("jetstream", in: greeting.bytes),
-            let version = unsafe JetStreamAnswer.string("version", in: greeting.bytes),
-            let bytes = unsafe JetStreamAnswer.number("max_payload", in: greeting.bytes)
+        guard case .found = JSONScanner.find("jetstream", in: greeting.bytes),
+            let version = JetStreamAnswer.string("version", in: greeting.bytes),
+            let bytes = JetStreamAnswer.number("max_payload", in: greeting.bytes)
         else { return false }
         return EngineBinary.isRecent(version) && bytes >= EngineConfiguration.messageBytesMax
     }

@@ -1,3 +1,4 @@
+import Safety
 import Wire
 
 /// A file or a folder: the value of its record in the table `files`.
@@ -25,21 +26,15 @@ public struct FileEntry: Sendable, Equatable {
     }
 
     /// nil: the value is neither a file nor a folder.
-    public init?(json: UnsafeRawBufferPointer) {
+    public init?(json: RawSpan) {
         name = []
-        var members = unsafe JSONMembers(json.bytes)
+        var members = JSONMembers(json)
         while case .member(let member) = members.next() {
-            let raw = unsafe UnsafeRawBufferPointer(rebasing: json[member.value])
-            let isString = unsafe raw.first == UInt8(ascii: "\"")
-            var value = unsafe Array(raw)
-            if isString {
-                let count = unsafe value.withUnsafeMutableBytes {
-                    unsafe JSONString.decode(raw.bytes, into: $0)
-                }
-                value.removeLast(value.count - (count ?? 0))
-            }
+            let raw = json.extracting(member.value)
+            let isString = raw.first == UInt8(ascii: "\"")
+            let value = isString ? JSONString.decoded(raw) ?? [] : Array(raw)
             let text = String(decoding: value, as: UTF8.self)
-            switch unsafe String(decoding: json[member.name], as: UTF8.self) {
+            switch String(decoding: json.extracting(member.name)) {
             case "\"name\"": name = value
             case "\"folder\"": isFolder = text == "true"
             case "\"size\"": size = Int(text) ?? -1

@@ -1,3 +1,4 @@
+import Safety
 import Wire
 
 /// The place of a file or a folder, such as `alice/pics/cat.jpg`. The first name is a user's folder.
@@ -19,7 +20,7 @@ public struct FilePath: Hashable, Sendable {
     public init?(_ bytes: [UInt8]) {
         let names = bytes.split(separator: Self.slash, omittingEmptySubsequences: false)
         guard bytes.count <= Self.bytesMax, bytes.isEmpty || names.allSatisfy(Self.isName),
-            unsafe bytes.withUnsafeBytes({ unsafe UTF8Text.isValid($0.bytes) })
+            UTF8Text.isValid(bytes.bytes)
         else { return nil }
         self.bytes = bytes
     }

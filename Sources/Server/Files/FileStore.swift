@@ -1,5 +1,6 @@
 import Glibc
 public import Machine
+import Safety
 import Synchronization
 
 /// The bytes of all files of a node. Any thread may call it, and no call waits: each answers through
@@ -116,7 +117,7 @@ public final class FileStore: Sendable {
     /// A record of the table has changed. `value` is nil if it is gone.
     public func note(key: [UInt8], value: [UInt8]?, origin: UInt8) {
         indexer.run { [self] in
-            let entry = unsafe value?.withUnsafeBytes { unsafe FileEntry(json: $0) }
+            let entry = value.flatMap { FileEntry(json: $0.bytes) }
             let folder = Tag(hashing: Array(key.prefix { $0 != FilePath.slash }))
             let tag = Tag(hashing: key)
             let nowMs = Clock.monotonicMs()

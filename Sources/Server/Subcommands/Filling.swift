@@ -6,6 +6,7 @@ import Keyspace
 import Machine
 import Options
 import Replication
+import Safety
 import Storage
 
 /// Sends the records of a backup to a running node, a batch at a time.
@@ -163,7 +164,7 @@ final class Filling {
             return (try? Backups.read(min(size - offset, FileStore.pieceBytes), from: fd, path))
                 ?? []
         }
-        guard let id = unsafe Array(reply.utf8).withUnsafeBytes({ unsafe FileEntry(json: $0) })?.id
+        guard let id = reply.withBytes({ FileEntry(json: $0) })?.id
         else {
             throw LoadFailure("the node answered an upload without an id")
         }

@@ -200,6 +200,7 @@ struct BackupRecord {
         guard space == .shared, unsafe table.elementsEqual(Tables.filesName.unsafeBuffer) else {
             return nil
         }
-        return unsafe value.withUnsafeBytes { unsafe FileEntry(json: $0) }
+        let json = value
+        return FileEntry(json: json.bytes)
     }
 }

@@ -1,4 +1,5 @@
 import Glibc
+import Safety
 import Wire
 
 /// Formats an event for `watch`: a coloured line with the new value for people, the raw event for
@@ -68,31 +69,16 @@ struct ChangeText {
 enum JSONView {
     /// The raw text of a member's value.
     static func member(_ name: [UInt8], of json: [UInt8]) -> [UInt8]? {
-        unsafe json.withUnsafeBytes { bytes in
-            var members = unsafe JSONMembers(bytes.bytes)
-            while case .member(let member) = members.next() {
-                let raw = unsafe UnsafeRawBufferPointer(rebasing: bytes[member.name])
-                let isNamed = unsafe name.withUnsafeBytes {
-                    unsafe JSONString.decodes(raw.bytes, to: $0.bytes)
-                }
-                if isNamed { return unsafe Array(bytes[member.value]) }
+        let bytes = json.bytes
+        var members = JSONMembers(bytes)
+        while case .member(let member) = members.next() {
+            if JSONString.decodes(bytes.extracting(member.name), to: name.bytes) {
+                return Array(json[member.value])
             }
-            return nil
         }
+        return nil
     }
 
     /// The characters of a string; nil for any other value.
-    static func string(_ json: [UInt8]) -> [UInt8]? {
-        guard json.first == UInt8(ascii: "\"") else { return nil }
-        return unsafe json.withUnsafeBytes { raw in
-            var isGood = false
-            let text = unsafe [UInt8](unsafeUninitializedCapacity: raw.count) { place, count in
-                let decoded = unsafe JSONString.decode(
-                    raw.bytes, into: UnsafeMutableRawBufferPointer(place))
-                isGood = decoded != nil
-                count = decoded ?? 0
-            }
-            return isGood ? text : nil
-        }
-    }
+    static func string(_ json: [UInt8]) -> [UInt8]? { JSONString.decoded(json.bytes) }
 }

@@ -17,7 +17,7 @@ struct FileRecord: Sendable {
     init(key: [UInt8], _ entry: FileEntry) { (self.key, self.entry) = (key, entry) }
 
     init?(_ record: Record) {
-        guard record.kind == .json, let entry = unsafe FileEntry(json: record.value) else {
+        guard record.kind == .json, let entry = unsafe FileEntry(json: record.value.bytes) else {
             return nil
         }
         unsafe self.init(key: Array(record.key), entry)
