@@ -1,3 +1,4 @@
+import Safety
 import Testing
 
 @testable import Journal
@@ -6,19 +7,16 @@ import Testing
     private func coded(_ text: [UInt8]) -> [UInt8]? {
         var coding = WordCoding()
         var room = Scratch(16)
-        return unsafe text.withUnsafeBytes { bytes in
-            guard let base = bytes.baseAddress,
-                let count = unsafe coding.code(base, bytes.count, into: &room)
-            else { return nil }
-            return unsafe [UInt8](UnsafeRawBufferPointer(start: room.base, count: count))
-        }
+        guard let count = coding.code(text.bytes, into: &room) else { return nil }
+        return [UInt8](room.bytes(count))
     }
 
     private func decoded(_ coded: [UInt8], size: Int) -> [UInt8]? {
         var text = [UInt8](repeating: 0, count: size)
         let isWhole = unsafe coded.withUnsafeBytes { bytes in
             unsafe text.withUnsafeMutableBytes {
-                unsafe WordCoding.decode(bytes, into: $0.baseAddress.unsafelyUnwrapped, size: size)
+                unsafe WordCoding.decode(
+                    bytes.bytes, into: $0.baseAddress.unsafelyUnwrapped, size: size)
             }
         }
         return isWhole ? text : nil

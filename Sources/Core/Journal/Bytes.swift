@@ -1,4 +1,5 @@
 import CBytes
+import Safety
 
 /// Numbers in files are little-endian and unaligned.
 extension UnsafeMutableRawPointer {
@@ -14,16 +15,9 @@ extension UnsafeMutableRawPointer {
     }
 }
 
-extension UnsafeRawPointer {
-    @inline(__always)
-    func get<T: FixedWidthInteger & BitwiseCopyable>(_ offset: Int, _ type: T.Type) -> T {
-        unsafe T(littleEndian: loadUnaligned(fromByteOffset: offset, as: T.self))
-    }
-
-    @inline(__always)
-    func bytes(_ offset: Int, _ count: Int) -> UnsafeRawBufferPointer {
-        unsafe UnsafeRawBufferPointer(start: self + offset, count: count)
-    }
+extension RawSpan {
+    @inline(__always) @_lifetime(copy self)
+    func part(_ offset: Int, _ count: Int) -> RawSpan { extracting(offset..<offset + count) }
 }
 
 /// Starts or continues a CRC-32C.
@@ -32,16 +26,15 @@ func checksum(_ crc: UInt32, _ start: UnsafeRawPointer, _ count: Int) -> UInt32 
     unsafe nt_crc32c(crc, start, count)
 }
 
-public func checksum(of bytes: RawSpan) -> UInt32 {
-    unsafe bytes.withUnsafeBytes { unsafe nt_crc32c(0, $0.baseAddress, $0.count) }
+func checksum(_ crc: UInt32, _ bytes: RawSpan) -> UInt32 {
+    unsafe nt_crc32c(crc, bytes.unsafeBuffer.baseAddress, bytes.count)
 }
+
+public func checksum(of bytes: RawSpan) -> UInt32 { checksum(0, bytes) }
 
 /// The checksum of an array's first bytes.
 func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], _ count: Int) -> UInt32 {
-    unsafe bytes.withUnsafeBytes { raw in
-        guard let start = raw.baseAddress else { return crc }
-        return unsafe checksum(crc, start, min(count, raw.count))
-    }
+    checksum(crc, bytes.bytes.extracting(first: count))
 }
 
 /// Frames and blocks begin at multiples of eight.
@@ -61,17 +54,41 @@ struct Scratch: ~Copyable {
 
     deinit { unsafe base.deallocate() }
 
+    /// The first `count` bytes.
+    @inline(__always) @_lifetime(borrow self)
+    borrowing func bytes(_ count: Int) -> RawSpan {
+        let span = unsafe RawSpan(unsafeBuffer: .init(start: address(0, count), count: count))
+        return unsafe _overrideLifetime(span, borrowing: self)
+    }
+
+    @inline(__always)
+    func put<T: FixedWidthInteger & BitwiseCopyable>(_ value: T, at offset: Int) {
+        unsafe address(offset, MemoryLayout<T>.size).put(value, at: 0)
+    }
+
+    @inline(__always)
+    func put(_ bytes: RawSpan, at offset: Int) {
+        unsafe address(offset, bytes.count).put(bytes.unsafeBuffer, at: 0)
+    }
+
+    @inline(__always)
+    private func address(_ offset: Int, _ count: Int) -> UnsafeMutableRawPointer {
+        invariant(offset >= 0 && count >= 0 && count <= capacity &- offset, "beyond a buffer")
+        return unsafe base + offset
+    }
+
     /// Ensures a capacity of `bytes`. The old contents are lost.
     mutating func need(_ bytes: Int) {
-        guard bytes > capacity else { return }
-        unsafe base.deallocate()
-        capacity = max(bytes, capacity * 2)
-        unsafe base = .allocate(byteCount: capacity, alignment: 16)
+        if bytes > capacity { resize(to: max(bytes, capacity * 2)) }
     }
 
     /// Shrinks the buffer to at most `bytes`.
     mutating func keep(_ bytes: Int) {
-        guard capacity > bytes else { return }
+        if capacity > bytes { resize(to: bytes) }
+    }
+
+    /// The old contents are lost.
+    mutating func resize(to bytes: Int) {
         unsafe base.deallocate()
         capacity = bytes
         unsafe base = .allocate(byteCount: capacity, alignment: 16)
@@ -91,7 +108,7 @@ struct ByteMaker {
     }
 
     mutating func put(_ text: StaticString) {
-        for place in 0..<text.utf8CodeUnitCount { bytes.append(unsafe text.utf8Start[place]) }
+        bytes.append(bytes: text.bytes)
     }
 
     /// Appends the checksum of all bytes so far.
@@ -120,10 +137,7 @@ struct ByteTaker {
     }
 
     mutating func take(_ text: StaticString) -> Bool {
-        guard left >= text.utf8CodeUnitCount else { return false }
-        for place in 0..<text.utf8CodeUnitCount {
-            if unsafe bytes[offset + place] != text.utf8Start[place] { return false }
-        }
+        guard bytes.bytes.extracting(droppingFirst: offset).begins(with: text) else { return false }
         offset += text.utf8CodeUnitCount
         return true
     }

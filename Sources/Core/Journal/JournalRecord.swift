@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// An owner's permanent id: the 16 bytes of the user's id. Zero means no owner.
 public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
@@ -108,7 +109,12 @@ public struct JournalRecord {
         let record = change.record
         let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let isUpdate = change.kind == .updated
-        kind = isUpdate ? .updated : change.kind == .evicted ? .evicted : .deleted
+        kind =
+            switch change.kind {
+            case .updated: .updated
+            case .evicted: .evicted
+            case .deleted, .expired: .deleted
+            }
         valueKind = isUpdate ? record.kind : .json
         self.slot = slot
         stamp = change.stamp
@@ -205,13 +211,13 @@ extension JournalRecord {
     private var hasDefaultTable: Bool {
         // Compare with "default" using two overlapping four-byte loads.
         guard unsafe table.count == 7, let start = unsafe table.baseAddress else { return false }
-        let opening = unsafe start.get(0, UInt32.self)
-        let ending = unsafe start.get(3, UInt32.self)
+        let opening = unsafe start.loadUnaligned(as: UInt32.self)
+        let ending = unsafe start.loadUnaligned(fromByteOffset: 3, as: UInt32.self)
         return opening == 0x6166_6564 && ending == 0x746C_7561
     }
 
     /// The record's size in a journal.
-    @inline(__always)
+    @unsafe @inline(__always)
     public var encodedBytes: Int {
         var bytes = JournalRecord.fixedBytes
         if owner != .anonymous { bytes += 16 }
@@ -304,23 +310,23 @@ extension JournalRecord {
 
     /// Decodes a record that fills `bytes` exactly; nil if the bytes are invalid.
     @inline(__always)
-    static func decode(_ bytes: UnsafeRawBufferPointer) -> JournalRecord? {
-        guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
-            unsafe Int(base.get(0, UInt32.self)) == bytes.count,
-            let kind = unsafe Kind(rawValue: base.get(4, UInt8.self)),
-            let valueKind = unsafe ValueKind(rawValue: base.get(5, UInt8.self))
+    static func decode(_ bytes: RawSpan) -> JournalRecord? {
+        guard bytes.count >= fixedBytes,
+            Int(bytes.integer(at: 0, as: UInt32.self)) == bytes.count,
+            let kind = Kind(rawValue: bytes[4]),
+            let valueKind = ValueKind(rawValue: bytes[5])
         else { return nil }
-        let parts = unsafe base.get(6, UInt16.self)
-        guard parts & ~Part.all == 0, unsafe base.get(27, UInt8.self) == 0 else { return nil }
+        let parts = bytes.integer(at: 6, as: UInt16.self)
+        guard parts & ~Part.all == 0, bytes[27] == 0 else { return nil }
         var record = JournalRecord()
         record.kind = kind
         record.valueKind = valueKind
-        record.stamp = unsafe Stamp(rawValue: base.get(8, UInt64.self))
-        let versionAndSlot = unsafe base.get(16, UInt64.self)
+        record.stamp = Stamp(rawValue: bytes.integer(at: 8, as: UInt64.self))
+        let versionAndSlot = bytes.integer(at: 16, as: UInt64.self)
         record.version = versionAndSlot & versionMax
         record.slot = UInt16(versionAndSlot >> 48)
-        let keyCount = unsafe Int(base.get(24, UInt16.self))
-        let tableCount = unsafe Int(base.get(26, UInt8.self))
+        let keyCount = Int(bytes.integer(at: 24, as: UInt16.self))
+        let tableCount = Int(bytes[26])
         var offset = fixedBytes
         // All fields except the content type's text have known sizes, so one bounds check covers
         // them.
@@ -334,52 +340,54 @@ extension JournalRecord {
             (kind == .spliced) == (parts & Part.splice != 0)
         else { return nil }
         if parts & Part.owner != 0 {
-            record.owner = unsafe OwnerID(
-                high: base.get(offset, UInt64.self), low: base.get(offset + 8, UInt64.self))
+            record.owner = OwnerID(
+                high: bytes.integer(at: offset, as: UInt64.self),
+                low: bytes.integer(at: offset + 8, as: UInt64.self))
             offset += 16
         }
         if parts & Part.space != 0 {
-            record.space = unsafe Space(rawValue: base.get(offset, UInt64.self))
+            record.space = Space(rawValue: bytes.integer(at: offset, as: UInt64.self))
             offset += 8
         }
         record.created = record.stamp
         if parts & Part.created != 0 {
-            record.created = unsafe Stamp(rawValue: base.get(offset, UInt64.self))
+            record.created = Stamp(rawValue: bytes.integer(at: offset, as: UInt64.self))
             offset += 8
         }
         if parts & Part.expires != 0 {
-            record.expiresAt = unsafe base.get(offset, Int64.self)
+            record.expiresAt = bytes.integer(at: offset, as: Int64.self)
             offset += 8
         }
         if parts & Part.replicated != 0 {
-            record.term = unsafe base.get(offset, UInt64.self)
-            record.index = unsafe base.get(offset + 8, UInt64.self)
+            record.term = bytes.integer(at: offset, as: UInt64.self)
+            record.index = bytes.integer(at: offset + 8, as: UInt64.self)
             offset += 16
         }
         var typeCount = 0
         if parts & Part.contentType != 0 {
-            typeCount = unsafe Int(base.get(offset, UInt16.self))
+            typeCount = Int(bytes.integer(at: offset, as: UInt16.self))
             offset += 2
         }
         if parts & Part.transaction != 0 {
-            record.transaction = unsafe base.get(offset, UInt64.self)
+            record.transaction = bytes.integer(at: offset, as: UInt64.self)
             offset += 8
         }
         if parts & Part.splice != 0 {
-            record.base = unsafe Stamp(rawValue: base.get(offset, UInt64.self))
-            record.splicePlace = unsafe base.get(offset + 8, UInt32.self)
-            record.spliceRemoved = unsafe base.get(offset + 12, UInt32.self)
-            record.spliceCountChange = unsafe base.get(offset + 16, Int32.self)
+            record.base = Stamp(rawValue: bytes.integer(at: offset, as: UInt64.self))
+            record.splicePlace = bytes.integer(at: offset + 8, as: UInt32.self)
+            record.spliceRemoved = bytes.integer(at: offset + 12, as: UInt32.self)
+            record.spliceCountChange = bytes.integer(at: offset + 16, as: Int32.self)
             offset += spliceBytes
         }
         guard offset + tableCount + typeCount + keyCount <= bytes.count else { return nil }
-        unsafe record.table = tableCount == 0 ? defaultTable : base.bytes(offset, tableCount)
+        unsafe record.table =
+            tableCount == 0 ? defaultTable : bytes.part(offset, tableCount).unsafeBuffer
         offset += tableCount
-        unsafe record.contentType = base.bytes(offset, typeCount)
+        unsafe record.contentType = bytes.part(offset, typeCount).unsafeBuffer
         offset += typeCount
-        unsafe record.key = base.bytes(offset, keyCount)
+        unsafe record.key = bytes.part(offset, keyCount).unsafeBuffer
         offset += keyCount
-        unsafe record.value = base.bytes(offset, bytes.count - offset)
+        unsafe record.value = bytes.part(offset, bytes.count - offset).unsafeBuffer
         return record
     }
 

@@ -74,7 +74,7 @@ public struct JournalSource: Hashable, Sendable {
         try require(reader.header, reader.segment)
         var isLeft = false
         while !isLeft, let frame = try reader.head(), isNext(frame, next),
-            let bytes = unsafe try reader.records(frame, isChecked: false)
+            try reader.loadRecords(of: frame, isChecked: false)
         {
             if frame.first > (next ?? start + 1) {
                 throw .damage(
@@ -82,7 +82,7 @@ public struct JournalSource: Hashable, Sendable {
                         reader.segment.path, reader.offset,
                         "changes \(start + 1) to \(frame.first - 1) are missing before it"))
             }
-            guard let changes = unsafe survey(bytes, &verdict) else {
+            guard let changes = survey(reader.records(of: frame), &verdict) else {
                 throw .damage(
                     Damage(
                         reader.segment.path, reader.offset,
@@ -128,9 +128,9 @@ public struct JournalSource: Hashable, Sendable {
     }
 
     /// Counts a frame's changes. Returns nil if the frame has content unknown to this version.
-    private func survey(_ bytes: UnsafeRawBufferPointer, _ verdict: inout Verdict) -> UInt64? {
+    private func survey(_ bytes: RawSpan, _ verdict: inout Verdict) -> UInt64? {
         var changes: UInt64 = 0
-        var steps = unsafe RecordSteps(bytes)
+        var steps = RecordSteps(bytes)
         while true {
             switch steps.next() {
             case .record(let record):
@@ -219,10 +219,10 @@ public struct JournalSource: Hashable, Sendable {
         for (sequence, end) in zip(sequences, verdict.segmentBytes) {
             var reader = try SegmentReader(disk, segment(sequence))
             while reader.offset < end, let frame = try reader.head(),
-                let bytes = unsafe try reader.records(frame, isChecked: true)
+                try reader.loadRecords(of: frame, isChecked: true)
             {
                 var position = frame.first - 1
-                var steps = unsafe RecordSteps(bytes)
+                var steps = RecordSteps(reader.records(of: frame))
                 frame: while true {
                     switch steps.next() {
                     case .record(var record):

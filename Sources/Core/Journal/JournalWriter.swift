@@ -407,8 +407,8 @@ public struct JournalWriter: ~Copyable {
     /// Appends a change and returns its position, which equals the one that `Keyspace` assigned.
     @inline(__always)
     @discardableResult
-    public mutating func append(_ record: borrowing JournalRecord) -> CommitPosition {
-        let bytes = record.encodedBytes
+    @unsafe public mutating func append(_ record: borrowing JournalRecord) -> CommitPosition {
+        let bytes = unsafe record.encodedBytes
         let at = makePlace(bytes)
         unsafe record.encode(bytes, at: buffer + at)
         if record.takesPosition { appended += 1 }

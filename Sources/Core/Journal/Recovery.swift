@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// The contents of a data directory, and the steps that recover a node from it.
 ///
@@ -294,8 +295,8 @@ public struct Recovery: Sendable {
         var window = window
         var offset = Segment.headerBytes
         while offset + 8 <= window.size {
-            guard let base = unsafe try window.bytes(offset, 8) else { break }
-            if unsafe base.get(0, UInt64.self) != 0 { return true }
+            guard try window.load(offset, 8) else { break }
+            if window.bytes(offset, 8).integer(at: 0, as: UInt64.self) != 0 { return true }
             offset += 8
         }
         return false

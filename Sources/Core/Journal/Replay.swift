@@ -27,7 +27,7 @@ public struct Replay {
     public init() {}
 
     /// Keeps an uncommitted transaction's change to a value that a later splice may build on.
-    public mutating func passOver(
+    @unsafe public mutating func passOver(
         _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64
     ) {
@@ -46,7 +46,7 @@ public struct Replay {
 
     /// Applies a record to the keyspace. `contentType` is this run's number for the record's
     /// content type.
-    public mutating func take(
+    @unsafe public mutating func take(
         _ record: borrowing JournalRecord, _ key: Key, owner: Principal, contentType: UInt16 = 0,
         at now: Int64, into keyspace: inout Keyspace
     ) -> Keyspace.Applied {
@@ -129,8 +129,7 @@ extension JournalRecord {
 extension Incoming {
     /// Turns an expired record into the tombstone that the keyspace would have left.
     fileprivate mutating func expire() {
-        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        value = unsafe Value(.json, none)
+        value = .none
         version += 1
         created = Record.expiry(of: stamp, atMs: expiresAt)
         expiresAt = 0

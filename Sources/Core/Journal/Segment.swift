@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 
 /// One file of a journal, as its name and its header describe it.
 ///
@@ -136,19 +137,19 @@ struct Frame {
         unsafe base.put(checksum(key, base, 20), at: 20)
     }
 
-    /// Parses the frame header at `base`, where `headBytes` must be readable; nil if it is invalid.
+    /// Parses the frame header in the first `headBytes` of `head`; nil if it is invalid.
     @inline(__always)
-    static func read(_ base: UnsafeRawPointer, key: UInt32) -> Frame? {
-        let opening = unsafe base.get(0, UInt32.self)
+    static func read(_ head: RawSpan, key: UInt32) -> Frame? {
+        let opening = head.integer(at: 0, as: UInt32.self)
         let bytes = Int(opening & ~lastBit)
         guard bytes >= headBytes,
-            unsafe checksum(key, base, 20) == base.get(20, UInt32.self)
+            checksum(key, head.part(0, 20)) == head.integer(at: 20, as: UInt32.self)
         else { return nil }
-        let first = unsafe base.get(8, UInt64.self)
-        let distance = unsafe base.get(16, UInt32.self)
+        let first = head.integer(at: 8, as: UInt64.self)
+        let distance = head.integer(at: 16, as: UInt32.self)
         let isKnown = distance != unknown && UInt64(distance) < first
-        return unsafe Frame(
-            bytes: bytes, isLast: opening & lastBit != 0, sum: base.get(4, UInt32.self),
+        return Frame(
+            bytes: bytes, isLast: opening & lastBit != 0, sum: head.integer(at: 4, as: UInt32.self),
             first: first,
             watermark: isKnown ? first - 1 - UInt64(distance) : nil)
     }

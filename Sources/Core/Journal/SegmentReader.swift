@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 
 /// Steps through the frames of one segment.
 @safe
@@ -13,9 +14,8 @@ struct SegmentReader: ~Copyable {
     init(_ disk: any Disk, _ segment: Segment) throws(JournalFailure) {
         var segment = segment
         var window = try Window.open(disk, segment.path)
-        let base = unsafe try window.bytes(0, Segment.headerBytes)
-        header = unsafe segment.judge(
-            base.map { unsafe [UInt8]($0.bytes(0, Segment.headerBytes)) } ?? [])
+        let hasHeader = try window.load(0, Segment.headerBytes)
+        header = segment.judge(hasHeader ? Array(window.bytes(0, Segment.headerBytes)) : [])
         key = segment.key
         self.segment = segment
         self.window = window
@@ -27,20 +27,22 @@ struct SegmentReader: ~Copyable {
 
     /// The head of the next frame; nil where there is none.
     mutating func head() throws(JournalFailure) -> Frame? {
-        guard let base = unsafe try window.bytes(offset, Frame.headBytes) else { return nil }
-        return unsafe Frame.read(base, key: key)
+        guard try window.load(offset, Frame.headBytes) else { return nil }
+        return Frame.read(window.bytes(offset, Frame.headBytes), key: key)
     }
 
-    /// Returns the records of the frame whose header was just read; nil if they are corrupt.
+    /// Loads the records of the frame whose header was just read; false if they are corrupt.
     /// `isChecked` means that an earlier pass has verified them.
-    mutating func records(
-        _ frame: Frame, isChecked: Bool
-    ) throws(JournalFailure) -> UnsafeRawBufferPointer? {
-        guard let base = unsafe try window.bytes(offset, frame.bytes) else { return nil }
-        let count = frame.bytes - Frame.headBytes
-        let records = unsafe base.bytes(Frame.headBytes, count)
-        if isChecked { return unsafe records }
-        return unsafe checksum(key, base + Frame.headBytes, count) == frame.sum ? records : nil
+    mutating func loadRecords(of frame: Frame, isChecked: Bool) throws(JournalFailure) -> Bool {
+        guard try window.load(offset, frame.bytes) else { return false }
+        if isChecked { return true }
+        return checksum(key, records(of: frame)) == frame.sum
+    }
+
+    /// The records that were just loaded.
+    @_lifetime(borrow self)
+    borrowing func records(of frame: Frame) -> RawSpan {
+        window.bytes(offset + Frame.headBytes, frame.bytes - Frame.headBytes)
     }
 
     mutating func step(over frame: Frame) { offset += aligned(frame.bytes) }
@@ -61,21 +63,22 @@ struct SegmentReader: ~Copyable {
         var at = offset
         while at < window.size {
             let count = min(Window.bytes, window.size - at)
-            guard let base = unsafe try window.bytes(at, count) else { break }
+            guard try window.load(at, count) else { break }
+            let bytes = window.bytes(at, count)
             var place = 0
             while place < count {
                 if count - place < 8 {
                     for last in place..<count {
-                        if unsafe base.get(last, UInt8.self) == 0 { continue }
+                        if bytes[last] == 0 { continue }
                         rest.bytes = at + last + 1 - offset
                     }
                     break
                 }
-                let word = unsafe base.get(place, UInt64.self)
+                let word = bytes.integer(at: place, as: UInt64.self)
                 if word != 0 {
                     rest.bytes = at + place + 8 - word.leadingZeroBitCount / 8 - offset
                     if count - place >= Frame.headBytes,
-                        let frame = unsafe Frame.read(base + place, key: key)
+                        let frame = Frame.read(bytes.part(place, Frame.headBytes), key: key)
                     {
                         rest.frames += 1
                         rest.watermark = max(rest.watermark, frame.watermark ?? 0)
@@ -92,7 +95,7 @@ struct SegmentReader: ~Copyable {
 
 /// Iterates over the records of a frame.
 @safe
-struct RecordSteps {
+struct RecordSteps: ~Escapable {
     enum Step {
         case record(JournalRecord)
         /// A transaction's end record.
@@ -102,22 +105,23 @@ struct RecordSteps {
         case unknown
     }
 
-    private let bytes: UnsafeRawBufferPointer
+    private let bytes: RawSpan
     private var offset = 0
 
-    init(_ bytes: UnsafeRawBufferPointer) { unsafe self.bytes = unsafe bytes }
+    @_lifetime(copy bytes)
+    init(_ bytes: RawSpan) { self.bytes = bytes }
 
     @inline(__always)
     mutating func next() -> Step {
-        let left = unsafe bytes.count - offset
+        let left = bytes.count - offset
         guard left > 0 else { return .end }
-        guard left >= 8, let base = unsafe bytes.baseAddress else { return .unknown }
-        let count = unsafe Int(base.get(offset, UInt32.self))
+        guard left >= 8 else { return .unknown }
+        let count = Int(bytes.integer(at: offset, as: UInt32.self))
         guard count >= TransactionEnd.fixedBytes, count <= left else { return .unknown }
-        let piece = unsafe base.bytes(offset, count)
+        let piece = bytes.part(offset, count)
         offset += count
-        if let record = unsafe JournalRecord.decode(piece) { return .record(record) }
-        if let end = unsafe TransactionEnd.decode(piece) { return .transaction(end) }
+        if let record = JournalRecord.decode(piece) { return .record(record) }
+        if let end = TransactionEnd.decode(piece) { return .transaction(end) }
         return .unknown
     }
 }

@@ -32,14 +32,14 @@ struct SnapshotBlockMaker: ~Copyable {
         private var places: [[UInt8]: Int] = [:]
         private var last = 0
 
-        mutating func number(_ text: UnsafeRawBufferPointer, tag: UInt64) -> UInt16 {
-            if last < list.count, unsafe isSame(list[last], text, tag) { return UInt16(last) }
+        mutating func number(_ text: RawSpan, tag: UInt64) -> UInt16 {
+            if last < list.count, isSame(list[last], text, tag) { return UInt16(last) }
             var spelled: [UInt8] = []
             spelled.reserveCapacity(8 + text.count)
             for shift in stride(from: 0, to: 64, by: 8) {
                 spelled.append(UInt8(truncatingIfNeeded: tag >> UInt64(shift)))
             }
-            unsafe spelled.append(contentsOf: text)
+            spelled.append(bytes: text)
             if let known = places[spelled] {
                 last = known
             } else {
@@ -51,14 +51,11 @@ struct SnapshotBlockMaker: ~Copyable {
         }
 
         private func isSame(
-            _ spelled: [UInt8], _ text: UnsafeRawBufferPointer, _ tag: UInt64
+            _ spelled: [UInt8], _ text: RawSpan, _ tag: UInt64
         ) -> Bool {
-            unsafe spelled.withUnsafeBytes { bytes in
-                guard bytes.count == 8 + text.count, let base = bytes.baseAddress,
-                    unsafe base.get(0, UInt64.self) == tag
-                else { return false }
-                return unsafe base.bytes(8, text.count).elementsEqual(text)
-            }
+            let bytes = spelled.bytes
+            guard bytes.integer(at: 0) == tag else { return false }
+            return bytes.extracting(droppingFirst: 8).equals(text)
         }
 
         mutating func clear() {
@@ -81,14 +78,15 @@ struct SnapshotBlockMaker: ~Copyable {
             context, base + SnapshotBlock.headBytes, bound, raw.base, rawCount)
         invariant(ZSTD_isError(count) == 0, "zstd refused to compress a block")
         let bytes = SnapshotBlock.headBytes + count
-        unsafe base.put(SnapshotBlock.magic, at: 0)
-        unsafe base.put(UInt32(bytes), at: 4)
-        unsafe base.put(UInt32(rawCount), at: 8)
-        unsafe base.put(UInt32(rows.records), at: 12)
-        unsafe base.put(UInt32(rows.shard), at: 16)
-        let sum = unsafe checksum(
-            checksum(key, base, 20), base + SnapshotBlock.headBytes, count)
-        unsafe base.put(sum, at: 20)
+        packed.put(SnapshotBlock.magic, at: 0)
+        packed.put(UInt32(bytes), at: 4)
+        packed.put(UInt32(rawCount), at: 8)
+        packed.put(UInt32(rows.records), at: 12)
+        packed.put(UInt32(rows.shard), at: 16)
+        let sum = checksum(
+            checksum(key, packed.bytes(20)),
+            packed.bytes(bytes).part(SnapshotBlock.headBytes, count))
+        packed.put(sum, at: 20)
         let entry = SnapshotFooter.Block(
             offset: offset, bytes: UInt32(bytes), rawBytes: UInt32(rawCount),
             records: UInt32(rows.records), shard: UInt16(rows.shard))
@@ -132,12 +130,10 @@ struct SnapshotBlockMaker: ~Copyable {
         fill(rows, from: at, counts, end: bytes)
         let valuesAt = bytes - counts.valueBytes
         guard counts.valueBytes <= WordCoding.bytesMax,
-            let shorter = unsafe words.code(
-                raw.base + valuesAt, counts.valueBytes, into: &coded)
+            let shorter = words.code(raw, valuesAt..<bytes, into: &coded)
         else { return bytes }
-        let base = unsafe raw.base
-        unsafe base.put(SnapshotBlock.Coding.words, at: 6)
-        unsafe base.put(UnsafeRawBufferPointer(start: coded.base, count: shorter), at: valuesAt)
+        raw.put(SnapshotBlock.Coding.words, at: 6)
+        raw.put(coded.bytes(shorter), at: valuesAt)
         return valuesAt + shorter
     }
 
@@ -146,21 +142,21 @@ struct SnapshotBlockMaker: ~Copyable {
         tables.clear()
         types.clear()
         owners.clear()
-        let numbers = unsafe numbers.base
         var place = 0
         var seen = counts
-        rows.each { record in
-            unsafe numbers.put(
-                tables.number(record.table, tag: record.space.rawValue), at: place)
+        unsafe rows.each { record in
+            let table = unsafe tables.number(record.table.bytes, tag: record.space.rawValue)
+            numbers.put(table, at: place)
             if unsafe record.contentType.count > 0 {
-                unsafe numbers.put(types.number(record.contentType, tag: 0), at: place + 2)
+                let type = unsafe types.number(record.contentType.bytes, tag: 0)
+                numbers.put(type, at: place + 2)
                 seen.types += 1
             }
             var low = record.owner.low.littleEndian
             let owner = unsafe withUnsafeBytes(of: &low) {
-                unsafe owners.number($0, tag: record.owner.high)
+                unsafe owners.number($0.bytes, tag: record.owner.high)
             }
-            unsafe numbers.put(owner, at: place + 4)
+            numbers.put(owner, at: place + 4)
             seen.created += record.created == record.stamp ? 0 : 1
             seen.expires += record.expiresAt == 0 ? 0 : 1
             seen.replicated += record.term == 0 && record.index == 0 ? 0 : 1
@@ -172,43 +168,41 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 
     /// Writes the counts and the names, and returns the offset of the columns.
-    private mutating func names(_ counts: Counts) -> Int {
-        let base = unsafe raw.base
-        unsafe base.put(UInt16(tables.list.count), at: 0)
-        unsafe base.put(UInt16(types.list.count), at: 2)
-        unsafe base.put(UInt16(owners.list.count), at: 4)
-        unsafe base.put(UInt16(0), at: 6)
-        unsafe base.put(UInt32(counts.keyBytes), at: 8)
-        unsafe base.put(UInt32(counts.types), at: 12)
-        unsafe base.put(UInt32(counts.created), at: 16)
-        unsafe base.put(UInt32(counts.expires), at: 20)
-        unsafe base.put(UInt32(counts.replicated), at: 24)
+    private func names(_ counts: Counts) -> Int {
+        raw.put(UInt16(tables.list.count), at: 0)
+        raw.put(UInt16(types.list.count), at: 2)
+        raw.put(UInt16(owners.list.count), at: 4)
+        raw.put(UInt16(0), at: 6)
+        raw.put(UInt32(counts.keyBytes), at: 8)
+        raw.put(UInt32(counts.types), at: 12)
+        raw.put(UInt32(counts.created), at: 16)
+        raw.put(UInt32(counts.expires), at: 20)
+        raw.put(UInt32(counts.replicated), at: 24)
         var at = SnapshotBlock.prefixBytes
-        func put(_ bytes: ArraySlice<UInt8>) {
-            unsafe bytes.withUnsafeBytes { unsafe base.put($0, at: at) }
+        func put(_ bytes: RawSpan) {
+            raw.put(bytes, at: at)
             at += bytes.count
         }
         for table in tables.list {
-            put(table[..<8])
-            unsafe base.put(UInt8(table.count - 8), at: at)
+            put(table.bytes.extracting(first: 8))
+            raw.put(UInt8(table.count - 8), at: at)
             at += 1
         }
         for type in types.list {
-            unsafe base.put(UInt16(type.count - 8), at: at)
+            raw.put(UInt16(type.count - 8), at: at)
             at += 2
         }
-        for owner in owners.list { put(owner[...]) }
-        for table in tables.list { put(table[8...]) }
-        for type in types.list { put(type[8...]) }
+        for owner in owners.list { put(owner.bytes) }
+        for table in tables.list { put(table.bytes.extracting(droppingFirst: 8)) }
+        for type in types.list { put(type.bytes.extracting(droppingFirst: 8)) }
         return at
     }
 
     /// Second pass: writes the columns.
-    private mutating func fill(
+    private func fill(
         _ rows: SnapshotRows, from start: Int, _ counts: Counts, end: Int
     ) {
-        let base = unsafe raw.base
-        let numbers = unsafe UnsafeRawPointer(numbers.base)
+        let numbers = numbers.bytes(rows.records * 6)
         let count = rows.records
         var columns = Columns(
             start, count, tables: tables.list.count, owners: owners.list.count)
@@ -223,56 +217,54 @@ struct SnapshotBlockMaker: ~Copyable {
         var keyAt = columns.keys
         var valueAt = columns.keys + counts.keyBytes
         let layout = columns
-        rows.each { record in
+        unsafe rows.each { record in
             var flags = min(record.valueKind.rawValue, SnapshotBlock.Flag.kinds)
             if record.kind != .updated { flags |= SnapshotBlock.Flag.tombstone }
             if layout.table > 0 {
-                unsafe planes(
-                    base + layout.table, count, place,
-                    UInt64(numbers.get(place * 6, UInt16.self)), 2)
+                raw.putPlanes(
+                    layout.table, count, place,
+                    UInt64(numbers.integer(at: place * 6, as: UInt16.self)), 2)
             }
             if layout.owner > 0 {
-                unsafe planes(
-                    base + layout.owner, count, place,
-                    UInt64(numbers.get(place * 6 + 4, UInt16.self)), 2)
+                raw.putPlanes(
+                    layout.owner, count, place,
+                    UInt64(numbers.integer(at: place * 6 + 4, as: UInt16.self)), 2)
             }
-            unsafe planes(base + layout.keyCount, count, place, UInt64(record.key.count), 2)
-            unsafe planes(base + layout.valueCount, count, place, UInt64(record.value.count), 4)
-            unsafe planes(base + layout.stamp, count, place, record.stamp.rawValue, 8)
-            unsafe planes(base + layout.version, count, place, record.version, 6)
+            unsafe raw.putPlanes(layout.keyCount, count, place, UInt64(record.key.count), 2)
+            unsafe raw.putPlanes(layout.valueCount, count, place, UInt64(record.value.count), 4)
+            raw.putPlanes(layout.stamp, count, place, record.stamp.rawValue, 8)
+            raw.putPlanes(layout.version, count, place, record.version, 6)
             if unsafe record.contentType.count > 0 {
                 flags |= SnapshotBlock.Flag.contentType
-                unsafe planes(
-                    base + layout.type, counts.types, typeAt,
-                    UInt64(numbers.get(place * 6 + 2, UInt16.self)), 2)
+                raw.putPlanes(
+                    layout.type, counts.types, typeAt,
+                    UInt64(numbers.integer(at: place * 6 + 2, as: UInt16.self)), 2)
                 typeAt += 1
             }
             if record.created != record.stamp {
                 flags |= SnapshotBlock.Flag.created
-                unsafe planes(
-                    base + layout.created, counts.created, createdAt,
+                raw.putPlanes(
+                    layout.created, counts.created, createdAt,
                     record.stamp.rawValue &- record.created.rawValue, 8)
                 createdAt += 1
             }
             if record.expiresAt != 0 {
                 flags |= SnapshotBlock.Flag.expires
-                unsafe planes(
-                    base + layout.expires, counts.expires, expiresAt,
+                raw.putPlanes(
+                    layout.expires, counts.expires, expiresAt,
                     UInt64(bitPattern: record.expiresAt), 8)
                 expiresAt += 1
             }
             if record.term != 0 || record.index != 0 {
                 flags |= SnapshotBlock.Flag.replicated
-                unsafe planes(
-                    base + layout.term, counts.replicated, replicatedAt, record.term, 8)
-                unsafe planes(
-                    base + layout.index, counts.replicated, replicatedAt, record.index, 8)
+                raw.putPlanes(layout.term, counts.replicated, replicatedAt, record.term, 8)
+                raw.putPlanes(layout.index, counts.replicated, replicatedAt, record.index, 8)
                 replicatedAt += 1
             }
-            unsafe base.put(flags, at: layout.flags + place)
-            unsafe base.put(record.key, at: keyAt)
+            raw.put(flags, at: layout.flags + place)
+            unsafe raw.put(record.key.bytes, at: keyAt)
             unsafe keyAt += record.key.count
-            unsafe base.put(record.value, at: valueAt)
+            unsafe raw.put(record.value.bytes, at: valueAt)
             unsafe valueAt += record.value.count
             place += 1
         }
@@ -281,18 +273,19 @@ struct SnapshotBlockMaker: ~Copyable {
     }
 }
 
-/// Writes a number of `width` bytes, one byte into each of the column's byte planes.
-@inline(__always)
-private func planes(
-    _ column: UnsafeMutableRawPointer, _ count: Int, _ place: Int, _ value: UInt64, _ width: Int
-) {
-    var left = value
-    var at = place
-    for _ in 0..<width {
-        unsafe column.storeBytes(
-            of: UInt8(truncatingIfNeeded: left), toByteOffset: at, as: UInt8.self)
-        left >>= 8
-        at += count
+extension Scratch {
+    /// Writes a number of `width` bytes, one byte into each of the column's byte planes.
+    @inline(__always)
+    fileprivate func putPlanes(
+        _ column: Int, _ count: Int, _ place: Int, _ value: UInt64, _ width: Int
+    ) {
+        var left = value
+        var at = column + place
+        for _ in 0..<width {
+            put(UInt8(truncatingIfNeeded: left), at: at)
+            left >>= 8
+            at += count
+        }
     }
 }
 

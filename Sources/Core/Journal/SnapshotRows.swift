@@ -33,9 +33,9 @@ public final class SnapshotRows: @unchecked Sendable {
         fill >= SnapshotRows.bytesTarget || records >= SnapshotRows.recordsTarget
     }
 
-    public func add(_ record: borrowing JournalRecord) {
+    @unsafe public func add(_ record: borrowing JournalRecord) {
         invariant(records < SnapshotBlock.recordsMax, "rows were added to a block beyond its end")
-        let count = record.encodedBytes
+        let count = unsafe record.encodedBytes
         if fill + count > capacity { grow(fill + count) }
         unsafe record.encode(count, at: bytes + fill)
         fill += count
@@ -64,8 +64,8 @@ public final class SnapshotRows: @unchecked Sendable {
     }
 
     /// Calls `body` for each row, in order.
-    func each(_ body: (borrowing JournalRecord) -> Void) {
-        var steps = unsafe RecordSteps(UnsafeRawBufferPointer(start: bytes, count: fill))
+    @unsafe func each(_ body: (borrowing JournalRecord) -> Void) {
+        var steps = unsafe RecordSteps(RawSpan(unsafeBuffer: .init(start: bytes, count: fill)))
         while case .record(let record) = steps.next() { body(record) }
     }
 }

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 
 /// A transaction's commit record, in its coordinator's journal. The transaction's records carry its
 /// id. They apply only if this record exists and every participant's journal reaches the position
@@ -62,21 +63,21 @@ public struct TransactionEnd: Hashable, Sendable {
     }
 
     /// Returns nil if the bytes are not a valid end record.
-    static func decode(_ bytes: UnsafeRawBufferPointer) -> TransactionEnd? {
-        guard let base = bytes.baseAddress, bytes.count >= fixedBytes,
-            unsafe base.get(4, UInt8.self) == kind, unsafe base.get(6, UInt16.self) == 0,
-            unsafe base.get(16, UInt64.self) == 0
+    static func decode(_ bytes: RawSpan) -> TransactionEnd? {
+        guard bytes.count >= fixedBytes,
+            bytes[4] == kind, bytes.integer(at: 6, as: UInt16.self) == 0,
+            bytes.integer(at: 16, as: UInt64.self) == 0
         else { return nil }
-        let count = unsafe Int(base.get(5, UInt8.self))
+        let count = Int(bytes[5])
         guard bytes.count == fixedBytes + count * participantBytes else { return nil }
-        var end = unsafe TransactionEnd(id: base.get(8, UInt64.self))
+        var end = TransactionEnd(id: bytes.integer(at: 8, as: UInt64.self))
         end.others.reserveCapacity(count)
         for place in 0..<count {
             let offset = fixedBytes + place * participantBytes
-            let shard = unsafe base.get(offset + 8, UInt64.self)
+            let shard = bytes.integer(at: offset + 8, as: UInt64.self)
             guard shard < UInt64(Slot.shardsMax) else { return nil }
             end.others.append(
-                Participant(shard: Int(shard), last: unsafe base.get(offset, UInt64.self)))
+                Participant(shard: Int(shard), last: bytes.integer(at: offset, as: UInt64.self)))
         }
         return end
     }

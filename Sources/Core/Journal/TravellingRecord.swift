@@ -1,8 +1,8 @@
 /// Encodes records for replication to another node, in the journal's format.
 extension JournalRecord {
     /// The encoded record.
-    public var travelling: [UInt8] {
-        let count = encodedBytes
+    @unsafe public var travelling: [UInt8] {
+        let count = unsafe encodedBytes
         return unsafe [UInt8](unsafeUninitializedCapacity: count) { place, used in
             unsafe encode(count, at: UnsafeMutableRawPointer(place.baseAddress.unsafelyUnwrapped))
             used = count
@@ -11,7 +11,7 @@ extension JournalRecord {
 
     /// Decodes a record that fills `bytes` and points into them; nil if they are invalid.
     public init?(travelled bytes: UnsafeRawBufferPointer) {
-        guard let record = unsafe JournalRecord.decode(bytes) else { return nil }
+        guard let record = unsafe JournalRecord.decode(bytes.bytes) else { return nil }
         self = record
     }
 }

@@ -7,8 +7,7 @@ struct Window: ~Copyable {
     private let disk: any Disk
     private let file: DiskFile
     let size: Int
-    private var buffer: UnsafeMutableRawPointer
-    private var capacity = Window.bytes
+    private var buffer: Scratch = Scratch(Window.bytes)
     private var start = 0
     private var count = 0
 
@@ -28,40 +27,34 @@ struct Window: ~Copyable {
         self.disk = disk
         self.file = file
         self.size = size
-        unsafe buffer = .allocate(byteCount: Window.bytes, alignment: 16)
     }
 
     deinit {
-        unsafe buffer.deallocate()
         disk.close(file)
     }
 
-    /// Returns the bytes at an offset, valid until the next call; nil if the file is too short.
+    /// Makes sure that the buffer has these bytes of the file. False: the file is too short.
     @inline(__always)
-    mutating func bytes(
-        _ offset: Int, _ wanted: Int
-    ) throws(JournalFailure) -> UnsafeRawPointer? {
-        if offset < start || offset + wanted > start + count {
-            guard wanted <= size - offset, try fill(offset, wanted) else { return nil }
-        }
-        return unsafe UnsafeRawPointer(buffer) + (offset - start)
+    mutating func load(_ offset: Int, _ wanted: Int) throws(JournalFailure) -> Bool {
+        if offset >= start, offset + wanted <= start + count { return true }
+        guard wanted <= size - offset else { return false }
+        return try fill(offset, wanted)
+    }
+
+    /// Bytes that `load` has just made sure of.
+    @inline(__always) @_lifetime(borrow self)
+    borrowing func bytes(_ offset: Int, _ wanted: Int) -> RawSpan {
+        buffer.bytes(count).part(offset - start, wanted)
     }
 
     @inline(never)
     private mutating func fill(_ offset: Int, _ wanted: Int) throws(JournalFailure) -> Bool {
-        if wanted > capacity {
-            unsafe buffer.deallocate()
-            capacity = wanted
-            unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
-        } else if capacity > Window.bytes, wanted <= Window.bytes {
-            unsafe buffer.deallocate()
-            capacity = Window.bytes
-            unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
-        }
+        if wanted > buffer.capacity { buffer.resize(to: wanted) }
+        if wanted <= Window.bytes { buffer.keep(Window.bytes) }
         start = offset
         count = 0
         let room = unsafe UnsafeMutableRawBufferPointer(
-            start: buffer, count: min(capacity, size - offset))
+            start: buffer.base, count: min(buffer.capacity, size - offset))
         do throws(DiskFailure) { count = unsafe try disk.read(file, at: offset, into: room) } catch
         {
             throw .disk(error)

@@ -1,3 +1,5 @@
+import Safety
+
 /// Dictionary coding of text before zstd: frequent words become one or two bytes.
 ///
 /// zstd needs two to three bytes to refer to a repetition, and most words are hardly longer. With
@@ -34,15 +36,8 @@ struct WordCoding: ~Copyable {
         var number: UInt16 = 0
     }
 
-    private let places: UnsafeMutablePointer<Word>
+    private var places = [Word](repeating: Word(), count: WordCoding.placesMax)
     private var used: [Int] = []
-
-    init() {
-        unsafe places = .allocate(capacity: WordCoding.placesMax)
-        unsafe places.initialize(repeating: Word(), count: WordCoding.placesMax)
-    }
-
-    deinit { unsafe places.deallocate() }
 
     @inline(__always)
     private static func isLetter(_ byte: UInt8) -> Bool { (byte | 0x20) &- 97 < 26 }
@@ -50,17 +45,17 @@ struct WordCoding: ~Copyable {
     /// Returns the end of the word that begins at this letter.
     @inline(__always)
     private static func end(
-        _ base: UnsafeRawPointer, _ from: Int, _ size: Int, _ hash: inout UInt64
+        _ text: RawSpan, _ from: Int, _ size: Int, _ hash: inout UInt64
     ) -> Int {
         var at = from
         let last = min(size, from + wordBytesMax - 1)
         while at < last {
-            let byte = unsafe base.get(at, UInt8.self)
+            let byte = text[at]
             guard isLetter(byte) else { break }
             hash = (hash ^ UInt64(byte)) &* 0x9E37_79B9_7F4A_7C15
             at += 1
         }
-        if at < last, unsafe base.get(at, UInt8.self) == 0x20 {
+        if at < last, text[at] == 0x20 {
             hash = (hash ^ 0x20) &* 0x9E37_79B9_7F4A_7C15
             at += 1
         }
@@ -69,13 +64,13 @@ struct WordCoding: ~Copyable {
 
     /// The word's slot in the hash table, or a free slot; -1 after too many collisions.
     @inline(__always)
-    private func place(_ base: UnsafeRawPointer, _ from: Int, _ count: Int, _ hash: UInt64) -> Int {
+    private func place(_ text: RawSpan, _ from: Int, _ count: Int, _ hash: UInt64) -> Int {
         var place = Int(hash >> 40) & (WordCoding.placesMax - 1)
         for _ in 0..<32 {
-            let word = unsafe places[place]
+            let word = places[place]
             if word.count == 0 { return place }
             if Int(word.bytes) == count,
-                unsafe base.bytes(Int(word.offset), count).elementsEqual(base.bytes(from, count))
+                text.part(Int(word.offset), count).equals(text.part(from, count))
             {
                 return place
             }
@@ -84,9 +79,16 @@ struct WordCoding: ~Copyable {
         return -1
     }
 
-    /// Codes `size` bytes into `room`; nil when that saves less than an eighth of them.
-    mutating func code(_ base: UnsafeRawPointer, _ size: Int, into room: inout Scratch) -> Int? {
-        for place in used { unsafe places[place] = Word() }
+    mutating func code(_ input: borrowing Scratch, _ range: Range<Int>, into room: inout Scratch)
+        -> Int?
+    {
+        code(input.bytes(range.upperBound).extracting(range), into: &room)
+    }
+
+    /// Codes `text` into `room`; nil when that saves less than an eighth of it.
+    mutating func code(_ text: RawSpan, into room: inout Scratch) -> Int? {
+        let size = text.count
+        for place in used { places[place] = Word() }
         used.removeAll(keepingCapacity: true)
         var at = 0
         var sampleEnd = WordCoding.sampleBytes
@@ -95,34 +97,33 @@ struct WordCoding: ~Copyable {
                 guard isWorthIt(for: at) else { return nil }
                 sampleEnd = size
             }
-            guard unsafe WordCoding.isLetter(base.get(at, UInt8.self)) else {
+            guard WordCoding.isLetter(text[at]) else {
                 at += 1
                 continue
             }
             var hash: UInt64 = 0
-            let end = unsafe WordCoding.end(base, at, size, &hash)
+            let end = WordCoding.end(text, at, size, &hash)
             if end - at >= 2, used.count < WordCoding.placesMax / 2 {
-                let place = unsafe place(base, at, end - at, hash)
+                let place = place(text, at, end - at, hash)
                 if place >= 0 {
-                    let word = unsafe places + place
-                    if unsafe word.pointee.count == 0 {
-                        unsafe word.pointee.offset = UInt32(at)
-                        unsafe word.pointee.bytes = UInt16(end - at)
+                    if places[place].count == 0 {
+                        places[place].offset = UInt32(at)
+                        places[place].bytes = UInt16(end - at)
                         used.append(place)
                     }
-                    unsafe word.pointee.count += 1
+                    places[place].count += 1
                 }
             }
             at = end
         }
-        return unsafe write(base, size, into: &room)
+        return write(text, into: &room)
     }
 
     /// Whether the sample promises at least half of the required saving.
     private func isWorthIt(for bytes: Int) -> Bool {
         var saved = 0
         for place in used {
-            let word = unsafe places[place]
+            let word = places[place]
             guard word.count >= WordCoding.countMin else { continue }
             saved += Int(word.count) * (Int(word.bytes) - 2)
         }
@@ -130,13 +131,14 @@ struct WordCoding: ~Copyable {
     }
 
     private mutating func write(
-        _ base: UnsafeRawPointer, _ size: Int, into room: inout Scratch
+        _ text: RawSpan, into room: inout Scratch
     ) -> Int? {
-        var listed = used.filter { unsafe places[$0].count >= WordCoding.countMin }
+        let size = text.count
+        var listed = used.filter { places[$0].count >= WordCoding.countMin }
         // The order must not depend on chance: the same rows make the same block.
         listed.sort {
-            let one = unsafe places[$0]
-            let other = unsafe places[$1]
+            let one = places[$0]
+            let other = places[$1]
             return one.count != other.count ? one.count > other.count : one.offset < other.offset
         }
         if listed.count > WordCoding.wordsMax {
@@ -144,51 +146,49 @@ struct WordCoding: ~Copyable {
         }
         // In the worst case, each input byte takes two coded bytes.
         room.need(2 + listed.count * (1 + WordCoding.wordBytesMax) + 4 + size * 2)
-        let out = unsafe room.base
-        unsafe out.put(UInt16(listed.count), at: 0)
+        room.put(UInt16(listed.count), at: 0)
         var to = 2 + listed.count
         for (number, place) in listed.enumerated() {
-            let word = unsafe places + place
-            unsafe word.pointee.number = UInt16(number + 1)
-            let count = unsafe Int(word.pointee.bytes)
-            unsafe out.put(UInt8(count), at: 2 + number)
-            unsafe out.put(base.bytes(Int(word.pointee.offset), count), at: to)
+            places[place].number = UInt16(number + 1)
+            let count = Int(places[place].bytes)
+            room.put(UInt8(count), at: 2 + number)
+            room.put(text.part(Int(places[place].offset), count), at: to)
             to += count
         }
         let countAt = to
         to += 4
         var at = 0
         while at < size {
-            let byte = unsafe base.get(at, UInt8.self)
+            let byte = text[at]
             if WordCoding.isLetter(byte) {
                 var hash: UInt64 = 0
-                let end = unsafe WordCoding.end(base, at, size, &hash)
-                let place = end - at >= 2 ? unsafe place(base, at, end - at, hash) : -1
-                let number = place < 0 ? 0 : unsafe Int(places[place].number)
+                let end = WordCoding.end(text, at, size, &hash)
+                let place = end - at >= 2 ? place(text, at, end - at, hash) : -1
+                let number = place < 0 ? 0 : Int(places[place].number)
                 if number == 0 {
-                    unsafe out.put(base.bytes(at, end - at), at: to)
+                    room.put(text.part(at, end - at), at: to)
                     to += end - at
                 } else if number <= WordCoding.shortWords {
-                    unsafe out.put(UInt8(0x80 + number - 1), at: to)
+                    room.put(UInt8(0x80 + number - 1), at: to)
                     to += 1
                 } else {
                     let rest = number - 1 - WordCoding.shortWords
-                    unsafe out.put(UInt8(0xE0 + rest / 256), at: to)
-                    unsafe out.put(UInt8(rest % 256), at: to + 1)
+                    room.put(UInt8(0xE0 + rest / 256), at: to)
+                    room.put(UInt8(rest % 256), at: to + 1)
                     to += 2
                 }
                 at = end
             } else {
                 if byte >= 0x80 {
-                    unsafe out.put(UInt8(0xFF), at: to)
+                    room.put(UInt8(0xFF), at: to)
                     to += 1
                 }
-                unsafe out.put(byte, at: to)
+                room.put(byte, at: to)
                 to += 1
                 at += 1
             }
         }
-        unsafe out.put(UInt32(to - countAt - 4), at: countAt)
+        room.put(UInt32(to - countAt - 4), at: countAt)
         return to < size - size / 8 ? to : nil
     }
 
@@ -197,26 +197,27 @@ struct WordCoding: ~Copyable {
     /// Turns coded bytes back into exactly `size` bytes at `out`; false when they are invalid or
     /// decode to another size.
     static func decode(
-        _ coded: UnsafeRawBufferPointer, into out: UnsafeMutableRawPointer, size: Int
+        _ coded: RawSpan, into out: UnsafeMutableRawPointer, size: Int
     ) -> Bool {
-        guard let base = coded.baseAddress, coded.count >= 6 else { return false }
-        let words = unsafe Int(base.get(0, UInt16.self))
+        guard coded.count >= 6 else { return false }
+        let words = Int(coded.integer(at: 0, as: UInt16.self))
         guard words <= wordsMax, 2 + words + 4 <= coded.count else { return false }
         var textBytes = 0
         for number in 0..<words {
-            let count = unsafe Int(base.get(2 + number, UInt8.self))
+            let count = Int(coded[2 + number])
             guard count > 0, count <= wordBytesMax else { return false }
             textBytes += count
         }
         let textAt = 2 + words
         let codesAt = textAt + textBytes + 4
         guard codesAt <= coded.count,
-            unsafe Int(base.get(codesAt - 4, UInt32.self)) == coded.count - codesAt
+            Int(coded.integer(at: codesAt - 4, as: UInt32.self)) == coded.count - codesAt
         else { return false }
         let room = Meanings.bytes + textBytes + wordBytesMax
         return unsafe withUnsafeTemporaryAllocation(byteCount: room, alignment: 16) { room in
             let meanings = unsafe Meanings(
-                room.baseAddress.unsafelyUnwrapped, base + 2, words, base + textAt, textBytes)
+                room.baseAddress.unsafelyUnwrapped, coded.part(2, words),
+                coded.part(textAt, textBytes))
             var at = codesAt
             var to = 0
             return unsafe meanings.decodeMost(coded, &at, into: out, size, &to)
@@ -242,8 +243,7 @@ private struct Meanings {
     private let text: UnsafeRawPointer
 
     init(
-        _ room: UnsafeMutableRawPointer, _ counts: UnsafeRawPointer, _ words: Int,
-        _ wordTexts: UnsafeRawPointer, _ textBytes: Int
+        _ room: UnsafeMutableRawPointer, _ counts: RawSpan, _ wordTexts: RawSpan
     ) {
         unsafe places = room.bindMemory(to: UInt32.self, capacity: Meanings.count)
         unsafe text = UnsafeRawPointer(room + Meanings.textAt)
@@ -255,14 +255,13 @@ private struct Meanings {
             if byte < 0x80 { unsafe places[byte] = place }
             unsafe places[escaped + byte] = place
         }
-        unsafe room.put(
-            UnsafeRawBufferPointer(start: wordTexts, count: textBytes), at: Meanings.bytes)
+        unsafe room.put(wordTexts.unsafeBuffer, at: Meanings.bytes)
         var from = 256
-        for word in 0..<words {
+        for word in 0..<counts.count {
             let code =
                 word < WordCoding.shortWords
                 ? 0x80 + word : Meanings.longFrom + word - WordCoding.shortWords
-            let count = unsafe Int(counts.get(word, UInt8.self))
+            let count = Int(counts[word])
             unsafe places[code] = UInt32(from << 8 | count)
             from += count
         }
@@ -272,10 +271,9 @@ private struct Meanings {
     /// a loop or a call, and takes four codes from each eight-byte load: words are short, and there
     /// are millions. Returns false for an invalid code.
     func decodeMost(
-        _ coded: UnsafeRawBufferPointer, _ at: inout Int, into out: UnsafeMutableRawPointer,
+        _ coded: RawSpan, _ at: inout Int, into out: UnsafeMutableRawPointer,
         _ size: Int, _ to: inout Int
     ) -> Bool {
-        guard let base = coded.baseAddress else { return false }
         let codes = 4
         let atMax = coded.count - 8
         let toMax = size - codes * 32
@@ -284,7 +282,7 @@ private struct Meanings {
         // Becomes negative once a code has length zero.
         var lengths = 0
         while place <= atMax, made <= toMax {
-            var bits = unsafe base.get(place, UInt64.self)
+            var bits = coded.integer(at: place, as: UInt64.self)
             var taken = 0
             for _ in 0..<codes {
                 let byte = Int(truncatingIfNeeded: bits & 0xFF)
@@ -311,18 +309,17 @@ private struct Meanings {
     }
 
     func decodeRest(
-        _ coded: UnsafeRawBufferPointer, _ start: Int, into out: UnsafeMutableRawPointer,
+        _ coded: RawSpan, _ start: Int, into out: UnsafeMutableRawPointer,
         _ size: Int, _ done: Int
     ) -> Bool {
-        guard let base = coded.baseAddress else { return false }
         var at = start
         var to = done
         while at < coded.count {
-            var code = unsafe Int(base.get(at, UInt8.self))
+            var code = Int(coded[at])
             at += 1
             if code >= Meanings.firstOfLong {
                 guard at < coded.count else { return false }
-                let next = unsafe Int(base.get(at, UInt8.self))
+                let next = Int(coded[at])
                 code = Meanings.longFrom + (code - Meanings.firstOfLong) * 256 + next
                 at += 1
             }

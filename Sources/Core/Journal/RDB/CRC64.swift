@@ -1,3 +1,5 @@
+import Safety
+
 /// The checksum at the end of an RDB file: CRC-64 as Redis has it (the Jones polynomial, bits
 /// reflected, nothing added before or after).
 public struct CRC64: Equatable, Sendable {
@@ -23,25 +25,28 @@ public struct CRC64: Equatable, Sendable {
         return tables
     }()
 
-    public mutating func update(_ bytes: UnsafeRawBufferPointer) {
+    mutating func update(_ array: [UInt8], _ range: Range<Int>) {
+        update(array.bytes.extracting(range))
+    }
+
+    public mutating func update(_ bytes: RawSpan) {
         var crc = value
-        unsafe Self.tables.withUnsafeBufferPointer { tables in
-            var at = 0
-            while at + 8 <= bytes.count {
-                let word = unsafe bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self)
-                crc ^= UInt64(littleEndian: word)
-                var next: UInt64 = 0
-                for place in 0..<8 {
-                    let byte = Int(crc >> UInt64(place * 8) & 0xFF)
-                    unsafe next ^= tables[(7 - place) << 8 | byte]
-                }
-                crc = next
-                at += 8
+        let tables = Self.tables
+        var at = 0
+        while at + 8 <= bytes.count {
+            let word = bytes.integer(at: at, as: UInt64.self)
+            crc ^= UInt64(littleEndian: word)
+            var next: UInt64 = 0
+            for place in 0..<8 {
+                let byte = Int(crc >> UInt64(place * 8) & 0xFF)
+                next ^= tables[(7 - place) << 8 | byte]
             }
-            while at < bytes.count {
-                unsafe crc = tables[Int((crc ^ UInt64(bytes[at])) & 0xFF)] ^ crc >> 8
-                at += 1
-            }
+            crc = next
+            at += 8
+        }
+        while at < bytes.count {
+            crc = tables[Int((crc ^ UInt64(bytes[at])) & 0xFF)] ^ crc >> 8
+            at += 1
         }
         value = crc
     }

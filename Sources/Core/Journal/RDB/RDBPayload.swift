@@ -1,3 +1,5 @@
+import Safety
+
 /// One value as DUMP gives it and RESTORE takes it: its RDB encoding without the key, then the
 /// format's version (u16) and a CRC-64 of all before.
 public enum RDBPayload {
@@ -32,7 +34,7 @@ public enum RDBPayload {
         payload.append(UInt8(version))
         payload.append(0)
         var sum = CRC64()
-        unsafe payload.withUnsafeBytes { unsafe sum.update($0) }
+        sum.update(payload.bytes)
         for place in 0..<8 {
             payload.append(UInt8(truncatingIfNeeded: sum.value >> UInt64(8 * place)))
         }
@@ -46,19 +48,18 @@ public enum RDBPayload {
     }
 
     public static func read(
-        _ payload: UnsafeRawBufferPointer, _ limits: RDBLimits
+        _ payload: RawSpan, _ limits: RDBLimits
     ) throws(Refusal) -> RDBValue {
         guard payload.count > footerCount else { throw .footer }
-        var reader = try unsafe reader(of: payload, key: [1, 0x6B], limits)
+        var reader = try reader(of: payload, key: [1, 0x6B], limits)
         guard case .entry(let entry) = reader.next(), case .end = reader.next()
         else { throw .content }
         return entry.value
     }
 
-    public static func readLibraries(_ payload: UnsafeRawBufferPointer) throws(Refusal) -> [[UInt8]]
-    {
+    public static func readLibraries(_ payload: RawSpan) throws(Refusal) -> [[UInt8]] {
         guard payload.count >= footerCount else { throw .footer }
-        var reader = try unsafe reader(
+        var reader = try reader(
             of: payload, key: [], RDBLimits(valueBytesMax: 0, keyBytesMax: 0))
         guard case .end = reader.next(), reader.totals.passedOver == 0 else { throw .content }
         return reader.libraries
@@ -67,20 +68,20 @@ public enum RDBPayload {
     /// Wraps the payload as an RDB file and returns a reader for it. `key` is inserted after the
     /// payload's first byte.
     private static func reader(
-        of payload: UnsafeRawBufferPointer, key: [UInt8], _ limits: RDBLimits
+        of payload: RawSpan, key: [UInt8], _ limits: RDBLimits
     ) throws(Refusal) -> RDBReader {
         let end = payload.count - footerCount
-        let version = unsafe Int(payload[end]) | Int(payload[end + 1]) << 8
+        let version = Int(payload[end]) | Int(payload[end + 1]) << 8
         var sum = CRC64()
-        unsafe sum.update(UnsafeRawBufferPointer(rebasing: payload[..<(end + 2)]))
-        let said = unsafe payload.loadUnaligned(fromByteOffset: end + 2, as: UInt64.self)
+        sum.update(payload.extracting(first: end + 2))
+        let said = payload.integer(at: end + 2, as: UInt64.self)
         guard version <= RDBFormat.versionReadMax || RDBFormat.valkeyVersions.contains(version),
             said == sum.value || said == 0
         else { throw .footer }
         var file = RDBFormat.header(version)
-        unsafe file.append(contentsOf: payload[..<min(1, end)])
+        file.append(bytes: payload.extracting(first: min(1, end)))
         file += key
-        unsafe file.append(contentsOf: payload[min(1, end)..<end])
+        file.append(bytes: payload.extracting(min(1, end)..<end))
         file.append(RDBFormat.Opcode.end)
         file += [UInt8](repeating: 0, count: RDBFormat.checksumCount)
         var reader = RDBReader(limits: limits)

@@ -1,3 +1,5 @@
+import Safety
+
 /// Reads an RDB file that arrives in chunks of any size, one entry at a time.
 ///
 /// The file is untrusted: each length is checked against the limits before allocating, and
@@ -231,9 +233,7 @@ public struct RDBReader {
     /// Adds the consumed bytes to the checksum.
     private mutating func settle() {
         guard summed < at else { return }
-        unsafe bytes.withUnsafeBytes { all in
-            unsafe checksum.update(UnsafeRawBufferPointer(rebasing: all[summed..<at]))
-        }
+        checksum.update(bytes, summed..<at)
         summed = at
     }
 

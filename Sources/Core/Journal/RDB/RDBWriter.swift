@@ -1,4 +1,5 @@
 import Keyspace
+import Safety
 
 /// Writes an RDB file that Redis 7.0 and later load: strings, lists, collections and streams, with
 /// their expiries, of any number of databases.
@@ -49,7 +50,7 @@ public struct RDBWriter {
 
     /// Returns and clears the buffered output.
     public mutating func drain() -> [UInt8] {
-        unsafe bytes.withUnsafeBytes { unsafe checksum.update($0) }
+        checksum.update(bytes, bytes.indices)
         defer { bytes.removeAll(keepingCapacity: true) }
         return bytes
     }
@@ -150,7 +151,7 @@ public struct RDBWriter {
     public mutating func end() {
         bytes.append(RDBFormat.Opcode.end)
         // The checksum must cover exactly the bytes before it, including those not drained yet.
-        unsafe bytes.withUnsafeBytes { unsafe checksum.update($0) }
+        checksum.update(bytes, bytes.indices)
         let sum = checksum.value
         word(sum, 8)
     }

@@ -104,7 +104,7 @@ public struct ShardJournal: ~Copyable {
         wantedSegment = max(wantedSegment, segment)
     }
 
-    public mutating func append(_ record: borrowing JournalRecord) { writer.append(record) }
+    @unsafe public mutating func append(_ record: borrowing JournalRecord) { writer.append(record) }
 
     public mutating func append(_ end: TransactionEnd) -> CommitPosition { writer.append(end) }
 
