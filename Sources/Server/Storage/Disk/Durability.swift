@@ -16,8 +16,8 @@ public struct Durability: @unchecked Sendable {
     let workers: WorkerPool
     @usableFromInline let sharedSignals: Immortal<SnapshotSignals>
     /// Where the worker returns each shard's rows.
-    let rowsInboxes: [CompletionInbox]
-    let dumpInboxes: [CompletionInbox]
+    let rowsInboxes: [JobInbox<RowsJob>]
+    let dumpInboxes: [JobInbox<DumpRowsJob>]
     /// Where SAVE writes.
     public let dumpPath: String
     public let dumpDialect: RDBDialect
@@ -55,17 +55,11 @@ public struct Durability: @unchecked Sendable {
             disk: disk, policy: configuration.fsync,
             snapshotAfterBytes: UInt64(configuration.snapshotAfterBytes),
             snapshotEveryMs: UInt64(configuration.snapshotEveryMs), workers: workers,
-            sharedSignals: Immortal(SnapshotSignals()), rowsInboxes: wakers.map(inbox),
-            dumpInboxes: wakers.map(inbox),
+            sharedSignals: Immortal(SnapshotSignals()), rowsInboxes: wakers.map(JobInbox.init),
+            dumpInboxes: wakers.map(JobInbox.init),
             dumpPath: "\(directory)/\(configuration.dumpName)",
             dumpDialect: configuration.dumpDialect, lastBackup: LastBackup(directory: directory),
             handover: Immortal(Handover()))
-    }
-
-    private static func inbox(_ waker: Waker) -> CompletionInbox {
-        CompletionInbox(argument: UInt(waker.descriptor)) {
-            Waker(descriptor: Int32($0)).wake()
-        }
     }
 
     @inlinable

@@ -16,7 +16,7 @@ public struct ShardJournal: ~Copyable {
     private let runFiles: RunFiles?
     @usableFromInline let policy: FsyncPolicy
     private let workers: WorkerPool
-    private let inbox: CompletionInbox
+    private let inbox: JobInbox<DiskJob>
     private var jobsOut = 0
     public internal(set) var isSyncing = false
     private var isMakingSegment = false
@@ -50,9 +50,7 @@ public struct ShardJournal: ~Copyable {
         self.runFiles = runFiles
         self.policy = policy
         self.workers = workers
-        inbox = CompletionInbox(argument: UInt(waker.descriptor)) {
-            Waker(descriptor: Int32($0)).wake()
-        }
+        inbox = JobInbox(waking: waker)
     }
 
     // MARK: Room
@@ -236,13 +234,9 @@ public struct ShardJournal: ~Copyable {
     }
 
     private mutating func submit(_ work: DiskJob.Work) -> Bool {
-        let place = unsafe DiskJob.make(work, disk, inbox)
-        if unsafe workers.submit(DiskJob.asJob(place)) {
-            jobsOut += 1
-            return true
-        }
-        unsafe DiskJob.free(place)
-        return false
+        guard inbox.submit(DiskJob(work, disk), to: workers) else { return false }
+        jobsOut += 1
+        return true
     }
 
     /// Whether `takeFinished` has something to do.
@@ -252,16 +246,13 @@ public struct ShardJournal: ~Copyable {
     /// the journal is now durable, if they changed.
     mutating func takeFinished() -> (CommitPosition, Stamp)? {
         var safe: (CommitPosition, Stamp)?
-        var next = unsafe inbox.drain()
-        while let job = unsafe next {
-            unsafe next = unsafe job.pointee.next
-            let place = unsafe DiskJob.of(job)
+        for job in inbox.takeReturned() {
             jobsOut -= 1
-            switch unsafe place.pointee.work {
+            switch job.work {
             case .sync(let work):
                 isSyncing = false
                 syncs += 1
-                if let failure = unsafe place.pointee.failure {
+                if let failure = job.failure {
                     writer.failed(failure, during: .sync)
                 } else {
                     writer.synced(work.sync)
@@ -269,19 +260,18 @@ public struct ShardJournal: ~Copyable {
                 }
             case .segment, .firstSegment:
                 isMakingSegment = false
-                if let segment = unsafe place.pointee.segment {
+                if let segment = job.segment {
                     if writer.state == .unopened {
                         writer.firstSegmentReady(segment)
                     } else {
                         writer.segmentReady(segment)
                     }
-                } else if let failure = unsafe place.pointee.failure {
+                } else if let failure = job.failure {
                     writer.failed(failure, during: .segment)
                 }
             // A segment that could not be cut has zeros at its end, which do no harm.
             case .trim: break
             }
-            unsafe DiskJob.free(place)
         }
         return safe
     }

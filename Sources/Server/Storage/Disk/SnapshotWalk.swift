@@ -40,7 +40,7 @@ import Synchronization
     /// The first segment of the journal that the snapshot does not replace.
     var segment: UInt32 = 0
     /// Row buffers that are free, and how many are with the worker.
-    var free: [RowsJob.Place] = unsafe []
+    var free: [RowsJob] = unsafe []
     var rowsOut = 0
     /// The size of the journal when its growth was last counted.
     var countedJournalBytes: UInt64 = 0
@@ -50,7 +50,7 @@ import Synchronization
     /// Whether there is a free row buffer, and either records to copy or rows to hand over.
     var canContinue: Bool {
         guard let next = unsafe free.first else { return false }
-        return unsafe !isAtEnd || !next.pointee.rows.isEmpty
+        return unsafe !isAtEnd || !next.rows.isEmpty
     }
 
     /// Two row buffers keep both the shard and the worker busy.
@@ -69,11 +69,10 @@ extension Store {
     /// keyspace, with the numbers of transactions that write on this shard. Returns when the scan of
     /// records began; nil: there was none.
     public mutating func continueSnapshot(longWriters: Int, activeWriters: Int) -> UInt64? {
-        let signals = durability.sharedSignals
         if shard == 0, nowMs >= snapshot.nextMs { snapshotByTime() }
         if snapshot.stage == .none {
-            let latest = signals.value.number.load(ordering: .relaxed)
-            guard snapshot.number != latest, signals.value.isRunning else {
+            let latest = durability.signals.number.load(ordering: .relaxed)
+            guard snapshot.number != latest, durability.signals.isRunning else {
                 return nil
             }
             snapshot.number = latest
@@ -99,9 +98,9 @@ extension Store {
             )
         }
         if snapshot.stage == .waiting,
-            signals.value.stage.load(ordering: .acquiring) == .walking
+            durability.signals.stage.load(ordering: .acquiring) == .walking
         {
-            beginWalk()
+            beginWalk(snapshotter)
         }
         let startNs = snapshot.stage == .walking ? Clock.monotonicNs() : nil
         if let startNs { continueWalk(snapshotter, since: startNs) }
@@ -120,11 +119,10 @@ extension Store {
 
     /// Whether a snapshot or a dump is running or due. One cheap question for most turns.
     public var hasWalk: Bool {
-        let signals = durability.sharedSignals
         if snapshot.stage != .none || dump.isWalking { return true }
         return (shard == 0 && nowMs >= snapshot.nextMs)
-            || snapshot.number != signals.value.number.load(ordering: .relaxed)
-            || dump.number != signals.value.dump.load(ordering: .relaxed)
+            || snapshot.number != durability.signals.number.load(ordering: .relaxed)
+            || dump.number != durability.signals.dump.load(ordering: .relaxed)
     }
 
     /// Whether the snapshot needs the node to begin no long writer, or no writer at all.
@@ -184,25 +182,25 @@ extension Store {
         return snapshot.stage == .walking && snapshot.canContinue
     }
 
-    private mutating func beginWalk() {
+    private mutating func beginWalk(_ snapshotter: Snapshotter) {
         snapshot.stage = .walking
         snapshot.cursor = 0
         snapshot.isAtEnd = false
         for _ in 0..<SnapshotWalk.rowsPerShard {
             unsafe snapshot.free.append(
-                RowsJob.make(shard: shard, durability.rowsInboxes[shard]))
+                RowsJob(shard: shard, for: snapshotter))
         }
     }
 
     private mutating func continueWalk(_ snapshotter: Snapshotter, since start: UInt64) {
         while snapshot.canContinue {
-            let rows = unsafe snapshot.free[0]
-            if unsafe !rows.pointee.rows.isFull, !snapshot.isAtEnd {
-                snapshot.isAtEnd = unsafe !step(rows.pointee.rows)
+            let job = snapshot.free[0]
+            if unsafe !job.rows.isFull, !snapshot.isAtEnd {
+                snapshot.isAtEnd = unsafe !step(job.rows)
             }
             // If the worker's queue is full, the rows are handed over in a later turn.
-            if unsafe rows.pointee.rows.isFull || snapshot.isAtEnd,
-                unsafe !handOver(rows, snapshotter)
+            if job.rows.isFull || snapshot.isAtEnd,
+                unsafe !handOver(job, snapshotter)
             {
                 break
             }
@@ -211,10 +209,7 @@ extension Store {
         guard snapshot.isAtEnd, !snapshot.canContinue,
             snapshot.rowsOut == 0
         else { return }
-        for place in unsafe snapshot.free.indices {
-            unsafe RowsJob.free(snapshot.free[place])
-        }
-        unsafe snapshot.free.removeAll()
+        snapshot.free.removeAll()
         snapshot.stage = .walked
         snapshotter.walked()
     }
@@ -245,21 +240,17 @@ extension Store {
         return isMore
     }
 
-    private mutating func handOver(_ rows: RowsJob.Place, _ snapshotter: Snapshotter) -> Bool {
-        if unsafe rows.pointee.rows.isEmpty { return true }
-        guard unsafe snapshotter.add(rows) else { return false }
+    private mutating func handOver(_ job: RowsJob, _ snapshotter: Snapshotter) -> Bool {
+        if job.rows.isEmpty { return true }
+        guard snapshotter.add(job, returningTo: durability.rowsInboxes[shard]) else { return false }
         unsafe snapshot.free.removeFirst()
         snapshot.rowsOut += 1
         return true
     }
 
     private mutating func readRows() {
-        let inbox = durability.rowsInboxes[shard]
-        guard !inbox.isEmpty else { return }
-        var next = unsafe inbox.drain()
-        while let job = unsafe next {
-            unsafe next = unsafe job.pointee.next
-            unsafe snapshot.free.append(RowsJob.of(job))
+        for job in durability.rowsInboxes[shard].takeReturned() {
+            snapshot.free.append(job)
             snapshot.rowsOut -= 1
         }
     }

@@ -283,9 +283,8 @@ public import Synchronization
     }
 
     /// Gives rows to the worker, which packs and writes them and returns them to the shard's inbox.
-    func add(_ rows: RowsJob.Place) -> Bool {
-        unsafe rows.pointee.snapshotter = Unmanaged.passUnretained(self)
-        return unsafe worker.submit(RowsJob.asJob(rows))
+    func add(_ job: RowsJob, returningTo inbox: JobInbox<RowsJob>) -> Bool {
+        inbox.submit(job, to: worker)
     }
 
     // MARK: The end
@@ -442,20 +441,14 @@ public import Synchronization
 }
 
 /// Rows of a shard on their way to the worker and back.
-@safe struct RowsJob: WorkerJob {
-    var job: Job
+final class RowsJob: BackgroundJob {
     let rows: SnapshotRows
-    fileprivate var snapshotter: Unmanaged<Snapshotter>?
+    private let snapshotter: Snapshotter
 
-    static func make(shard: Int, _ inbox: CompletionInbox) -> Self.Place {
-        let place = Self.Place.allocate(capacity: 1)
-        unsafe place.initialize(
-            to: RowsJob(
-                job: Job(inbox: inbox) { memory in
-                    let place = unsafe memory.assumingMemoryBound(to: RowsJob.self)
-                    let rows = unsafe place.pointee.rows
-                    unsafe place.pointee.snapshotter?._withUnsafeGuaranteedRef { $0.write(rows) }
-                }, rows: SnapshotRows(shard: shard), snapshotter: nil))
-        return unsafe place
+    init(shard: Int, for snapshotter: Snapshotter) {
+        rows = SnapshotRows(shard: shard)
+        self.snapshotter = snapshotter
     }
+
+    func run() { snapshotter.write(rows) }
 }

@@ -46,7 +46,7 @@ public final class DumpExport {
         writer.select(database, records: records, expiring: 0)
     }
 
-    public func add(_ row: DumpRow) throws(SystemError) {
+    func add(_ row: DumpRow) throws(SystemError) {
         let key = unsafe Array(row.key)
         let expiresAtMs = row.expiresAtMs == 0 ? nil : row.expiresAtMs
         switch row.kind {
@@ -63,7 +63,11 @@ public final class DumpExport {
         case .hash, .set, .sortedSet:
             let members = unsafe Members(row.value)
             let kind: RDBWriter.Collection =
-                row.kind == .hash ? .hash : row.kind == .set ? .set : .sortedSet
+                switch row.kind {
+                case .hash: .hash
+                case .set: .set
+                default: .sortedSet
+                }
             unsafe writer.begin(
                 kind, key, members.count, expiresAtMs: expiresAtMs,
                 earliestEndMs: members.earliestEndMs)
@@ -85,16 +89,21 @@ public final class DumpExport {
 
     /// Adds a record of any kind, in one step.
     public func add(_ record: Record, in keyspace: inout Keyspace) throws(SystemError) {
-        guard record.kind == .log else { return try add(DumpRow(record)) }
+        guard record.kind == .log else {
+            return try add(
+                DumpRow(
+                    key: record.key.bytes, kind: record.kind, value: record.value.bytes,
+                    expiresAtMs: record.expiresAt))
+        }
         guard let stream = RDBStream(record, in: &keyspace) else { throw incomplete }
         try add(stream, unsafe Array(record.key), record.expiresAt == 0 ? nil : record.expiresAt)
     }
 
     /// The file needs a stream in one piece, so its parts are gathered.
-    private func addPart(_ value: UnsafeRawBufferPointer, _ key: [UInt8], _ expiresAtMs: Int64?)
+    private func addPart(_ value: RawSpan, _ key: [UInt8], _ expiresAtMs: Int64?)
         throws(SystemError)
     {
-        let (part, label, bytes) = unsafe DumpRows.part(value)
+        let (part, label, bytesAt) = unsafe DumpRows.part(value)
         switch part {
         case .broken: throw incomplete
         case .end, .dropped:
@@ -102,7 +111,7 @@ public final class DumpExport {
             if let stream, part == .end { try add(stream, key, expiresAtMs) }
         default:
             unsafe streams[database, default: [:]][key, default: RDBStream()].take(
-                part, label, bytes)
+                part, label, value.extracting(droppingFirst: bytesAt))
         }
     }
 
@@ -173,7 +182,7 @@ public final class DumpExport {
         }
     }
 
-    private static func text(_ json: UnsafeRawBufferPointer) -> [UInt8] {
+    private static func text(_ json: RawSpan) -> [UInt8] {
         guard unsafe json.first == UInt8(ascii: "\"") else { return unsafe Array(json) }
         return unsafe [UInt8](
             unsafeUninitializedCapacity: JSONString.decodedCountMax(json.bytes)

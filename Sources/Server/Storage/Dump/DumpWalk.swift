@@ -19,7 +19,7 @@ import Synchronization
     /// its database.
     var isFilled = false
     /// Row buffers that are free, and how many are with the worker.
-    var free: [DumpRowsJob.Place] = unsafe []
+    var free: [DumpRowsJob] = unsafe []
     var rowsOut = 0
 
     /// Two row buffers keep both the shard and the worker busy.
@@ -39,15 +39,16 @@ extension Store {
         readDumpRows()
         let start = Clock.monotonicNs()
         let isIdle = unsafe dump.free.isEmpty
-        while unsafe !dump.free.isEmpty {
-            let place = unsafe dump.free[0]
+        while let job = dump.free.first {
             if !dump.isFilled {
                 guard !dump.tables.isEmpty else { break }
-                unsafe fill(place.pointee.rows)
+                unsafe fill(job.rows)
             }
             if dump.isFilled {
                 // If the worker's queue is full, the rows are handed over in a later turn.
-                guard unsafe dumper.add(place) else { break }
+                guard unsafe dumper.add(job, returningTo: durability.dumpInboxes[shard]) else {
+                    break
+                }
                 unsafe dump.free.removeFirst()
                 dump.rowsOut += 1
                 dump.isFilled = false
@@ -57,10 +58,7 @@ extension Store {
         guard dump.tables.isEmpty, !dump.isFilled, dump.rowsOut == 0
         else { return isIdle ? nil : start }
         dump.isWalking = false
-        for place in unsafe dump.free.indices {
-            unsafe DumpRowsJob.free(dump.free[place])
-        }
-        unsafe dump.free.removeAll()
+        dump.free.removeAll()
         dumper.walked()
         return isIdle ? nil : start
     }
@@ -95,7 +93,7 @@ extension Store {
         }
         for _ in 0..<DumpWalk.rowsPerShard {
             unsafe dump.free.append(
-                DumpRowsJob.make(durability.dumpInboxes[shard]))
+                DumpRowsJob(for: dumper))
         }
         dumper.begin(
             counts, leftOut: leftOut, changes: keyspace.position)
@@ -107,11 +105,9 @@ extension Store {
         guard let (table, database) = dump.tables.last else { return }
         rows.database = database
         if dump.stream != nil { return continueStream(in: table, rows) }
-        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe dump.after.withUnsafeBytes {
-            unsafe keyspace.list(
-                table, prefix: none.bytes, after: $0.bytes, steps: DumpWalk.stepRecords)
-        }
+        let after = dump.after
+        var page = keyspace.list(
+            table, prefix: RawSpan(), after: after.bytes, steps: DumpWalk.stepRecords)
         while !rows.isFull, let record = keyspace.next(&page, at: wallMs) {
             if dump.primaryGroups[table]?.has(record) == false { continue }
             add(record, to: rows)
@@ -132,7 +128,7 @@ extension Store {
     private mutating func add(_ record: Record, to rows: DumpRows) {
         guard record.kind == .log else { return rows.add(record) }
         dump.stream = unsafe StreamExport(record, in: &keyspace) {
-            unsafe rows.add($0, $1, $2, of: record.key, expiresAt: 0)
+            unsafe rows.add($0, $1, $2, of: record.key.bytes, expiresAt: 0)
             return true
         }
     }
@@ -142,28 +138,24 @@ extension Store {
     private mutating func continueStream(in table: TableNumber, _ rows: DumpRows) {
         guard var stream = dump.stream.take() else { return }
         let name = stream.key
-        unsafe name.withUnsafeBytes { key in
-            let record = unsafe keyspace.get(Key(table, key, keyspace.hashing), at: wallMs)
-            var last: StreamExport.Part? = .dropped
-            if let record, record.kind == .log, record.created == stream.created {
-                last = unsafe stream.copy(Log(record), in: &keyspace) {
-                    unsafe rows.add($0, $1, $2, of: key, expiresAt: 0)
-                    return !rows.isFull
-                }
+        defer { dump.isFilled = rows.isFull }
+        let record = unsafe keyspace.get(name.bytes, in: table, at: wallMs)
+        var last: StreamExport.Part? = .dropped
+        if let record, record.kind == .log, record.created == stream.created {
+            last = unsafe stream.copy(Log(record), in: &keyspace) {
+                unsafe rows.add($0, $1, $2, of: name.bytes, expiresAt: 0)
+                return !rows.isFull
             }
-            guard let last else { return dump.stream = stream }
-            unsafe rows.add(
-                last, [], .init(start: nil, count: 0), of: key, expiresAt: record?.expiresAt ?? 0)
-            if last == .dropped, let record { add(record, to: rows) }
         }
-        dump.isFilled = rows.isFull
+        guard let last else { return dump.stream = stream }
+        unsafe rows.add(
+            last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
+        if last == .dropped, let record { add(record, to: rows) }
     }
 
     private mutating func readDumpRows() {
-        var next = unsafe durability.dumpInboxes[shard].drain()
-        while let job = unsafe next {
-            unsafe next = unsafe job.pointee.next
-            unsafe dump.free.append(DumpRowsJob.of(job))
+        for job in durability.dumpInboxes[shard].takeReturned() {
+            dump.free.append(job)
             dump.rowsOut -= 1
         }
     }

@@ -110,8 +110,8 @@ import Synchronization
 
     /// Gives rows to the worker, which writes them and returns them to the shard's inbox. False:
     /// the worker's queue is full.
-    func add(_ rows: DumpRowsJob.Place) -> Bool {
-        unsafe DumpRowsJob.submit(rows, to: worker, for: self)
+    func add(_ job: DumpRowsJob, returningTo inbox: JobInbox<DumpRowsJob>) -> Bool {
+        inbox.submit(job, to: worker)
     }
 
     /// A shard has finished, and all its rows have been returned.

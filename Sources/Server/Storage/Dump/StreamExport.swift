@@ -14,7 +14,7 @@ struct StreamExport {
     }
 
     /// Returns whether there is room for more.
-    typealias Taking = (Part, _ label: [UInt8], UnsafeRawBufferPointer) -> Bool
+    typealias Taking = (Part, _ label: [UInt8], RawSpan) -> Bool
 
     let key: [UInt8]
     let created: Stamp
@@ -46,7 +46,7 @@ extension RDBStream {
     /// A whole log, in one step. nil: a page of it is not on this node.
     public init?(_ record: Record, in keyspace: inout Keyspace) {
         var stream = RDBStream()
-        func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: UnsafeRawBufferPointer)
+        func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan)
             -> Bool
         {
             unsafe stream.take(part, label, bytes)
@@ -57,8 +57,7 @@ extension RDBStream {
         self = stream
     }
 
-    mutating func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: UnsafeRawBufferPointer)
-    {
+    mutating func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan) {
         switch part {
         case .head:
             let log = unsafe Log(bytes)

@@ -1,0 +1,53 @@
+import Machine
+
+/// Work for a worker thread. Its owner must not use it between `submit` and its return.
+protocol BackgroundJob: AnyObject {
+    /// Runs on a worker.
+    func run()
+}
+
+/// Sends jobs of one type to workers, and keeps each alive until its owner has taken it back.
+struct JobInbox<Work: BackgroundJob>: Sendable {
+    private let inbox: CompletionInbox
+
+    /// An inbox that wakes nobody.
+    init() { inbox = CompletionInbox(argument: 0) { _ in } }
+
+    init(waking waker: Waker) {
+        inbox = CompletionInbox(argument: UInt(waker.descriptor)) {
+            Waker(descriptor: Int32($0)).wake()
+        }
+    }
+
+    var isEmpty: Bool { inbox.isEmpty }
+
+    /// False: the queue of the workers is full.
+    func submit(_ work: Work, to workers: WorkerPool) -> Bool {
+        let job = Job(inbox: inbox) {
+            $0.assumingMemoryBound(to: Envelope.self).pointee.work.run()
+        }
+        let envelope = Envelope.Place.allocate(capacity: 1)
+        envelope.initialize(to: Envelope(job: job, work: work))
+        if workers.submit(Envelope.asJob(envelope)) { return true }
+        Envelope.free(envelope)
+        return false
+    }
+
+    /// The jobs that have returned since the last call, oldest first.
+    func takeReturned() -> [Work] {
+        var returned: [Work] = []
+        var next = inbox.drain()
+        while let job = next {
+            next = job.pointee.next
+            let envelope = Envelope.of(job)
+            returned.append(unsafeDowncast(envelope.pointee.work, to: Work.self))
+            Envelope.free(envelope)
+        }
+        return returned
+    }
+}
+
+private struct Envelope: WorkerJob {
+    var job: Job
+    let work: any BackgroundJob
+}
