@@ -61,15 +61,15 @@ public enum DumpCommand {
     private static let leftOutCode: Int32 = 3
 
     private static func export(
-        _ loader: ShardLoader.Place, _ tables: borrowing Tables, to path: String,
+        _ loader: MoveBox<ShardLoader>, _ tables: borrowing Tables, to path: String,
         _ dialect: RDBDialect
     ) throws -> (written: Int, leftOut: Int) {
         let nowMs = Int64(Clock.wallMs())
-        let export = try unsafe DumpExport(path, dialect, libraries: loader.pointee.found.libraries)
+        let export = try unsafe DumpExport(path, dialect, libraries: loader.value.found.libraries)
         var leftOut = 0
         for number in ReservedTable.count..<TableNumber(tables.count) {
             guard let name = unsafe tables.name(number) else { continue }
-            let count = unsafe loader.pointee.keyspace.count(of: number)
+            let count = unsafe loader.value.keyspace.count(of: number)
             let isShared = tables[number].space == .shared
             guard count > 0 else { continue }
             guard isShared, let database = unsafe DumpNames.database(of: Array(name)) else {
@@ -78,10 +78,10 @@ public enum DumpCommand {
             }
             export.select(database, records: count)
             let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-            var page = unsafe loader.pointee.keyspace.list(
+            var page = unsafe loader.value.keyspace.list(
                 number, prefix: all.bytes, after: all.bytes, steps: .max)
-            while let record = unsafe loader.pointee.keyspace.next(&page, at: nowMs) {
-                try unsafe export.add(record, in: &loader.pointee.keyspace)
+            while let record = unsafe loader.value.keyspace.next(&page, at: nowMs) {
+                try unsafe export.add(record, in: &loader.value.keyspace)
             }
         }
         try export.end()

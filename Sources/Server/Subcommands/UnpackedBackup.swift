@@ -100,13 +100,13 @@ final class UnpackedBackup {
                 log: Logger(level: tables == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables
             let loader = unsafe try loading.readOnly()[0]
-            defer { unsafe loader.deinitialize(count: 1).deallocate() }
+            defer { _ = loader.take() }
             if place == 0 {
-                unsafe rules += loader.pointee.found.rules
+                unsafe rules += loader.value.found.rules
                 try begin()
             }
             unsafe try Self.read(
-                loader.pointee.keyspace, loading, part.label, isFirst: place == 0,
+                loader.value.keyspace, loading, part.label, isFirst: place == 0,
                 forRunningNode: forRunningNode, visit)
         }
     }

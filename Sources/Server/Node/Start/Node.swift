@@ -160,7 +160,7 @@ public struct Node {
             throw LoadFailure(conflict)
         }
         state.value.options.begin(with: configuration, parts.registry)
-        unsafe try database?.load(into: &loaded.shards[0].pointee.accounts)
+        unsafe try database?.load(into: &loaded.shards[0].value.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
         state.value.stores.value.keyEvents.store(

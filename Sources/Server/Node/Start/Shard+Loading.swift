@@ -17,9 +17,7 @@ extension Shard {
     /// of loading a moment earlier.
     mutating func takeLoaded() {
         guard store.journal == nil, store.durability.isLoaded else { return }
-        let place = unsafe nodeState.loaded.withLock { unsafe $0[number] }
-        let loaded = unsafe place.move()
-        unsafe place.deallocate()
+        let loaded = nodeState.loaded.withLock { $0[number] }.take()
         if let service = accounts.service {
             for account in loaded.accounts { service.value.adopt(account) }
         }

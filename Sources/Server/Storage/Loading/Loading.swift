@@ -12,7 +12,6 @@ public import Options
     /// All accounts of the node. Only shard 0 gets them.
     public var accounts: [Account]
 
-    public typealias Place = UnsafeMutablePointer<LoadedShard>
 }
 
 /// Reads the files of earlier runs, and makes a keyspace and a journal for each shard.
@@ -75,16 +74,15 @@ public struct Loading: Sendable {
         // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
         // second pass does not evict what they protect.
         var second = self
-        for rule in unsafe loaders.flatMap({ unsafe $0.pointee.found.rules }) {
+        for rule in unsafe loaders.flatMap({ unsafe $0.value.found.rules }) {
             if rule == SharedOption.eviction.rule("lru") { second.keyspace.eviction = .lru }
             if rule == SharedOption.eviction.rule("none") { second.keyspace.eviction = .none }
         }
         let evicts = second.keyspace.eviction == .lru
-        if unsafe loaders.contains(where: { unsafe $0.pointee.mayHaveLost(ifEvicting: evicts) }) {
+        if unsafe loaders.contains(where: { unsafe $0.value.mayHaveLost(ifEvicting: evicts) }) {
             while let loader = unsafe loaders.popLast() {
-                unsafe loader.pointee.keyspace.releaseQuota()
-                unsafe loader.deinitialize(count: 1)
-                unsafe loader.deallocate()
+                unsafe loader.value.keyspace.releaseQuota()
+                _ = loader.take()
             }
             unsafe loaders = try second.read(recovery, verdicts)
         }
@@ -93,15 +91,14 @@ public struct Loading: Sendable {
         var found = StoredValues()
         var records: UInt64 = 0
         var excess = 0
-        for number in unsafe loaders.indices {
-            let loader = unsafe loaders[number]
-            unsafe loader.pointee.keyspace.restore(stamp)
-            unsafe accounts += loader.pointee.accounts
+        for loader in loaders {
+            loader.value.keyspace.restore(stamp)
+            unsafe accounts += loader.value.accounts
             unsafe records += UInt64(
-                loader.pointee.keyspace.count
-                    - loader.pointee.keyspace.count(of: ReservedTable.logs))
-            unsafe excess += loader.pointee.keyspace.excessBytes
-            found.add(unsafe loader.pointee.found)
+                loader.value.keyspace.count
+                    - loader.value.keyspace.count(of: ReservedTable.logs))
+            unsafe excess += loader.value.keyspace.excessBytes
+            found.add(unsafe loader.value.found)
         }
         if excess > 0, !evicts {
             log.warn(
@@ -114,18 +111,14 @@ public struct Loading: Sendable {
         }
         let files = RunFiles(
             disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
-        var loaded: [LoadedShard.Place] = unsafe []
-        for number in unsafe loaders.indices {
-            let loader = unsafe loaders[number]
+        var loaded: [MoveBox<LoadedShard>] = unsafe []
+        for (number, loader) in loaders.enumerated() {
             let writer = try makeWriter(for: number, files)
-            let place = LoadedShard.Place.allocate(capacity: 1)
-            let parts = unsafe loader.move()
-            unsafe loader.deallocate()
-            unsafe place.initialize(
-                to: LoadedShard(
-                    keyspace: parts.keyspace, writer: writer,
-                    accounts: number == 0 ? accounts : []))
-            unsafe loaded.append(place)
+            let parts = loader.take()
+            let shard = LoadedShard(
+                keyspace: parts.keyspace, writer: writer,
+                accounts: number == 0 ? accounts : [])
+            loaded.append(MoveBox(shard))
         }
         let journalBytes = verdicts.joined().reduce(0) { $0 + $1.bytesRead }
         if !recovery.isEmpty {
@@ -140,7 +133,7 @@ public struct Loading: Sendable {
 
     /// The loaded state with which the node starts.
     @safe public struct Loaded {
-        public let shards: [LoadedShard.Place]
+        public let shards: [MoveBox<LoadedShard>]
         let files: RunFiles
         /// Bytes in journals that no snapshot covers.
         let journalBytes: UInt64
@@ -149,7 +142,7 @@ public struct Loading: Sendable {
     }
 
     /// Reads everything and changes no file: a torn end is skipped, but not cut.
-    public func readOnly() throws(LoadFailure) -> [ShardLoader.Place] {
+    public func readOnly() throws(LoadFailure) -> [MoveBox<ShardLoader>] {
         let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
         return unsafe try read(recovery, try examine(recovery))
     }
@@ -188,16 +181,14 @@ public struct Loading: Sendable {
 
     private func read(
         _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
-    ) throws(LoadFailure) -> [ShardLoader.Place] {
-        var loaders: [ShardLoader.Place] = unsafe []
+    ) throws(LoadFailure) -> [MoveBox<ShardLoader>] {
+        var loaders: [MoveBox<ShardLoader>] = unsafe []
         for number in 0..<shardCount {
             do throws(ReservationRefused) {
-                let place = ShardLoader.Place.allocate(capacity: 1)
-                unsafe place.initialize(
-                    to: ShardLoader(
-                        number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
-                        owners: owners, contentTypes: contentTypes, parseSettings: parseSettings))
-                unsafe loaders.append(place)
+                let loader = ShardLoader(
+                    number: number, keyspace: try Keyspace.make(keyspace), registry: registry,
+                    owners: owners, contentTypes: contentTypes, parseSettings: parseSettings)
+                loaders.append(MoveBox(loader))
             } catch {
                 throw LoadFailure("\(error)")
             }
@@ -209,16 +200,15 @@ public struct Loading: Sendable {
         }
         let results = Results<Void>(count: shardCount)
         let nowMs = Int64(Clock.wallMs())
-        let places = unsafe loaders.map { UInt(bitPattern: $0) }
-        try onThreads(shardCount, "load") { number in
-            let loader = unsafe ShardLoader.Place(bitPattern: places[number]).unsafelyUnwrapped
+        try onThreads(shardCount, "load") { [loaders] number in
+            let loader = loaders[number]
             let expected = recovery.recordsExpected(for: number, of: shardCount)
-            unsafe loader.pointee.keyspace.beginLoading(expecting: expected)
+            unsafe loader.value.keyspace.beginLoading(expecting: expected)
             do throws(JournalFailure) {
                 try recovery.read(
                     disk, for: number, of: shardCount, verdicts: verdicts, undone: undone,
                     withSlots: false,
-                    passedOver: { unsafe loader.pointee.passOver($0, at: nowMs) }
+                    passedOver: { unsafe loader.value.passOver($0, at: nowMs) }
                 ) { record in
                     let name = unsafe record.table
                     if let onlyTables,
@@ -226,21 +216,21 @@ public struct Loading: Sendable {
                     {
                         return
                     }
-                    unsafe loader.pointee.take(record, at: nowMs)
+                    unsafe loader.value.take(record, at: nowMs)
                 }
             } catch {
                 return results.fail(LoadFailure(error, in: directory))
             }
-            unsafe loader.pointee.finish(at: nowMs)
-            if let failure = unsafe loader.pointee.failure { return results.fail(failure) }
+            unsafe loader.value.finish(at: nowMs)
+            if let failure = unsafe loader.value.failure { return results.fail(failure) }
             results.set(number, ())
         }
         _ = try results.all()
-        let clearings = unsafe loaders.flatMap { unsafe $0.pointee.clearings }
+        let clearings = unsafe loaders.flatMap { unsafe $0.value.clearings }
         if !clearings.isEmpty {
-            try onThreads(shardCount, "clear") { number in
-                let loader = unsafe ShardLoader.Place(bitPattern: places[number]).unsafelyUnwrapped
-                for clearing in clearings { unsafe loader.pointee.resume(clearing) }
+            try onThreads(shardCount, "clear") { [loaders] number in
+                let loader = loaders[number]
+                for clearing in clearings { unsafe loader.value.resume(clearing) }
             }
         }
         return unsafe loaders

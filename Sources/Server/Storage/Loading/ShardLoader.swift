@@ -26,7 +26,6 @@ public struct StoredValues {
 
 /// Builds one shard's keyspace, on its own thread.
 @safe public struct ShardLoader: ~Copyable {
-    public typealias Place = UnsafeMutablePointer<ShardLoader>
 
     let number: Int
     public var keyspace: Keyspace
@@ -72,7 +71,7 @@ public struct StoredValues {
         hasEvicted && !(evicts && strongTables().isEmpty)
     }
 
-    mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
+    @unsafe mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
         let applied = replay.take(
             record, key, owner: RecordOwner(rawValue: lastNumber),
@@ -91,7 +90,7 @@ public struct StoredValues {
         }
     }
 
-    mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
+    @unsafe mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
         replay.passOver(
             record, key, owner: RecordOwner(rawValue: lastNumber),
@@ -118,17 +117,17 @@ public struct StoredValues {
     }
 
     private func isNamed(
-        _ table: TableNumber, _ space: Space, _ name: UnsafeRawBufferPointer
+        _ table: TableNumber, _ space: Space, _ name: RawSpan
     ) -> Bool {
-        guard tables[table].space == space, let known = unsafe tables.name(table),
-            known.count == name.count, let one = known.baseAddress, let other = name.baseAddress
-        else { return false }
-        return unsafe memcmp(one, other, name.count) == 0
+        guard tables[table].space == space, let known = unsafe tables.name(table) else {
+            return false
+        }
+        return name.equals(known.bytes)
     }
 
-    private mutating func table(_ space: Space, _ name: UnsafeRawBufferPointer) -> TableNumber? {
-        if let known = unsafe tables.number(of: name.bytes, in: space) { return known }
-        return unsafe registry.number(of: name.bytes, in: space, adding: true, updating: &tables)
+    private mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
+        if let known = unsafe tables.number(of: name, in: space) { return known }
+        return unsafe registry.number(of: name, in: space, adding: true, updating: &tables)
     }
 
     private mutating func findOwner(_ owner: OwnerID) {
@@ -147,7 +146,7 @@ public struct StoredValues {
         hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
         keyspace.finishLoading()
         unsafe forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
-            guard let account = unsafe Account(encoded: value.bytes) else {
+            guard let account = unsafe Account(encoded: value) else {
                 loader.failure = LoadFailure(
                     "an account was written by a newer version; start with that version")
                 return
@@ -156,15 +155,15 @@ public struct StoredValues {
             loader.owners.name(account)
         }
         unsafe forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
-            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key.bytes, loader.owners)
-            guard let id = unsafe Identifier(key.bytes), value.count > 2 else { return }
+            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
+            guard let id = unsafe Identifier(key), value.count > 2 else { return }
             // The name is a JSON string of plain characters.
-            let name = unsafe UnsafeRawBufferPointer(rebasing: value[1..<value.count - 1])
-            _ = unsafe loader.owners.number(adding: id, name: name.bytes)
+            let name = value.extracting(1..<value.count - 1)
+            _ = unsafe loader.owners.number(adding: id, name: name)
         }
         unsafe forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
-            if let id = unsafe Identifier(key.bytes),
-                let end = unsafe EndedLogins.End(id, encoded: value.bytes)
+            if let id = unsafe Identifier(key),
+                let end = unsafe EndedLogins.End(id, encoded: value)
             {
                 loader.found.endedLogins.append(end)
             }
@@ -186,20 +185,20 @@ public struct StoredValues {
             }
         }
         unsafe forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
-            if unsafe key.elementsEqual(StoredSetting.functionsName) {
+            if Array(key) == StoredSetting.functionsName {
                 loader.found.libraries = (try? unsafe RDBPayload.readLibraries(value)) ?? []
                 return
             }
-            if unsafe key.elementsEqual(KeyEventClasses.storedName) {
-                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value.bytes))
+            if Array(key) == KeyEventClasses.storedName {
+                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value))
                 return
             }
-            if let (option, value) = unsafe SharedOption.stored(key.bytes, value.bytes) {
+            if let (option, value) = unsafe SharedOption.stored(key, value) {
                 return loader.found.rules.append(option.rule(value))
             }
             guard let settings = unsafe loader.parseSettings(Array(value)),
                 let table = unsafe loader.registry.number(
-                    of: key.bytes, in: .shared, adding: true, updating: &loader.tables)
+                    of: key, in: .shared, adding: true, updating: &loader.tables)
             else { return }
             loader.registry.change(table, settings)
         }
@@ -207,9 +206,8 @@ public struct StoredValues {
 
     /// Finishes the clearing of a table that an earlier run had begun.
     mutating func resume(_ clearing: ClearingRecord) {
-        let table = unsafe clearing.table.withUnsafeBytes { name in
-            unsafe registry.number(of: name.bytes, in: .shared, adding: false, updating: &tables)
-        }
+        let table = registry.number(
+            of: clearing.table.bytes, in: .shared, adding: false, updating: &tables)
         guard let table else { return }
         let offset = tables[table].slotOffset
         keyspace.resumeClearing(table, upTo: clearing.upTo) { record in
@@ -220,7 +218,7 @@ public struct StoredValues {
 
     private mutating func forEach(
         _ table: TableNumber, at nowMs: Int64,
-        _ body: (inout ShardLoader, UnsafeRawBufferPointer, UnsafeRawBufferPointer) -> Void
+        _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
     ) {
         let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         var page = unsafe keyspace.list(table, prefix: all.bytes, after: all.bytes, steps: .max)
