@@ -256,9 +256,8 @@ public struct JournalWriter: ~Copyable {
         stated = position
         unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
         unsafe ring = .allocate(capacity: JournalWriter.unsyncedMax)
-        unsafe ring.initialize(
-            to: JournalWriter.begin(
-                first, position))
+        ring.initialize(
+            repeating: JournalWriter.begin(first, position), count: JournalWriter.unsyncedMax)
     }
 
     /// Creates a journal whose first segment could not be made. It has no room for any write.
@@ -270,13 +269,12 @@ public struct JournalWriter: ~Copyable {
 
     /// Reports that the awaited segment exists, and that the manifest names it.
     public mutating func firstSegmentReady(_ first: ReadySegment) {
-        let open = unsafe current
         // Evictions do not ask for room. Their frames may already be sealed with this key.
         invariant(
-            unsafe state == .unopened && first.segment.key == open.pointee.key,
+            unsafe state == .unopened && first.segment.key == current.key,
             "a first segment came that was not awaited")
-        unsafe open.pointee.file = first.file
-        unsafe open.pointee.allocated = first.bytes
+        unsafe current.file = first.file
+        unsafe current.allocated = first.bytes
         recover(from: .unopened)
     }
 
@@ -310,8 +308,7 @@ public struct JournalWriter: ~Copyable {
     public mutating func room(for bytes: Int) -> Room {
         if state.rawValue >= State.writesShort.rawValue { return .refused }
         let need = aligned(bytes) + 2 * Frame.headBytes
-        let open = unsafe current
-        if unsafe aligned(open.pointee.used) + need <= open.pointee.allocated { return .ready }
+        if unsafe aligned(current.used) + need <= current.allocated { return .ready }
         return roomBeyondOpenSegment(for: need)
     }
 
@@ -324,7 +321,7 @@ public struct JournalWriter: ~Copyable {
         }
         if state == .short { return .refused }
         guard need < Frame.bytesMax else { return .refused }
-        return unsafe .afterGrowing(growth(current.pointee, need))
+        return unsafe .afterGrowing(growth(current, need))
     }
 
     /// Set when appends exceeded the allocated room, as after a write that evicted many records.
@@ -335,12 +332,12 @@ public struct JournalWriter: ~Copyable {
             if state == .failed || state == .unopened { return nil }
             // An earlier segment that overflowed grows before the open one.
             for number in writing..<ringCount {
-                let open = unsafe place(number)
-                if unsafe open.pointee.used > open.pointee.allocated {
-                    return unsafe growth(open.pointee, 0)
+                let open = self[segment: number]
+                if unsafe open.used > open.allocated {
+                    return unsafe growth(open, 0)
                 }
             }
-            return state == .short && spare != nil ? unsafe growth(current.pointee, 0) : nil
+            return state == .short && spare != nil ? unsafe growth(current, 0) : nil
         }
     }
 
@@ -352,9 +349,9 @@ public struct JournalWriter: ~Copyable {
     /// Reports that the requested growth has succeeded.
     public mutating func grown(_ growth: Growth) {
         for number in writing..<ringCount {
-            let open = unsafe place(number)
-            guard unsafe open.pointee.file == growth.file else { continue }
-            unsafe open.pointee.allocated = max(open.pointee.allocated, growth.bytes)
+            let open = self[segment: number]
+            guard unsafe open.file == growth.file else { continue }
+            unsafe self[segment: number].allocated = max(open.allocated, growth.bytes)
             recover(from: .short)
         }
     }
@@ -363,7 +360,7 @@ public struct JournalWriter: ~Copyable {
     /// being created. After `failed`, the request is repeated.
     public mutating func wantsSegment() -> SegmentWish? {
         if state == .failed || state == .unopened { return nil }
-        let open = unsafe current.pointee
+        let open = unsafe current
         guard spare == nil, spareAsked <= open.sequence,
             open.used > open.allocated / 2 || state == .short || isRotationWanted
         else { return nil }
@@ -378,7 +375,7 @@ public struct JournalWriter: ~Copyable {
     /// the open one obsolete. Returns true once the journal is on a fresh segment.
     public mutating func rotate() -> Bool {
         if state == .unopened { return false }
-        if unsafe current.pointee.used == Segment.headerBytes { return true }
+        if unsafe current.used == Segment.headerBytes { return true }
         isRotationWanted = true
         guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }
         closeFrame()
@@ -440,7 +437,7 @@ public struct JournalWriter: ~Copyable {
 
     private var hasRoomForHead: Bool {
         mutating get {
-            let open = unsafe current.pointee
+            let open = unsafe current
             return aligned(open.used) + 2 * Frame.headBytes <= open.allocated
         }
     }
@@ -457,14 +454,14 @@ public struct JournalWriter: ~Copyable {
         if frameAt < 0 || fill - frameAt + bytes > JournalWriter.frameBytesTarget {
             beginFrame(bytes)
         } else {
-            let open = unsafe current.pointee
+            let open = unsafe current
             if aligned(open.used + bytes) > open.allocated - Frame.headBytes {
                 beginFrame(bytes)
             }
         }
         let at = fill
         fill += bytes
-        unsafe current.pointee.used += bytes
+        unsafe current.used += bytes
         if fill > capacity { grow() }
         return at
     }
@@ -472,7 +469,7 @@ public struct JournalWriter: ~Copyable {
     @inline(never)
     private mutating func beginFrame(_ bytes: Int) {
         closeFrame()
-        let open = unsafe current.pointee
+        let open = unsafe current
         // Room for one more head is left at the end of each segment.
         let end = aligned(open.used + Frame.headBytes + bytes) + Frame.headBytes
         if spare != nil, ringCount < JournalWriter.unsyncedMax,
@@ -491,12 +488,12 @@ public struct JournalWriter: ~Copyable {
         // missing.
         openFrame()
         closeFrame(isLast: true)
-        let open = unsafe current.pointee
+        let open = unsafe current
         next.pendingAt = fill
         next.lastWritten = open.lastWritten
         next.lastClosed = open.lastClosed
         ringCount += 1
-        unsafe current.initialize(to: next)
+        current = next
         spare = nil
         isRotationWanted = false
         passWritten()
@@ -505,8 +502,8 @@ public struct JournalWriter: ~Copyable {
     /// Skips segments that are fully written.
     private mutating func passWritten() {
         while writing < ringCount - 1 {
-            let open = unsafe place(writing)
-            if unsafe open.pointee.used > open.pointee.written { break }
+            let open = self[segment: writing]
+            if unsafe open.used > open.written { break }
             writing += 1
         }
     }
@@ -516,7 +513,7 @@ public struct JournalWriter: ~Copyable {
         frameFirst = appended + 1
         frameWatermark = synced
         fill += Frame.headBytes
-        unsafe current.pointee.used += Frame.headBytes
+        unsafe current.used += Frame.headBytes
         if fill > capacity { grow() }
     }
 
@@ -526,14 +523,13 @@ public struct JournalWriter: ~Copyable {
         let bytes = fill - frameAt
         let end = frameAt + aligned(bytes)
         while end > capacity { grow() }
-        let open = unsafe current
         unsafe (buffer + fill).initializeMemory(as: UInt8.self, repeating: 0, count: end - fill)
-        unsafe open.pointee.used += end - fill
-        unsafe open.pointee.lastClosed = appended
+        unsafe current.used += end - fill
+        unsafe current.lastClosed = appended
         fill = end
         unsafe Frame.write(
             bytes, first: frameFirst, watermark: frameWatermark, isLast: isLast,
-            key: open.pointee.key, at: buffer + frameAt)
+            key: current.key, at: buffer + frameAt)
         frameAt = -1
     }
 
@@ -549,14 +545,17 @@ public struct JournalWriter: ~Copyable {
         capacity = larger
     }
 
-    private var current: UnsafeMutablePointer<Open> {
-        @inline(__always) mutating get { unsafe place(ringCount &- 1) }
+    private var current: Open {
+        @_transparent _read { yield self[segment: ringCount &- 1] }
+        @_transparent _modify { yield &self[segment: ringCount &- 1] }
     }
 
-    @inline(__always)
-    private mutating func place(_ number: Int) -> UnsafeMutablePointer<Open> {
-        unsafe ring + ((ringFirst &+ number) & (JournalWriter.unsyncedMax - 1))
+    private subscript(segment number: Int) -> Open {
+        @_transparent unsafeAddress { UnsafePointer(ring + (ringFirst &+ number) & Self.ringMask) }
+        @_transparent unsafeMutableAddress { ring + (ringFirst &+ number) & Self.ringMask }
     }
+
+    private static var ringMask: Int { unsyncedMax - 1 }
 
     // MARK: Writing
 
@@ -567,15 +566,15 @@ public struct JournalWriter: ~Copyable {
         if state == .failed { return nil }
         closeFrame()
         while true {
-            let open = unsafe place(writing)
+            let open = self[segment: writing]
             // Pending bytes wait until their space is allocated.
-            let count = unsafe open.pointee.used - open.pointee.written
+            let count = unsafe open.used - open.written
             if count > 0 {
-                guard unsafe open.pointee.used <= open.pointee.allocated else { return nil }
+                guard unsafe open.used <= open.allocated else { return nil }
                 return unsafe Write(
-                    file: open.pointee.file, offset: open.pointee.written,
+                    file: open.file, offset: open.written,
                     bytes: UnsafeRawBufferPointer(
-                        start: buffer + open.pointee.pendingAt, count: count))
+                        start: buffer + open.pendingAt, count: count))
             }
             if writing == ringCount - 1 { return nil }
             writing += 1
@@ -584,20 +583,19 @@ public struct JournalWriter: ~Copyable {
 
     /// Reports that the pending write has completed in full.
     public mutating func wrote() {
-        let open = unsafe place(writing)
-        unsafe bytesWritten += UInt64(open.pointee.used - open.pointee.written)
-        unsafe open.pointee.written = open.pointee.used
-        unsafe open.pointee.lastWritten = open.pointee.lastClosed
-        unsafe written = open.pointee.lastWritten
+        let open = self[segment: writing]
+        unsafe bytesWritten += UInt64(open.used - open.written)
+        unsafe self[segment: writing].written = open.used
+        unsafe self[segment: writing].lastWritten = open.lastClosed
+        unsafe written = open.lastClosed
         stated = frameWatermark
         recover(from: .writesShort)
         // A newly opened segment may have no pending bytes yet.
         passWritten()
-        let last = unsafe current
-        guard writing == ringCount - 1, unsafe last.pointee.used == last.pointee.written
+        guard writing == ringCount - 1, unsafe current.used == current.written
         else { return }
         fill = 0
-        unsafe last.pointee.pendingAt = 0
+        unsafe current.pendingAt = 0
         if capacity > JournalWriter.bufferBytesKept {
             unsafe buffer.deallocate()
             capacity = 64 << 10
@@ -621,14 +619,14 @@ public struct JournalWriter: ~Copyable {
     public mutating func beginSync() -> Sync? {
         guard wantsSync else { return nil }
         isSyncing = true
-        let last = unsafe place(writing).pointee.sequence
+        let last = unsafe self[segment: writing].sequence
         return Sync(
             position: written, files: writing - trimmable + 1, bytes: bytesWritten, last: last)
     }
 
     /// A file of the sync just begun. The writer must not change between `beginSync` and this call.
     public mutating func syncFile(_ number: Int) -> DiskFile {
-        unsafe place(trimmable + number).pointee.file
+        unsafe self[segment: trimmable + number].file
     }
 
     /// Reports that all files of the sync are durable.
@@ -638,7 +636,7 @@ public struct JournalWriter: ~Copyable {
         synced = max(synced, sync.position)
         bytesSynced = sync.bytes
         while trimmable < ringCount - 1 {
-            guard unsafe place(trimmable).pointee.sequence < sync.last else { break }
+            guard unsafe self[segment: trimmable].sequence < sync.last else { break }
             trimmable += 1
         }
     }
@@ -646,7 +644,7 @@ public struct JournalWriter: ~Copyable {
     /// The next full, synced segment to truncate and close. Each is returned once.
     public mutating func nextTrim() -> Trim? {
         guard trimmable > 0 else { return nil }
-        let open = unsafe place(0).pointee
+        let open = unsafe self[segment: 0]
         ringFirst = (ringFirst + 1) % JournalWriter.unsyncedMax
         ringCount -= 1
         trimmable -= 1
@@ -657,7 +655,7 @@ public struct JournalWriter: ~Copyable {
     /// The length to truncate the open segment to at shutdown, after the last write and sync.
     public var lastTrim: Trim {
         mutating get {
-            let open = unsafe current.pointee
+            let open = unsafe current
             return Trim(file: open.file, sequence: open.sequence, bytes: open.written)
         }
     }
@@ -671,12 +669,12 @@ public struct JournalWriter: ~Copyable {
 
     /// The sequence number of the open segment. A snapshot that begins now must keep the journal from
     /// this segment on.
-    public var openSequence: UInt32 { mutating get { unsafe current.pointee.sequence } }
+    public var openSequence: UInt32 { mutating get { unsafe current.sequence } }
 
     /// The oldest segment that a current or later sync may use. Only earlier segments may be
     /// removed once a snapshot covers them, because a removed file cannot be synced.
     private var unsyncedSequence: UInt32 {
-        mutating get { unsafe place(trimmable).pointee.sequence }
+        mutating get { unsafe self[segment: trimmable].sequence }
     }
 
     /// Whether the journal is ready for a snapshot that began at `segment` and ended at `end`: it is
