@@ -256,7 +256,7 @@ public struct JournalWriter: ~Copyable {
         stated = position
         unsafe buffer = .allocate(byteCount: capacity, alignment: 16)
         unsafe ring = .allocate(capacity: JournalWriter.unsyncedMax)
-        ring.initialize(
+        unsafe ring.initialize(
             repeating: JournalWriter.begin(first, position), count: JournalWriter.unsyncedMax)
     }
 
@@ -271,10 +271,10 @@ public struct JournalWriter: ~Copyable {
     public mutating func firstSegmentReady(_ first: ReadySegment) {
         // Evictions do not ask for room. Their frames may already be sealed with this key.
         invariant(
-            unsafe state == .unopened && first.segment.key == current.key,
+            state == .unopened && first.segment.key == current.key,
             "a first segment came that was not awaited")
-        unsafe current.file = first.file
-        unsafe current.allocated = first.bytes
+        current.file = first.file
+        current.allocated = first.bytes
         recover(from: .unopened)
     }
 
@@ -308,7 +308,7 @@ public struct JournalWriter: ~Copyable {
     public mutating func room(for bytes: Int) -> Room {
         if state.rawValue >= State.writesShort.rawValue { return .refused }
         let need = aligned(bytes) + 2 * Frame.headBytes
-        if unsafe aligned(current.used) + need <= current.allocated { return .ready }
+        if aligned(current.used) + need <= current.allocated { return .ready }
         return roomBeyondOpenSegment(for: need)
     }
 
@@ -321,7 +321,7 @@ public struct JournalWriter: ~Copyable {
         }
         if state == .short { return .refused }
         guard need < Frame.bytesMax else { return .refused }
-        return unsafe .afterGrowing(growth(current, need))
+        return .afterGrowing(growth(current, need))
     }
 
     /// Set when appends exceeded the allocated room, as after a write that evicted many records.
@@ -333,11 +333,11 @@ public struct JournalWriter: ~Copyable {
             // An earlier segment that overflowed grows before the open one.
             for number in writing..<ringCount {
                 let open = self[segment: number]
-                if unsafe open.used > open.allocated {
-                    return unsafe growth(open, 0)
+                if open.used > open.allocated {
+                    return growth(open, 0)
                 }
             }
-            return state == .short && spare != nil ? unsafe growth(current, 0) : nil
+            return state == .short && spare != nil ? growth(current, 0) : nil
         }
     }
 
@@ -350,8 +350,8 @@ public struct JournalWriter: ~Copyable {
     public mutating func grown(_ growth: Growth) {
         for number in writing..<ringCount {
             let open = self[segment: number]
-            guard unsafe open.file == growth.file else { continue }
-            unsafe self[segment: number].allocated = max(open.allocated, growth.bytes)
+            guard open.file == growth.file else { continue }
+            self[segment: number].allocated = max(open.allocated, growth.bytes)
             recover(from: .short)
         }
     }
@@ -360,7 +360,7 @@ public struct JournalWriter: ~Copyable {
     /// being created. After `failed`, the request is repeated.
     public mutating func wantsSegment() -> SegmentWish? {
         if state == .failed || state == .unopened { return nil }
-        let open = unsafe current
+        let open = current
         guard spare == nil, spareAsked <= open.sequence,
             open.used > open.allocated / 2 || state == .short || isRotationWanted
         else { return nil }
@@ -375,7 +375,7 @@ public struct JournalWriter: ~Copyable {
     /// the open one obsolete. Returns true once the journal is on a fresh segment.
     public mutating func rotate() -> Bool {
         if state == .unopened { return false }
-        if unsafe current.used == Segment.headerBytes { return true }
+        if current.used == Segment.headerBytes { return true }
         isRotationWanted = true
         guard spare != nil, ringCount < JournalWriter.unsyncedMax else { return false }
         closeFrame()
@@ -437,7 +437,7 @@ public struct JournalWriter: ~Copyable {
 
     private var hasRoomForHead: Bool {
         mutating get {
-            let open = unsafe current
+            let open = current
             return aligned(open.used) + 2 * Frame.headBytes <= open.allocated
         }
     }
@@ -454,14 +454,14 @@ public struct JournalWriter: ~Copyable {
         if frameAt < 0 || fill - frameAt + bytes > JournalWriter.frameBytesTarget {
             beginFrame(bytes)
         } else {
-            let open = unsafe current
+            let open = current
             if aligned(open.used + bytes) > open.allocated - Frame.headBytes {
                 beginFrame(bytes)
             }
         }
         let at = fill
         fill += bytes
-        unsafe current.used += bytes
+        current.used += bytes
         if fill > capacity { grow() }
         return at
     }
@@ -469,7 +469,7 @@ public struct JournalWriter: ~Copyable {
     @inline(never)
     private mutating func beginFrame(_ bytes: Int) {
         closeFrame()
-        let open = unsafe current
+        let open = current
         // Room for one more head is left at the end of each segment.
         let end = aligned(open.used + Frame.headBytes + bytes) + Frame.headBytes
         if spare != nil, ringCount < JournalWriter.unsyncedMax,
@@ -488,7 +488,7 @@ public struct JournalWriter: ~Copyable {
         // missing.
         openFrame()
         closeFrame(isLast: true)
-        let open = unsafe current
+        let open = current
         next.pendingAt = fill
         next.lastWritten = open.lastWritten
         next.lastClosed = open.lastClosed
@@ -503,7 +503,7 @@ public struct JournalWriter: ~Copyable {
     private mutating func passWritten() {
         while writing < ringCount - 1 {
             let open = self[segment: writing]
-            if unsafe open.used > open.written { break }
+            if open.used > open.written { break }
             writing += 1
         }
     }
@@ -513,7 +513,7 @@ public struct JournalWriter: ~Copyable {
         frameFirst = appended + 1
         frameWatermark = synced
         fill += Frame.headBytes
-        unsafe current.used += Frame.headBytes
+        current.used += Frame.headBytes
         if fill > capacity { grow() }
     }
 
@@ -524,8 +524,8 @@ public struct JournalWriter: ~Copyable {
         let end = frameAt + aligned(bytes)
         while end > capacity { grow() }
         unsafe (buffer + fill).initializeMemory(as: UInt8.self, repeating: 0, count: end - fill)
-        unsafe current.used += end - fill
-        unsafe current.lastClosed = appended
+        current.used += end - fill
+        current.lastClosed = appended
         fill = end
         unsafe Frame.write(
             bytes, first: frameFirst, watermark: frameWatermark, isLast: isLast,
@@ -551,8 +551,10 @@ public struct JournalWriter: ~Copyable {
     }
 
     private subscript(segment number: Int) -> Open {
-        @_transparent unsafeAddress { UnsafePointer(ring + (ringFirst &+ number) & Self.ringMask) }
-        @_transparent unsafeMutableAddress { ring + (ringFirst &+ number) & Self.ringMask }
+        @_transparent unsafeAddress {
+            unsafe UnsafePointer(ring + (ringFirst &+ number) & Self.ringMask)
+        }
+        @_transparent unsafeMutableAddress { unsafe ring + (ringFirst &+ number) & Self.ringMask }
     }
 
     private static var ringMask: Int { unsyncedMax - 1 }
@@ -568,9 +570,9 @@ public struct JournalWriter: ~Copyable {
         while true {
             let open = self[segment: writing]
             // Pending bytes wait until their space is allocated.
-            let count = unsafe open.used - open.written
+            let count = open.used - open.written
             if count > 0 {
-                guard unsafe open.used <= open.allocated else { return nil }
+                guard open.used <= open.allocated else { return nil }
                 return unsafe Write(
                     file: open.file, offset: open.written,
                     bytes: UnsafeRawBufferPointer(
@@ -584,18 +586,18 @@ public struct JournalWriter: ~Copyable {
     /// Reports that the pending write has completed in full.
     public mutating func wrote() {
         let open = self[segment: writing]
-        unsafe bytesWritten += UInt64(open.used - open.written)
-        unsafe self[segment: writing].written = open.used
-        unsafe self[segment: writing].lastWritten = open.lastClosed
-        unsafe written = open.lastClosed
+        bytesWritten += UInt64(open.used - open.written)
+        self[segment: writing].written = open.used
+        self[segment: writing].lastWritten = open.lastClosed
+        written = open.lastClosed
         stated = frameWatermark
         recover(from: .writesShort)
         // A newly opened segment may have no pending bytes yet.
         passWritten()
-        guard writing == ringCount - 1, unsafe current.used == current.written
+        guard writing == ringCount - 1, current.used == current.written
         else { return }
         fill = 0
-        unsafe current.pendingAt = 0
+        current.pendingAt = 0
         if capacity > JournalWriter.bufferBytesKept {
             unsafe buffer.deallocate()
             capacity = 64 << 10
@@ -619,14 +621,14 @@ public struct JournalWriter: ~Copyable {
     public mutating func beginSync() -> Sync? {
         guard wantsSync else { return nil }
         isSyncing = true
-        let last = unsafe self[segment: writing].sequence
+        let last = self[segment: writing].sequence
         return Sync(
             position: written, files: writing - trimmable + 1, bytes: bytesWritten, last: last)
     }
 
     /// A file of the sync just begun. The writer must not change between `beginSync` and this call.
     public mutating func syncFile(_ number: Int) -> DiskFile {
-        unsafe self[segment: trimmable + number].file
+        self[segment: trimmable + number].file
     }
 
     /// Reports that all files of the sync are durable.
@@ -636,7 +638,7 @@ public struct JournalWriter: ~Copyable {
         synced = max(synced, sync.position)
         bytesSynced = sync.bytes
         while trimmable < ringCount - 1 {
-            guard unsafe self[segment: trimmable].sequence < sync.last else { break }
+            guard self[segment: trimmable].sequence < sync.last else { break }
             trimmable += 1
         }
     }
@@ -644,7 +646,7 @@ public struct JournalWriter: ~Copyable {
     /// The next full, synced segment to truncate and close. Each is returned once.
     public mutating func nextTrim() -> Trim? {
         guard trimmable > 0 else { return nil }
-        let open = unsafe self[segment: 0]
+        let open = self[segment: 0]
         ringFirst = (ringFirst + 1) % JournalWriter.unsyncedMax
         ringCount -= 1
         trimmable -= 1
@@ -655,7 +657,7 @@ public struct JournalWriter: ~Copyable {
     /// The length to truncate the open segment to at shutdown, after the last write and sync.
     public var lastTrim: Trim {
         mutating get {
-            let open = unsafe current
+            let open = current
             return Trim(file: open.file, sequence: open.sequence, bytes: open.written)
         }
     }
@@ -669,12 +671,12 @@ public struct JournalWriter: ~Copyable {
 
     /// The sequence number of the open segment. A snapshot that begins now must keep the journal from
     /// this segment on.
-    public var openSequence: UInt32 { mutating get { unsafe current.sequence } }
+    public var openSequence: UInt32 { mutating get { current.sequence } }
 
     /// The oldest segment that a current or later sync may use. Only earlier segments may be
     /// removed once a snapshot covers them, because a removed file cannot be synced.
     private var unsyncedSequence: UInt32 {
-        mutating get { unsafe self[segment: trimmable].sequence }
+        mutating get { self[segment: trimmable].sequence }
     }
 
     /// Whether the journal is ready for a snapshot that began at `segment` and ended at `end`: it is

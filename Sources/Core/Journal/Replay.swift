@@ -107,10 +107,10 @@ public struct Replay {
             record.key = key
             unsafe all[place].value.withUnsafeBytes { bytes in
                 if var splice = all[place].splice {
-                    unsafe splice.inserted = unsafe bytes
+                    unsafe splice.inserted = bytes
                     _ = keyspace.apply(record, splicing: splice, on: all[place].base, at: now)
                 } else {
-                    unsafe record.value.bytes = unsafe bytes
+                    unsafe record.value.bytes = bytes
                     _ = keyspace.apply(record, at: now, isJournaled: false)
                 }
             }

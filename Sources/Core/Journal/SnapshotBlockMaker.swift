@@ -18,7 +18,7 @@ struct SnapshotBlockMaker: ~Copyable {
 
     init() {
         guard let made = unsafe ZSTD_createCCtx() else { fatalError("no memory for zstd") }
-        unsafe context = unsafe made
+        unsafe context = made
         unsafe _ = ZSTD_CCtx_setParameter(
             context, ZSTD_c_compressionLevel, SnapshotBlock.level)
     }

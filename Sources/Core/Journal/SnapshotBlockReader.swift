@@ -13,7 +13,7 @@ struct SnapshotBlockReader: ~Copyable {
 
     init() {
         guard let made = unsafe ZSTD_createDCtx() else { fatalError("no memory for zstd") }
-        unsafe context = unsafe made
+        unsafe context = made
     }
 
     deinit { unsafe _ = ZSTD_freeDCtx(context) }

@@ -70,7 +70,7 @@ struct Arena: ~Copyable {
         base: UnsafeMutableRawPointer, segmentBytes: Int, segmentsMax: Int,
         table: UnsafeMutableRawPointer
     ) {
-        unsafe self.base = unsafe base
+        unsafe self.base = base
         self.segmentBytes = segmentBytes
         self.segmentsMax = segmentsMax
         largeFrom = segmentBytes / 4
@@ -78,7 +78,7 @@ struct Arena: ~Copyable {
         used = max(1, Arena.firstOffset / segmentBytes)
         opened = 0
         lowestFree = used
-        unsafe segments = unsafe table.bindMemory(to: Segment.self, capacity: segmentsMax)
+        unsafe segments = table.bindMemory(to: Segment.self, capacity: segmentsMax)
     }
 
     /// The size in bytes of a table of `count` segments.

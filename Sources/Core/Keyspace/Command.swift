@@ -41,7 +41,7 @@ public struct Key {
     public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, _ hashing: KeyHash) {
         self.table = table
         self.hash = unsafe hashing.hash(table, bytes.bytes)
-        unsafe self.bytes = unsafe bytes
+        unsafe self.bytes = bytes
     }
 
     /// A key whose hash was already computed (on the shard where the request arrived).
@@ -49,7 +49,7 @@ public struct Key {
     public init(_ table: TableNumber, _ bytes: UnsafeRawBufferPointer, hash: UInt64) {
         self.table = table
         self.hash = hash
-        unsafe self.bytes = unsafe bytes
+        unsafe self.bytes = bytes
     }
 }
 
@@ -65,7 +65,7 @@ public struct Value {
     public init(_ kind: ValueKind, _ bytes: UnsafeRawBufferPointer, contentType: UInt16 = 0) {
         self.kind = kind
         self.contentType = contentType
-        unsafe self.bytes = unsafe bytes
+        unsafe self.bytes = bytes
     }
 
     @inlinable public static var none: Value {

@@ -35,7 +35,7 @@ struct Index: ~Copyable {
     private let scratch: UnsafeMutableRawPointer
 
     init(pages: inout Pages, records: RecordSpace, hashing: KeyHash) {
-        unsafe pagesBase = unsafe pages.base
+        unsafe pagesBase = pages.base
         self.records = records
         self.hashing = hashing
         unsafe directory = .allocate(capacity: 2)
@@ -320,7 +320,7 @@ struct Index: ~Copyable {
             unsafe larger[entry * 2 + 1] = unsafe directory[entry]
         }
         unsafe directory.deallocate()
-        unsafe directory = unsafe larger
+        unsafe directory = larger
         depth += 1
     }
 

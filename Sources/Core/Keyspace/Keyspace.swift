@@ -444,7 +444,7 @@ public struct Keyspace: ~Copyable {
         unsafe larger.initialize(repeating: TableState(), count: capacity)
         unsafe larger.update(from: tables, count: tablesCapacity)
         unsafe tables.deallocate()
-        unsafe tables = unsafe larger
+        unsafe tables = larger
         tablesCapacity = capacity
     }
 }

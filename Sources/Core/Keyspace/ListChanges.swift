@@ -19,7 +19,7 @@ public struct ListSplice {
     ) {
         self.place = place
         self.removed = removed
-        unsafe self.inserted = unsafe inserted
+        unsafe self.inserted = inserted
         self.countChange = countChange
     }
 

@@ -32,7 +32,7 @@ public struct ListForm {
     /// A view of a list's value.
     @inline(__always)
     public init(_ value: UnsafeRawBufferPointer) {
-        unsafe self.value = unsafe value
+        unsafe self.value = value
         guard value.count >= Self.headBytes else {
             count = 0
             front = Self.headBytes
@@ -170,7 +170,7 @@ public struct ListForm {
 
     /// A view of bare elements, without a list header.
     public init(elements: UnsafeRawBufferPointer) {
-        unsafe value = unsafe elements
+        unsafe value = elements
         count = 0
         front = 0
         used = elements.count

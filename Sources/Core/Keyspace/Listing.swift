@@ -412,7 +412,7 @@ private struct Block {
 
     @inline(__always)
     init(_ number: UInt32, _ pages: borrowing Pages) {
-        unsafe base = unsafe pages.block(number)
+        unsafe base = pages.block(number)
     }
 
     private static let headBytes = 8

@@ -74,6 +74,7 @@ public struct Names: ~Copyable {
     /// Removes a number's name, so that `setName` can assign another.
     mutating func removeName(_ number: UInt32) {
         let index = Int(number - firstNumber)
+        checkIndex(index, count: count)
         guard unsafe entries[index].count > 0 else { return }
         removePlace(unsafe place(of: entry(index).bytes))
         unsafe entries[index].count = 0
@@ -83,7 +84,10 @@ public struct Names: ~Copyable {
     /// for the number's first name.
     mutating func setName(_ number: UInt32, _ name: RawSpan) {
         let index = Int(number - firstNumber)
+        checkIndex(index, count: count)
         guard let start = unsafe name.unsafeBuffer.baseAddress, name.count > 0 else { return }
+        let end = unsafe index + 1 < count ? Int(entries[index + 1].offset) : bytesCount
+        unsafe invariant(Int(entries[index].offset) + name.count <= end, "a name outgrows its room")
         unsafe entries[index].count = UInt32(name.count)
         unsafe (bytes + Int(entries[index].offset)).copyMemory(from: start, byteCount: name.count)
         unsafe places[place(of: name)] = UInt32(index + 1)
@@ -97,7 +101,7 @@ public struct Names: ~Copyable {
         while unsafe places[next] != 0 {
             let home = unsafe homePlace(of: entry(Int(places[next]) - 1).bytes)
             if (next - home) & mask >= (next - empty) & mask {
-                unsafe places[empty] = unsafe places[next]
+                unsafe places[empty] = places[next]
                 empty = next
             }
             next = (next + 1) & mask
@@ -140,7 +144,7 @@ public struct Names: ~Copyable {
             let larger = UnsafeMutableRawPointer.allocate(byteCount: capacity, alignment: 8)
             unsafe larger.copyMemory(from: bytes, byteCount: bytesCount)
             unsafe bytes.deallocate()
-            unsafe bytes = unsafe larger
+            unsafe bytes = larger
             bytesCapacity = capacity
         }
         if let start = unsafe name.unsafeBuffer.baseAddress {
@@ -154,7 +158,7 @@ public struct Names: ~Copyable {
         let larger = UnsafeMutablePointer<Entry>.allocate(capacity: entriesCapacity * 2)
         unsafe larger.update(from: entries, count: count)
         unsafe entries.deallocate()
-        unsafe entries = unsafe larger
+        unsafe entries = larger
         entriesCapacity *= 2
         unsafe places.deallocate()
         unsafe places = .allocate(capacity: entriesCapacity * 2)

@@ -34,9 +34,9 @@ struct Pages: ~Copyable {
 
     /// `notes` must be writable, zeroed memory with one byte per page.
     init(base: UnsafeMutableRawPointer, pagesMax: Int, notes: UnsafeMutableRawPointer) {
-        unsafe self.base = unsafe base
+        unsafe self.base = base
         self.pagesMax = pagesMax
-        unsafe freeBlocks = unsafe notes.bindMemory(to: UInt8.self, capacity: pagesMax)
+        unsafe freeBlocks = notes.bindMemory(to: UInt8.self, capacity: pagesMax)
         unsafe free = .allocate(capacity: freeCapacity)
     }
 
@@ -90,7 +90,7 @@ struct Pages: ~Copyable {
             let larger = UnsafeMutablePointer<UInt32>.allocate(capacity: freeCapacity * 2)
             unsafe larger.update(from: free, count: freeCount)
             unsafe free.deallocate()
-            unsafe free = unsafe larger
+            unsafe free = larger
             freeCapacity *= 2
         }
         if freeCount >= Pages.warmMax { unsafe Region.giveBack(page(number), Pages.pageBytes) }

@@ -42,7 +42,7 @@ extension Keyspace {
         let (first, _) = Listing.entry(page.block, page.place, pages)
         let key = unsafe records[first].key
         if unsafe key.bytes.begins(with: prefix) {
-            unsafe page.prefix = unsafe .init(rebasing: key[..<prefix.count])
+            unsafe page.prefix = .init(rebasing: key[..<prefix.count])
         }
         return page
     }

@@ -58,7 +58,7 @@ public struct Record: Equatable {
 
     @inlinable @inline(__always)
     init(at base: UnsafeMutableRawPointer) {
-        unsafe self.base = unsafe base
+        unsafe self.base = base
     }
 
     /// The value's bytes, as they were written.
@@ -380,7 +380,7 @@ struct RecordSpace {
     let base: UnsafeMutableRawPointer
 
     init(_ base: UnsafeMutableRawPointer) {
-        unsafe self.base = unsafe base
+        unsafe self.base = base
     }
 
     @inline(__always)

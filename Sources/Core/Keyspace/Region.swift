@@ -27,7 +27,7 @@ struct Region: ~Copyable {
 
     /// Takes ownership of address space that `reserve` returned.
     init(owning base: UnsafeMutableRawPointer, bytes: Int) {
-        unsafe self.base = unsafe base
+        unsafe self.base = base
         self.bytes = bytes
     }
 

@@ -126,7 +126,7 @@ public struct Tables: ~Copyable {
             let larger = UnsafeMutablePointer<TableInfo>.allocate(capacity: capacity * 2)
             unsafe larger.moveInitialize(from: infos, count: before)
             unsafe infos.deallocate()
-            unsafe infos = unsafe larger
+            unsafe infos = larger
             capacity *= 2
         }
         let offset = Slot.offset(space, table: name)

@@ -70,10 +70,10 @@ struct Tombstones: ~Copyable {
     private mutating func grow() {
         let larger = UnsafeMutablePointer<Entry>.allocate(capacity: capacity * 2)
         for place in 0..<count {
-            unsafe larger[place] = unsafe entries[(first + place) & (capacity - 1)]
+            unsafe larger[place] = entries[(first + place) & (capacity - 1)]
         }
         unsafe entries.deallocate()
-        unsafe entries = unsafe larger
+        unsafe entries = larger
         capacity *= 2
         first = 0
     }

@@ -21,8 +21,8 @@ import Safety
         self.reach = reach
         self.asker = asker
         self.use = use
-        unsafe self.table = unsafe table
-        unsafe self.topics = unsafe topics
+        unsafe self.table = table
+        unsafe self.topics = topics
     }
 
     @inlinable @inline(__always)

@@ -90,10 +90,8 @@ extension Store {
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         writer.write(key)
-        let isWhole = unsafe text.withUnsafeBytes { text in
-            if isKept { unsafe writer.write(text) }
-            return unsafe textCount > 0 && LogEventHead(in: text)?.kind != .wake
-        }
+        if isKept { writer.write(text.bytes) }
+        let isWhole = textCount > 0 && LogEventHead(in: text.bytes)?.kind != .wake
         if !isWhole {
             events.interest.passOver(table, hash, key, events.recent.lastSeq)
         }

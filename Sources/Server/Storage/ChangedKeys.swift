@@ -173,12 +173,13 @@ extension Store {
     private mutating func queueEvents(of change: Change) {
         changedOwner = change.record.owner
         let lostFields = expiresFields && change.position == 0
-        let first: KeyEvent? = lostFields ? .hexpired : change.isCreation ? .new : nil
+        let first: KeyEvent? =
+            if lostFields { .hexpired } else if change.isCreation { .new } else { nil }
         let event: KeyEvent? =
             switch change.kind {
             case .updated where lostFields: nil
-            case .updated, .deleted:
-                commandClient != Self.noCommand ? nil : change.kind == .updated ? .set : .del
+            case .updated: commandClient == Self.noCommand ? .set : nil
+            case .deleted: commandClient == Self.noCommand ? .del : nil
             case .expired: lostFields ? .del : .expired
             case .evicted: .evicted
             }

@@ -87,7 +87,7 @@ extension Store {
         }
         let record = journalRecord(of: change)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
-        outbox.changes.append(
+        unsafe outbox.changes.append(
             Entry(
                 key: head, value: record.travelling, stamp: change.stamp,
                 isTombstone: change.kind != .updated))
@@ -118,7 +118,7 @@ extension Store {
         var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
         let head = unsafe headTable(of: change.record.key.bytes, in: change.table)
-        var entry = Entry(key: head, value: record.travelling, stamp: change.stamp)
+        var entry = unsafe Entry(key: head, value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         outbox.changes.append(entry)
         outbox.spliced[hash] = RecordName(of: change)
@@ -147,7 +147,7 @@ extension Store {
             owner: OwnerID(high: owner.high, low: owner.low), space: info.space,
             table: tables.name(record.table) ?? nobody, contentType: types.stored(record))
         if !withValue { unsafe journaled.value = nobody }
-        return Entry(
+        return unsafe Entry(
             key: [], value: journaled.travelling, stamp: record.stamp,
             isTombstone: record.isTombstone)
     }

@@ -133,7 +133,7 @@ public final class GrantRegistry: Sendable {
         unsafe place.pointee.bytes.deallocate()
         let room = UnsafeMutableRawBufferPointer.allocate(byteCount: bytes.count, alignment: 8)
         unsafe room.copyBytes(from: bytes)
-        unsafe place.pointee = unsafe Place(number: number, bytes: room)
+        unsafe place.pointee = Place(number: number, bytes: room)
         return UnsafeRawBufferPointer(room)
     }
 }

@@ -1,18 +1,19 @@
 import Cluster
 import Keyspace
+import Safety
 
 /// The value of an anchor: u64 space, u8 length of the table's name, that name, the key of the head.
 enum LogAnchor {
     static func value(
-        _ space: Space, _ table: UnsafeRawBufferPointer, _ key: UnsafeRawBufferPointer
+        _ space: Space, _ table: RawSpan, _ key: RawSpan
     ) -> [UInt8] {
         let start = unsafe withUnsafeBytes(of: space.rawValue) { unsafe Array($0) }
-        return unsafe start + [UInt8(table.count)] + Array(table) + Array(key)
+        return start + [UInt8(table.count)] + Array(table) + Array(key)
     }
 
     /// The space and the name of the table.
-    static func table(in value: UnsafeRawBufferPointer) -> [UInt8] {
-        unsafe Array(value[..<8]) + value[9..<9 + Int(value[8])]
+    static func table(in value: RawSpan) -> [UInt8] {
+        Array(value.extracting(0..<8)) + Array(value.extracting(9..<9 + Int(value[8])))
     }
 }
 
@@ -88,28 +89,25 @@ extension Store {
         }
         var found: [LogParts] = []
         let after = logs.sweep.after
-        logs.sweep.after = unsafe [LogParts.Kind.anchor.rawValue].withUnsafeBytes { prefix in
-            var page = unsafe after.withUnsafeBytes {
-                unsafe keyspace.list(
-                    LogParts.table, prefix: prefix.bytes, after: $0.bytes,
-                    steps: LogSweep.anchorsPerSlice)
-            }
-            while let anchor = keyspace.next(&page, at: wallMs) {
-                unsafe found.append(LogParts(ofKey: anchor.key))
-            }
-            return page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
+        let prefix = [LogParts.Kind.anchor.rawValue]
+        var page = keyspace.list(
+            LogParts.table, prefix: prefix.bytes, after: after.bytes,
+            steps: LogSweep.anchorsPerSlice)
+        while let anchor = keyspace.next(&page, at: wallMs) {
+            unsafe found.append(LogParts(ofKey: anchor.key.bytes))
         }
+        logs.sweep.after = page.isAtEnd ? [] : page.last.map { unsafe Array($0.key) } ?? []
         if !logs.sweep.after.isEmpty { keyspace.sweepDueMs = wallMs + LogSweep.slicePauseMs }
         return found.compactMap { chore(for: $0, hasEnded: false) }
     }
 
     private mutating func chore(for parts: LogParts, hasEnded: Bool) -> LogChore? {
         guard let anchor = keyspace.firstPart(.anchor, of: parts) else { return nil }
-        let value = unsafe anchor.value
-        let keyAt = unsafe 9 + Int(value[8])
-        let space = unsafe Space(rawValue: value.loadUnaligned(as: UInt64.self))
-        guard let table = unsafe table(space, value.bytes.extracting(9..<keyAt)) else { return nil }
-        let key = unsafe Key(table, .init(rebasing: value[keyAt...]), keyspace.hashing)
+        let value = unsafe RawSpan(unsafeBuffer: anchor.value)
+        let keyAt = 9 + Int(value[8])
+        let space = Space(rawValue: value.integer(at: 0))
+        guard let table = table(space, value.extracting(9..<keyAt)) else { return nil }
+        let key = unsafe Key(table, value.extracting(keyAt...).unsafeBuffer, keyspace.hashing)
         // A node that does not serve the log may have its parts and lack its head.
         guard unsafe place(of: key.bytes.bytes, in: table) == .here else { return nil }
         let last = keyspace.lastVersion(of: key)
@@ -157,7 +155,7 @@ extension Store {
     public mutating func dropParts(for chore: LogChore, budget: inout Int) -> Bool {
         let table = chore.head.table
         guard
-            unsafe chore.head.key.withUnsafeBytes({ unsafe place(of: $0.bytes, in: table) })
+            place(of: chore.head.key.bytes, in: table)
                 == .here
         else { return true }
         let last = lastVersion(of: chore.head)

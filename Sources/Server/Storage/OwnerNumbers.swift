@@ -1,4 +1,3 @@
-import Glibc
 public import Identity
 import Keyspace
 import Machine
@@ -34,7 +33,7 @@ import Synchronization
     @safe private struct State: ~Copyable {
         /// Chunks of pointers to users. A user is stored as the identifier, the length of the name
         /// in one byte, and the name.
-        let chunks: UnsafeMutablePointer<UnsafeMutablePointer<UnsafeRawPointer>?>
+        let chunks: ImmortalArray<UnsafeMutablePointer<UnsafeRawPointer>?>
         let namesMax: Int
         /// How many users are complete. Written after a user was stored, and read before any user
         /// is.
@@ -49,35 +48,26 @@ import Synchronization
         /// A hash table with open addressing, at most three quarters full. A slot is zero, or the
         /// upper half of an identifier's hash and the user's index plus one. So the table can grow
         /// without reading the users again.
-        var slots: UnsafeMutablePointer<UInt64>
-        var slotMask: Int
+        var slots = [UInt64](repeating: 0, count: slotsAtFirst)
+        var slotMask: Int { slots.count - 1 }
     }
 
-    private let state: UnsafeMutablePointer<State>
+    private let state: Immortal<State>
 
     public static func make(namesMax: Int = OwnerNumbers.namesMax) -> OwnerNumbers {
         let namesMax = min(namesMax, Self.namesMax)
         let chunkCount = (namesMax + chunkNames - 1) / chunkNames
-        let chunks = unsafe calloc(max(1, chunkCount), MemoryLayout<UnsafeRawPointer?>.stride)
-        let slots = unsafe calloc(slotsAtFirst, MemoryLayout<UInt64>.stride)
-        unsafe invariant(chunks != nil && slots != nil, "out of memory for the names of owners")
-        let state = UnsafeMutablePointer<State>.allocate(capacity: 1)
-        unsafe state.initialize(
-            to: State(
-                chunks: chunks!.bindMemory(
-                    to: UnsafeMutablePointer<UnsafeRawPointer>?.self, capacity: chunkCount),
-                namesMax: namesMax,
-                adding: Guarded(
-                    Adding(
-                        slots: slots!.bindMemory(to: UInt64.self, capacity: slotsAtFirst),
-                        slotMask: slotsAtFirst - 1))))
-        return unsafe OwnerNumbers(state: state)
+        let chunks = unsafe ImmortalArray<UnsafeMutablePointer<UnsafeRawPointer>?>(
+            count: chunkCount
+        ) { _ in nil }
+        let state = unsafe State(chunks: chunks, namesMax: namesMax, adding: Guarded(Adding()))
+        return OwnerNumbers(state: Immortal(state))
     }
 
-    private init(state: UnsafeMutablePointer<State>) { unsafe self.state = unsafe state }
+    private init(state: Immortal<State>) { self.state = state }
 
     /// How many users there are.
-    public var count: Int { unsafe state.pointee.published.load(ordering: .relaxed) }
+    public var count: Int { state.value.published.load(ordering: .relaxed) }
 
     /// The name of a record's owner. The bytes stay valid to the end of the process.
     @_lifetime(immortal)
@@ -86,9 +76,9 @@ import Synchronization
         guard place >= 0, !Principal(rawValue: number).isHidden else {
             return Self.builtInName(of: Principal(rawValue: number))
         }
-        let published = unsafe state.pointee.published.load(ordering: .acquiring)
+        let published = state.value.published.load(ordering: .acquiring)
         invariant(place < published, "owner \(number) of \(published)")
-        let chunk = unsafe state.pointee.chunks[place / Self.chunkNames]!
+        let chunk = unsafe state.value.chunks[place / Self.chunkNames]!
         return unsafe RawSpan(unsafeBuffer: Self.bytes(chunk[place % Self.chunkNames]))
     }
 
@@ -101,10 +91,10 @@ import Synchronization
         guard place >= 0 else {
             return number == Principal.system.rawValue ? .admin : Self.nobody
         }
-        let published = unsafe state.pointee.published.load(ordering: .acquiring)
+        let published = state.value.published.load(ordering: .acquiring)
         invariant(place < published, "owner \(number) of \(published)")
         return unsafe Self.identifier(
-            state.pointee.chunks[place / Self.chunkNames]![
+            state.value.chunks[place / Self.chunkNames]![
                 place % Self.chunkNames])
     }
 
@@ -146,33 +136,32 @@ import Synchronization
         var hasher = Hasher()
         hasher.combine(id)
         let tag = UInt64(UInt(bitPattern: hasher.finalize())) >> 32
-        let state = unsafe self.state
-        let place: Int? = unsafe state.pointee.adding.withLock { adding in
+        let place: Int? = state.value.adding.withLock { adding in
             var slot = Int(tag) & adding.slotMask
-            while unsafe adding.slots[slot] != 0 {
-                let found = unsafe adding.slots[slot]
+            while adding.slots[slot] != 0 {
+                let found = adding.slots[slot]
                 let place = Int(found & 0xffff_ffff) - 1
-                let chunk = unsafe state.pointee.chunks[place / Self.chunkNames]!
+                let chunk = unsafe state.value.chunks[place / Self.chunkNames]!
                 let kept = unsafe chunk + place % Self.chunkNames
                 if found >> 32 == tag, unsafe Self.identifier(kept.pointee) == id {
                     if name.count > 0, unsafe Self.bytes(kept.pointee).isEmpty {
-                        unsafe kept.pointee = unsafe Self.keep(id, name, &adding)
+                        unsafe kept.pointee = Self.keep(id, name, &adding)
                     }
                     return place
                 }
                 slot = (slot + 1) & adding.slotMask
             }
-            let place = unsafe state.pointee.published.load(ordering: .relaxed)
-            guard adds, unsafe place < state.pointee.namesMax else { return nil }
+            let place = state.value.published.load(ordering: .relaxed)
+            guard adds, place < state.value.namesMax else { return nil }
             let chunkNumber = place / Self.chunkNames
-            if unsafe state.pointee.chunks[chunkNumber] == nil {
-                unsafe state.pointee.chunks[chunkNumber] = .allocate(capacity: Self.chunkNames)
+            if unsafe state.value.chunks[chunkNumber] == nil {
+                unsafe state.value.chunks[chunkNumber] = .allocate(capacity: Self.chunkNames)
             }
-            unsafe (state.pointee.chunks[chunkNumber]! + place % Self.chunkNames)
+            unsafe (state.value.chunks[chunkNumber]! + place % Self.chunkNames)
                 .initialize(to: Self.keep(id, name, &adding))
-            unsafe adding.slots[slot] = tag << 32 | UInt64(place + 1)
-            unsafe state.pointee.published.store(place + 1, ordering: .releasing)
-            if (place + 1) * 4 > (adding.slotMask + 1) * 3 { Self.grow(&adding, count: place + 1) }
+            adding.slots[slot] = tag << 32 | UInt64(place + 1)
+            state.value.published.store(place + 1, ordering: .releasing)
+            if (place + 1) * 4 > (adding.slotMask + 1) * 3 { Self.grow(&adding) }
             return place
         }
         return place.map { UInt32($0) + Principal.firstNamed }
@@ -194,24 +183,20 @@ import Synchronization
         if let from = unsafe name.unsafeBuffer.baseAddress {
             unsafe (start + nameOffset).copyMemory(from: from, byteCount: name.count)
         }
-        unsafe adding.arena = unsafe start + bytes
+        unsafe adding.arena = start + bytes
         adding.arenaLeft -= bytes
         return UnsafeRawPointer(start)
     }
 
-    private static func grow(_ adding: inout Adding, count: Int) {
+    private static func grow(_ adding: inout Adding) {
         let slotCount = (adding.slotMask + 1) * 2
-        let memory = unsafe calloc(slotCount, MemoryLayout<UInt64>.stride)
-        unsafe invariant(memory != nil, "out of memory for the names of owners")
-        let slots = unsafe memory!.bindMemory(to: UInt64.self, capacity: slotCount)
-        for old in 0...adding.slotMask where unsafe adding.slots[old] != 0 {
-            var slot = unsafe Int(adding.slots[old] >> 32) & (slotCount - 1)
-            while unsafe slots[slot] != 0 { slot = (slot + 1) & (slotCount - 1) }
-            unsafe slots[slot] = unsafe adding.slots[old]
+        var slots = [UInt64](repeating: 0, count: slotCount)
+        for entry in adding.slots where entry != 0 {
+            var slot = Int(entry >> 32) & (slotCount - 1)
+            while slots[slot] != 0 { slot = (slot + 1) & (slotCount - 1) }
+            slots[slot] = entry
         }
-        unsafe free(adding.slots)
-        unsafe adding.slots = unsafe slots
-        adding.slotMask = slotCount - 1
+        adding.slots = slots
     }
 
     // MARK: Names
@@ -246,6 +231,6 @@ extension OwnerNumbers {
     public func name(_ account: Account) {
         var name: [UInt8] = []
         account.name.append(to: &name)
-        _ = unsafe name.withUnsafeBytes { unsafe number(adding: account.id, name: $0.bytes) }
+        _ = number(adding: account.id, name: name.bytes)
     }
 }

@@ -17,15 +17,11 @@ public struct PrefixWalk: Sendable {
     /// Examines the next `steps` records, and visits those that have not expired. `visit` must not
     /// change the keyspace.
     public mutating func advance(in store: inout Store, steps: Int, _ visit: (Record) -> Void) {
-        let (table, after) = (table, after)
-        (self.after, isAtEnd) = unsafe prefix.withUnsafeBytes { prefix in
-            var page = unsafe after.withUnsafeBytes {
-                unsafe store.keyspace.list(
-                    table, prefix: prefix.bytes, after: $0.bytes, steps: steps)
-            }
-            while let record = store.keyspace.next(&page, at: store.wallMs) { visit(record) }
-            return (page.last.map { unsafe Array($0.key) } ?? after, page.isAtEnd)
-        }
+        var page = store.keyspace.list(
+            table, prefix: prefix.bytes, after: after.bytes, steps: steps)
+        while let record = store.keyspace.next(&page, at: store.wallMs) { visit(record) }
+        if let last = page.last { after = unsafe Array(last.key) }
+        isAtEnd = page.isAtEnd
     }
 }
 

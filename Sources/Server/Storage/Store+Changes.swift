@@ -91,7 +91,7 @@ extension Store {
             if journalRange.last == 0 { journalRange.first = change.position }
             journalRange.last = change.position
         }
-        journal.value.append(record)
+        unsafe journal.value.append(record)
     }
 
     /// Converts a change to a journal record, replacing the keyspace's numbers with names.

@@ -1,5 +1,6 @@
 public import Keyspace
 import Machine
+import Safety
 
 /// A table that was cleared, but still has records to delete.
 public struct TableClearing {
@@ -23,8 +24,8 @@ public struct ClearingRecord: Sendable {
     public let table: [UInt8]
     public let upTo: Stamp
 
-    public init?(_ key: UnsafeRawBufferPointer, upTo: Stamp) {
-        let parts = unsafe Array(key).split(separator: UInt8(ascii: "/"), maxSplits: 3)
+    public init?(_ key: RawSpan, upTo: Stamp) {
+        let parts = Array(key).split(separator: UInt8(ascii: "/"), maxSplits: 3)
         guard parts.count == 4, let shard = Int(String(decoding: parts[0], as: UTF8.self)),
             let shards = Int(String(decoding: parts[1], as: UTF8.self)), shards > 0,
             shards <= Slot.shardsMax
@@ -37,9 +38,9 @@ public struct ClearingRecord: Sendable {
 
     /// The part in braces decides which shard stores the record.
     public static func key(
-        _ table: UnsafeRawBufferPointer, shard: Int, of shards: Int, tag: Int
+        _ table: RawSpan, shard: Int, of shards: Int, tag: Int
     ) -> [UInt8] {
-        unsafe Array("\(shard)/\(shards)/{\(tag)}/".utf8) + Array(table)
+        Array("\(shard)/\(shards)/{\(tag)}/".utf8) + Array(table)
     }
 }
 
@@ -82,11 +83,9 @@ extension Store {
         var tag = 0
         var marker: [UInt8] = []
         repeat {
-            marker = unsafe ClearingRecord.key(name, shard: shard, of: shards, tag: tag)
+            marker = unsafe ClearingRecord.key(name.bytes, shard: shard, of: shards, tag: tag)
             tag += 1
-        } while unsafe marker.withUnsafeBytes({
-            unsafe self.shard(of: $0.bytes, in: ReservedTable.cleared) != shard
-        })
+        } while self.shard(of: marker.bytes, in: ReservedTable.cleared) != shard
         let value: StaticString = "true"
         let reply = unsafe marker.withUnsafeBytes { key in
             unsafe change(

@@ -2,6 +2,7 @@ import Cluster
 public import Identity
 import Journal
 public import Keyspace
+import Safety
 
 /// What the hidden record of an `Idempotency-Key` says about its append.
 public struct RememberedAppend {
@@ -55,7 +56,7 @@ extension Store {
         packer.bytes += log
         let text = packer.bytes
         var digest: [UInt8] = []
-        unsafe Digest.sha256(text.span.bytes).append(to: &digest)
+        Digest.sha256(text.bytes).append(to: &digest)
         let word = { (bytes: ArraySlice<UInt8>) in bytes.reduce(UInt64(0)) { $0 << 8 | UInt64($1) }
         }
         return Identifier(high: word(digest[..<8]), low: word(digest[8..<16]))
@@ -64,7 +65,7 @@ extension Store {
     /// The earlier append with this idempotency key to the log, if there was one.
     public mutating func rememberedAppend(_ digest: Identifier, to log: Key) -> RememberedAppend? {
         let name = name(of: digest, log)
-        guard let record = unsafe name.withUnsafeBytes({ unsafe keyspace.lastPart($0.bytes) }),
+        guard let record = keyspace.lastPart(name.bytes),
             record.expiresAt > wallMs
         else { return nil }
         let first = RememberedAppend(packed: unsafe Array(record.value))

@@ -94,8 +94,8 @@ extension Store {
             command.principal = writer.principal
         }
         let sharedCount = outbox.changes.count
-        let reply = unsafe Log(head).parts?.withKey(.side, name.unsafeBuffer) { side in
-            command.key = unsafe Key(LogParts.table, side, keyspace.hashing)
+        let reply = Log(head).parts?.withKey(.side, name) { side in
+            command.key = unsafe Key(LogParts.table, side.unsafeBuffer, keyspace.hashing)
             return changePart(command)
         }
         shareFirst(changeAfter: sharedCount)
@@ -156,7 +156,7 @@ extension Store {
         if isRenewal, formerExpiry < wallMs + Self.replayMsMax { return }
         var record = journalRecord(of: change)
         record.narrow(to: keyspace.spliced)
-        var entry = Entry(key: [], value: record.travelling, stamp: change.stamp)
+        var entry = unsafe Entry(key: [], value: record.travelling, stamp: change.stamp)
         entry.isSplice = true
         logs.draftedEdits[RecordName(of: change)] = DraftedEdit(base: record.base, entry: entry)
     }
@@ -227,11 +227,12 @@ extension Store {
     private mutating func writeParts(of key: Key) -> Reply.Status? {
         if let parts = logs.plan.newParts {
             let anchor = unsafe LogAnchor.value(
-                space(of: key.table), tableName(key.table), key.bytes)
+                space(of: key.table), tableName(key.table).bytes, key.bytes.bytes)
             let status = unsafe anchor.withUnsafeBytes { value in
-                unsafe parts.withKey(.anchor) { name in
+                parts.withKey(.anchor) { name in
                     var command = unsafe Command(
-                        .put, Key(LogParts.table, name, keyspace.hashing), by: logs.plan.owner,
+                        .put, Key(LogParts.table, name.unsafeBuffer, keyspace.hashing),
+                        by: logs.plan.owner,
                         value: Value(.bytes, value))
                     command.isSequel = true
                     return changePart(command).status

@@ -1,6 +1,7 @@
 import Cluster
 import Identity
 public import Keyspace
+import Safety
 
 /// Which logs of eventual tables are strong: only writes that the cluster has agreed on change them.
 /// See docs/internals/decisions/0045.
@@ -60,7 +61,7 @@ extension Store {
         for name in exceptions.sorted(by: { $0.lexicographicallyPrecedes($1) }) { packer.put(name) }
         let text = packer.bytes
         var digest: [UInt8] = []
-        unsafe Digest.sha256(text.span.bytes).append(to: &digest)
+        Digest.sha256(text.bytes).append(to: &digest)
         return digest
     }
 }

@@ -12,10 +12,10 @@ extension Store {
         if key.first == LogParts.Kind.idempotencyKey.rawValue {
             return Array(key.extracting(droppingFirst: RememberedAppend.tableAt))
         }
-        guard let anchor = unsafe keyspace.anchor(of: LogParts(ofKey: key.unsafeBuffer)) else {
+        guard let anchor = keyspace.anchor(of: LogParts(ofKey: key)) else {
             return []
         }
-        return unsafe LogAnchor.table(in: anchor.value)
+        return unsafe LogAnchor.table(in: anchor.value.bytes)
     }
 
     /// A table in the form of `headTable`.
@@ -28,9 +28,7 @@ extension Store {
     /// Whether a record belongs to a spread table. So does a part of a log whose anchor is gone.
     public mutating func isSpread(_ name: RecordName) -> Bool {
         guard name.table == ReservedTable.logs, let mapView else { return isSpread(name.table) }
-        let head = unsafe name.key.withUnsafeBytes {
-            unsafe headTable(of: $0.bytes, in: name.table)
-        }
+        let head = headTable(of: name.key.bytes, in: name.table)
         var from = Unpacker(head)
         let space = Space(rawValue: from.take(UInt64.self))
         return head.isEmpty || mapView.map.isSpread(space, table: head[8...])
@@ -65,7 +63,7 @@ extension Store {
             let change = keyspace.change(place)
             countOwnSpace(change)
             let record = journalRecord(of: change)
-            journal?.value.append(record)
+            unsafe journal?.value.append(record)
         }
         return true
     }

@@ -2,6 +2,7 @@ import Cluster
 public import Keyspace
 import Machine
 public import Pools
+import Safety
 public import Synchronization
 
 /// The node's tables, numbered once for all shards.
@@ -87,9 +88,7 @@ public import Synchronization
     /// Makes the table of Pusher's channels, with its own rules. Called before the shards start.
     public func addChannels(named name: [UInt8]) {
         known.withLock { known in
-            let number = unsafe name.withUnsafeBytes {
-                unsafe known.tables.number(adding: $0.bytes, in: .shared)
-            }
+            let number = known.tables.number(adding: name.bytes, in: .shared)
             guard let number else { return }
             known.tables[number].own.hasChannels = true
             known.tables[number].rules = known.tables[number].own.over(known.tables.inherited)

@@ -1,3 +1,5 @@
+import Safety
+
 /// One entry of a log. Its bytes are valid until the keyspace changes.
 ///
 /// ```
@@ -42,21 +44,22 @@
     var isHole: Bool { flags & Flag.hole != 0 }
 
     /// The entry that begins at `start`.
-    init(in all: UnsafeRawBufferPointer, at start: Int) {
+    init(in all: RawSpan, at start: Int) {
         var place = start + 9
         func number() -> UInt64 {
-            var (value, shift): (UInt64, UInt64) = (0, 0)
+            var value: UInt64 = 0
+            var shift: UInt64 = 0
             while true {
-                let byte = unsafe all[place]
+                let byte = all[place]
                 place += 1
                 value |= UInt64(byte & 127) &<< shift
                 if byte < 128 { return value }
                 shift += 7
             }
         }
-        let flags = unsafe all[start]
-        let stamp = unsafe Stamp(
-            rawValue: all.loadUnaligned(fromByteOffset: start + 1, as: UInt64.self))
+        let flags = all[start]
+        let stamp = Stamp(
+            rawValue: all.integer(at: start + 1, as: UInt64.self))
         let ordinal = flags & Flag.ordinal == 0 ? 0 : number()
         let ms = flags & Flag.milliseconds == 0 ? UInt64(stamp.milliseconds) : number()
         let sequence = number()
@@ -64,19 +67,19 @@
         self.flags = flags
         offset = LogOffset(stamp: stamp, ordinal: UInt32(truncatingIfNeeded: ordinal))
         id = LogID(ms, sequence)
-        unsafe bytes = UnsafeRawBufferPointer(rebasing: all[place..<place + count])
+        unsafe bytes = all.extracting(place..<place + count).unsafeBuffer
         size = place + count - start + Self.numberBytes(place + count - start)
     }
 
     /// The entry that ends at `end`.
-    init(in all: UnsafeRawBufferPointer, before end: Int) {
+    init(in all: RawSpan, before end: Int) {
         var (place, length, shift) = (end, 0, 0)
         repeat {
             place -= 1
-            length |= Int(unsafe all[place] & 127) &<< shift
+            length |= Int(all[place] & 127) &<< shift
             shift += 7
-        } while unsafe all[place] >= 128
-        unsafe self.init(in: all, at: place - length)
+        } while all[place] >= 128
+        self.init(in: all, at: place - length)
     }
 
     private static func numberBytes(_ number: Int) -> Int {

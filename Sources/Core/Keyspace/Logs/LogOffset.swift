@@ -28,7 +28,8 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
     /// nil: the text has another shape. Digits that no stamp has give `max`.
     public init?(_ text: RawSpan) {
         guard text.count == Self.textBytes, text[16] == UInt8(ascii: "_") else { return nil }
-        var (high, low): (UInt64, UInt64) = (0, 0)
+        var high: UInt64 = 0
+        var low: UInt64 = 0
         for place in 0..<16 {
             let (one, other) = (text[place] &- 0x30, text[17 + place] &- 0x30)
             guard one < 10, other < 10 else { return nil }

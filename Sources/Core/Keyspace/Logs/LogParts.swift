@@ -29,9 +29,9 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
     public static var sideNameBytesMax: Int { Key.bytesMax - prefixBytes }
 
     /// The parts that a record with this key belongs to.
-    public init(ofKey key: UnsafeRawBufferPointer) {
-        tag = unsafe key.loadUnaligned(fromByteOffset: 2, as: UInt16.self).bigEndian
-        id = unsafe Stamp(rawValue: key.loadUnaligned(fromByteOffset: 5, as: UInt64.self).bigEndian)
+    public init(ofKey key: RawSpan) {
+        tag = key.integer(at: 2, as: UInt16.self).bigEndian
+        id = Stamp(rawValue: key.integer(at: 5, as: UInt64.self).bigEndian)
     }
 
     init(tag: UInt16, id: Stamp) {
@@ -55,32 +55,33 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
 
     /// Calls `body` with the key that ends in `rest`.
     public func withKey<Answer>(
-        _ kind: Kind, _ rest: UnsafeRawBufferPointer = unsafe .init(start: nil, count: 0),
-        _ body: (UnsafeRawBufferPointer) -> Answer
+        _ kind: Kind, _ rest: RawSpan = RawSpan(),
+        _ body: (RawSpan) -> Answer
     ) -> Answer {
-        unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
+        invariant(rest.count <= Self.sideNameBytesMax, "the name of a part is too long")
+        return unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
             unsafe key[0] = kind.rawValue
             unsafe key[1] = UInt8(ascii: "{")
             unsafe key.storeBytes(of: tag.bigEndian, toByteOffset: 2, as: UInt16.self)
             unsafe key[4] = UInt8(ascii: "}")
             unsafe key.storeBytes(of: id.rawValue.bigEndian, toByteOffset: 5, as: UInt64.self)
             unsafe UnsafeMutableRawBufferPointer(rebasing: key[Self.prefixBytes...])
-                .copyMemory(from: rest)
+                .copyMemory(from: rest.unsafeBuffer)
             return unsafe body(
-                UnsafeRawBufferPointer(rebasing: key[..<(Self.prefixBytes + rest.count)]))
+                UnsafeRawBufferPointer(rebasing: key[..<(Self.prefixBytes + rest.count)]).bytes)
         }
     }
 
     func withKey<Answer>(
-        ofPage number: UInt64, _ stamp: Stamp, _ body: (UnsafeRawBufferPointer) -> Answer
+        ofPage number: UInt64, _ stamp: Stamp, _ body: (RawSpan) -> Answer
     ) -> Answer {
         unsafe withUnsafeBytes(of: (number.bigEndian, stamp.rawValue.bigEndian)) {
-            unsafe withKey(.page, $0, body)
+            unsafe withKey(.page, $0.bytes, body)
         }
     }
 
-    static func pageNumber(ofKey key: UnsafeRawBufferPointer) -> UInt64 {
-        unsafe key.loadUnaligned(fromByteOffset: prefixBytes, as: UInt64.self).bigEndian
+    static func pageNumber(ofKey key: RawSpan) -> UInt64 {
+        key.integer(at: prefixBytes, as: UInt64.self).bigEndian
     }
 }
 
@@ -102,8 +103,8 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
     var farNumber: UInt64 { number & (number - 1) }
     var count: Int { unsafe entries.count }
 
-    func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries, at: place) }
-    func entry(before place: Int) -> LogEntry { unsafe LogEntry(in: entries, before: place) }
+    func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, at: place) }
+    func entry(before place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, before: place) }
 }
 
 extension Log {
@@ -140,29 +141,29 @@ extension Keyspace {
     }
 
     public mutating func anchor(of parts: LogParts) -> Record? {
-        let record = unsafe parts.withKey(.anchor) { unsafe lastPart($0.bytes) }
+        let record = parts.withKey(.anchor) { lastPart($0) }
         return record?.isTombstone == false ? record : nil
     }
 
     public mutating func side(_ name: RawSpan, of log: Log) -> Record? {
         guard name.count <= LogParts.sideNameBytesMax else { return nil }
-        let record = unsafe log.parts?.withKey(.side, name.unsafeBuffer) {
-            unsafe lastPart($0.bytes)
+        let record = log.parts?.withKey(.side, name) {
+            lastPart($0)
         }
         return record?.isTombstone == false ? record : nil
     }
 
     mutating func page(_ number: UInt64, _ stamp: Stamp, of log: Log) -> LogPage? {
-        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
-            unsafe lastPart($0.bytes)
+        let record = log.state.parts.withKey(ofPage: number, stamp) {
+            lastPart($0)
         }
         guard let record, !record.isTombstone else { return nil }
-        let value = unsafe record.value
+        let value = unsafe RawSpan(unsafeBuffer: record.value)
         return unsafe LogPage(
             number: number, stamp: stamp,
-            previous: Stamp(rawValue: value.loadUnaligned(as: UInt64.self)),
-            far: Stamp(rawValue: value.loadUnaligned(fromByteOffset: 8, as: UInt64.self)),
-            entries: UnsafeRawBufferPointer(rebasing: value[LogPage.headBytes...]))
+            previous: Stamp(rawValue: value.integer(at: 0)),
+            far: Stamp(rawValue: value.integer(at: 8)),
+            entries: value.extracting(LogPage.headBytes...).unsafeBuffer)
     }
 
     /// A page between the log's first page and its tail. nil: this node lacks a page on the way.
@@ -194,8 +195,8 @@ extension Keyspace {
     /// Whether a page is gone for good. One side of a partition may have deleted it, while the
     /// other side wrote the head that has won.
     mutating func isLost(page number: UInt64, _ stamp: Stamp, of log: Log) -> Bool {
-        let record = unsafe log.state.parts.withKey(ofPage: number, stamp) {
-            unsafe lastPart($0.bytes)
+        let record = log.state.parts.withKey(ofPage: number, stamp) {
+            lastPart($0)
         }
         return record?.isTombstone ?? isSettled(stamp)
     }
@@ -246,7 +247,7 @@ extension Keyspace {
     /// needs none. The anchor comes last, so that a restart finds the rest.
     public mutating func needlessPart(of parts: LogParts, before firstPage: UInt64?) -> Record? {
         if let page = firstPart(.page, of: parts),
-            unsafe LogParts.pageNumber(ofKey: page.key) < firstPage ?? .max
+            unsafe LogParts.pageNumber(ofKey: page.key.bytes) < firstPage ?? .max
         {
             return page
         }
@@ -254,9 +255,9 @@ extension Keyspace {
     }
 
     public mutating func firstPart(_ kind: LogParts.Kind, of parts: LogParts) -> Record? {
-        unsafe parts.withKey(kind) { prefix in
-            var found = unsafe list(
-                LogParts.table, prefix: prefix.bytes, after: RawSpan(), steps: 1)
+        parts.withKey(kind) { prefix in
+            var found = list(
+                LogParts.table, prefix: prefix, after: RawSpan(), steps: 1)
             return next(&found, at: .min)
         }
     }

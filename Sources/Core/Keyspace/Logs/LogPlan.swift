@@ -1,3 +1,5 @@
+import Safety
+
 /// The commands that carry out one write to a log: its new pages, and then its head. A page counts
 /// only once the head names it, so the write is atomic without a transaction.
 ///
@@ -61,7 +63,7 @@
     ) -> UnsafeMutableRawPointer {
         let start = unsafe pages.extend(by: 8 + LogParts.pageKeyBytes + bytes)
         unsafe start.storeBytes(of: UInt64(bytes) | UInt64(hole) << 32, as: UInt64.self)
-        unsafe parts.withKey(ofPage: number, stamp) { unsafe (start + 8).fill(from: $0) }
+        parts.withKey(ofPage: number, stamp) { unsafe (start + 8).fill(from: $0.unsafeBuffer) }
         pageCount += 1
         return unsafe start + 8 + LogParts.pageKeyBytes
     }
@@ -120,7 +122,8 @@
 
     func entry(inTailAt place: Int) -> LogEntry {
         unsafe place < stored.count
-            ? LogEntry(in: stored, at: place) : LogEntry(in: fresh, at: place - stored.count)
+            ? LogEntry(in: stored.bytes, at: place)
+            : LogEntry(in: fresh.bytes, at: place - stored.count)
     }
 
     mutating func count(_ entry: LogEntry, _ sign: Int) {
@@ -274,7 +277,7 @@ extension Keyspace {
             from: copied)
         var place = 0
         while place < copied.count {
-            let entry = unsafe LogEntry(in: copied, at: place)
+            let entry = unsafe LogEntry(in: copied.bytes, at: place)
             guard entry.offset > planned.state.end, entry.id > planned.state.lastID else {
                 return .idTooSmall
             }

@@ -96,7 +96,7 @@ extension RESPWriter {
             bulk(EntryFields.dataName)
             return unsafe bulk(entry.bytes)
         }
-        var fields = unsafe EntryFields(entry.bytes)
+        var fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
         array(fields.count)
         for _ in 0..<fields.count { unsafe bulk(fields.next()) }
     }

@@ -23,25 +23,25 @@ struct JobInbox<Work: BackgroundJob>: Sendable {
 
     /// False: the queue of the workers is full.
     func submit(_ work: Work, to workers: WorkerPool) -> Bool {
-        let job = Job(inbox: inbox) {
-            $0.assumingMemoryBound(to: Envelope.self).pointee.work.run()
+        let job = unsafe Job(inbox: inbox) {
+            unsafe $0.assumingMemoryBound(to: Envelope.self).pointee.work.run()
         }
         let envelope = Envelope.Place.allocate(capacity: 1)
-        envelope.initialize(to: Envelope(job: job, work: work))
-        if workers.submit(Envelope.asJob(envelope)) { return true }
-        Envelope.free(envelope)
+        unsafe envelope.initialize(to: Envelope(job: job, work: work))
+        if unsafe workers.submit(Envelope.asJob(envelope)) { return true }
+        unsafe Envelope.free(envelope)
         return false
     }
 
     /// The jobs that have returned since the last call, oldest first.
     func takeReturned() -> [Work] {
         var returned: [Work] = []
-        var next = inbox.drain()
-        while let job = next {
-            next = job.pointee.next
-            let envelope = Envelope.of(job)
-            returned.append(unsafeDowncast(envelope.pointee.work, to: Work.self))
-            Envelope.free(envelope)
+        var next = unsafe inbox.drain()
+        while let job = unsafe next {
+            unsafe next = unsafe job.pointee.next
+            let envelope = unsafe Envelope.of(job)
+            unsafe returned.append(unsafeDowncast(envelope.pointee.work, to: Work.self))
+            unsafe Envelope.free(envelope)
         }
         return returned
     }

@@ -102,7 +102,9 @@ public struct ShardJournal: ~Copyable {
         wantedSegment = max(wantedSegment, segment)
     }
 
-    @unsafe public mutating func append(_ record: borrowing JournalRecord) { writer.append(record) }
+    @unsafe public mutating func append(_ record: borrowing JournalRecord) {
+        unsafe writer.append(record)
+    }
 
     public mutating func append(_ end: TransactionEnd) -> CommitPosition { writer.append(end) }
 

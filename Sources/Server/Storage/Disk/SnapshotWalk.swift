@@ -40,7 +40,7 @@ import Synchronization
     /// The first segment of the journal that the snapshot does not replace.
     var segment: UInt32 = 0
     /// Row buffers that are free, and how many are with the worker.
-    var free: [RowsJob] = unsafe []
+    var free: [RowsJob] = []
     var rowsOut = 0
     /// The size of the journal when its growth was last counted.
     var countedJournalBytes: UInt64 = 0
@@ -49,8 +49,8 @@ import Synchronization
 
     /// Whether there is a free row buffer, and either records to copy or rows to hand over.
     var canContinue: Bool {
-        guard let next = unsafe free.first else { return false }
-        return unsafe !isAtEnd || !next.rows.isEmpty
+        guard let next = free.first else { return false }
+        return !isAtEnd || !next.rows.isEmpty
     }
 
     /// Two row buffers keep both the shard and the worker busy.
@@ -187,7 +187,7 @@ extension Store {
         snapshot.cursor = 0
         snapshot.isAtEnd = false
         for _ in 0..<SnapshotWalk.rowsPerShard {
-            unsafe snapshot.free.append(
+            snapshot.free.append(
                 RowsJob(shard: shard, for: snapshotter))
         }
     }
@@ -195,12 +195,12 @@ extension Store {
     private mutating func continueWalk(_ snapshotter: Snapshotter, since start: UInt64) {
         while snapshot.canContinue {
             let job = snapshot.free[0]
-            if unsafe !job.rows.isFull, !snapshot.isAtEnd {
-                snapshot.isAtEnd = unsafe !step(job.rows)
+            if !job.rows.isFull, !snapshot.isAtEnd {
+                snapshot.isAtEnd = !step(job.rows)
             }
             // If the worker's queue is full, the rows are handed over in a later turn.
             if job.rows.isFull || snapshot.isAtEnd,
-                unsafe !handOver(job, snapshotter)
+                !handOver(job, snapshotter)
             {
                 break
             }
@@ -243,7 +243,7 @@ extension Store {
     private mutating func handOver(_ job: RowsJob, _ snapshotter: Snapshotter) -> Bool {
         if job.rows.isEmpty { return true }
         guard snapshotter.add(job, returningTo: durability.rowsInboxes[shard]) else { return false }
-        unsafe snapshot.free.removeFirst()
+        snapshot.free.removeFirst()
         snapshot.rowsOut += 1
         return true
     }

@@ -47,11 +47,11 @@ public final class DumpExport {
     }
 
     func add(_ row: DumpRow) throws(SystemError) {
-        let key = unsafe Array(row.key)
+        let key = Array(row.key)
         let expiresAtMs = row.expiresAtMs == 0 ? nil : row.expiresAtMs
         switch row.kind {
         case .list:
-            let list = unsafe ListForm(row.value)
+            let list = unsafe ListForm(row.value.unsafeBuffer)
             var place = 0
             writer.beginList()
             while place < list.used {
@@ -61,7 +61,7 @@ public final class DumpExport {
             }
             writer.endList(key, expiresAtMs: expiresAtMs)
         case .hash, .set, .sortedSet:
-            let members = unsafe Members(row.value)
+            let members = unsafe Members(row.value.unsafeBuffer)
             let kind: RDBWriter.Collection =
                 switch row.kind {
                 case .hash: .hash
@@ -79,9 +79,9 @@ public final class DumpExport {
                 writer.text(Array(member.name))
                 if row.kind == .sortedSet { writer.score(member.score) }
             }
-        case .log: return try unsafe addPart(row.value, key, expiresAtMs)
-        case .json: writer.string(key, unsafe Self.text(row.value), expiresAtMs: expiresAtMs)
-        case .bytes: writer.string(key, unsafe Array(row.value), expiresAtMs: expiresAtMs)
+        case .log: return try addPart(row.value, key, expiresAtMs)
+        case .json: writer.string(key, Self.text(row.value), expiresAtMs: expiresAtMs)
+        case .bytes: writer.string(key, Array(row.value), expiresAtMs: expiresAtMs)
         }
         written += 1
         if writer.count >= Self.bufferBytes { try drain() }
@@ -90,7 +90,7 @@ public final class DumpExport {
     /// Adds a record of any kind, in one step.
     public func add(_ record: Record, in keyspace: inout Keyspace) throws(SystemError) {
         guard record.kind == .log else {
-            return try add(
+            return try unsafe add(
                 DumpRow(
                     key: record.key.bytes, kind: record.kind, value: record.value.bytes,
                     expiresAtMs: record.expiresAt))
@@ -103,14 +103,14 @@ public final class DumpExport {
     private func addPart(_ value: RawSpan, _ key: [UInt8], _ expiresAtMs: Int64?)
         throws(SystemError)
     {
-        let (part, label, bytesAt) = unsafe DumpRows.part(value)
+        let (part, label, bytesAt) = DumpRows.part(value)
         switch part {
         case .broken: throw incomplete
         case .end, .dropped:
             let stream = streams[database]?.removeValue(forKey: key)
             if let stream, part == .end { try add(stream, key, expiresAtMs) }
         default:
-            unsafe streams[database, default: [:]][key, default: RDBStream()].take(
+            streams[database, default: [:]][key, default: RDBStream()].take(
                 part, label, value.extracting(droppingFirst: bytesAt))
         }
     }
@@ -130,7 +130,7 @@ public final class DumpExport {
     /// Converts a record's value to its Redis form. nil: a page of a log is not on this node.
     static func value(of record: Record, in keyspace: inout Keyspace) -> RDBValue? {
         switch record.kind {
-        case .json: return .string(unsafe text(record.value))
+        case .json: return .string(unsafe text(record.value.bytes))
         case .bytes: return .string(unsafe Array(record.value))
         case .log: return RDBStream(record, in: &keyspace).map { .stream($0) }
         case .list:
@@ -183,12 +183,12 @@ public final class DumpExport {
     }
 
     private static func text(_ json: RawSpan) -> [UInt8] {
-        guard unsafe json.first == UInt8(ascii: "\"") else { return unsafe Array(json) }
+        guard json.first == UInt8(ascii: "\"") else { return Array(json) }
         return unsafe [UInt8](
-            unsafeUninitializedCapacity: JSONString.decodedCountMax(json.bytes)
+            unsafeUninitializedCapacity: JSONString.decodedCountMax(json)
         ) { room, count in
             count =
-                unsafe JSONString.decode(json.bytes, into: UnsafeMutableRawBufferPointer(room)) ?? 0
+                unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
         }
     }
 }

@@ -186,7 +186,7 @@ public struct DumpImport {
             unsafe record.table = table
             unsafe record.key = key
             unsafe record.value = value
-            rows.add(record)
+            unsafe rows.add(record)
         }
     }
 

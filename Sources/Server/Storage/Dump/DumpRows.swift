@@ -1,5 +1,6 @@
 public import Keyspace
 import Machine
+import Safety
 
 /// A buffer for records of one database on their way from a shard to the dump's file.
 ///
@@ -25,7 +26,7 @@ import Machine
     var isFull: Bool { bytes.count >= Self.bytesTarget }
 
     func add(_ record: Record) {
-        unsafe add(record.kind, record.key, [], record.value, record.expiresAt)
+        unsafe add(record.kind, record.key.bytes, [], record.value.bytes, record.expiresAt)
     }
 
     /// The value of a log's row is: part u8 · length of the label u16 · label · bytes.
@@ -34,7 +35,7 @@ import Machine
         of key: RawSpan, expiresAt: Int64
     ) {
         let head = [part.rawValue, UInt8(label.count & 0xFF), UInt8(label.count >> 8)] + label
-        unsafe add(.log, key, head, bytes, expiresAt)
+        add(.log, key, head, bytes, expiresAt)
     }
 
     static func part(_ value: RawSpan) -> (StreamExport.Part, label: [UInt8], bytesAt: Int) {
@@ -58,7 +59,7 @@ import Machine
     }
 
     private func append(_ number: some FixedWidthInteger) {
-        withUnsafeBytes(of: number) { bytes.append(contentsOf: $0) }
+        unsafe withUnsafeBytes(of: number) { unsafe bytes.append(contentsOf: $0) }
     }
 
     func clear() {

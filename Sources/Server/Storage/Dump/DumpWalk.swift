@@ -1,5 +1,6 @@
 import Keyspace
 import Machine
+import Safety
 import Synchronization
 
 /// One shard's progress through the running dump.
@@ -19,7 +20,7 @@ import Synchronization
     /// its database.
     var isFilled = false
     /// Row buffers that are free, and how many are with the worker.
-    var free: [DumpRowsJob] = unsafe []
+    var free: [DumpRowsJob] = []
     var rowsOut = 0
 
     /// Two row buffers keep both the shard and the worker busy.
@@ -38,18 +39,18 @@ extension Store {
         if !dump.isWalking { beginDump(latest, dumper) }
         readDumpRows()
         let start = Clock.monotonicNs()
-        let isIdle = unsafe dump.free.isEmpty
+        let isIdle = dump.free.isEmpty
         while let job = dump.free.first {
             if !dump.isFilled {
                 guard !dump.tables.isEmpty else { break }
-                unsafe fill(job.rows)
+                fill(job.rows)
             }
             if dump.isFilled {
                 // If the worker's queue is full, the rows are handed over in a later turn.
-                guard unsafe dumper.add(job, returningTo: durability.dumpInboxes[shard]) else {
+                guard dumper.add(job, returningTo: durability.dumpInboxes[shard]) else {
                     break
                 }
-                unsafe dump.free.removeFirst()
+                dump.free.removeFirst()
                 dump.rowsOut += 1
                 dump.isFilled = false
             }
@@ -65,7 +66,7 @@ extension Store {
 
     /// Whether the next turn should begin without sleeping.
     public var dumpContinues: Bool {
-        guard dump.isWalking, unsafe !dump.free.isEmpty else {
+        guard dump.isWalking, !dump.free.isEmpty else {
             return false
         }
         return dump.isFilled || !dump.tables.isEmpty
@@ -92,7 +93,7 @@ extension Store {
             }
         }
         for _ in 0..<DumpWalk.rowsPerShard {
-            unsafe dump.free.append(
+            dump.free.append(
                 DumpRowsJob(for: dumper))
         }
         dumper.begin(
@@ -127,7 +128,7 @@ extension Store {
 
     private mutating func add(_ record: Record, to rows: DumpRows) {
         guard record.kind == .log else { return rows.add(record) }
-        dump.stream = unsafe StreamExport(record, in: &keyspace) {
+        dump.stream = StreamExport(record, in: &keyspace) {
             unsafe rows.add($0, $1, $2, of: record.key.bytes, expiresAt: 0)
             return true
         }
@@ -139,16 +140,16 @@ extension Store {
         guard var stream = dump.stream.take() else { return }
         let name = stream.key
         defer { dump.isFilled = rows.isFull }
-        let record = unsafe keyspace.get(name.bytes, in: table, at: wallMs)
+        let record = keyspace.get(name.bytes, in: table, at: wallMs)
         var last: StreamExport.Part? = .dropped
         if let record, record.kind == .log, record.created == stream.created {
-            last = unsafe stream.copy(Log(record), in: &keyspace) {
-                unsafe rows.add($0, $1, $2, of: name.bytes, expiresAt: 0)
+            last = stream.copy(Log(record), in: &keyspace) {
+                rows.add($0, $1, $2, of: name.bytes, expiresAt: 0)
                 return !rows.isFull
             }
         }
         guard let last else { return dump.stream = stream }
-        unsafe rows.add(
+        rows.add(
             last, [], RawSpan(), of: name.bytes, expiresAt: record?.expiresAt ?? 0)
         if last == .dropped, let record { add(record, to: rows) }
     }

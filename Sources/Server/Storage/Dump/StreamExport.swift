@@ -1,5 +1,6 @@
 public import Journal
 public import Keyspace
+import Safety
 
 /// Copies a log for a dump, part by part: its head, its groups, and the entries that it had then.
 ///
@@ -24,9 +25,9 @@ struct StreamExport {
     /// Passes on the head and the groups.
     init(_ record: Record, in keyspace: inout Keyspace, _ take: Taking) {
         (key, created, lastID) = (unsafe Array(record.key), record.created, Log(record).lastID)
-        _ = unsafe take(.head, [], record.written)
+        _ = unsafe take(.head, [], record.written.bytes)
         for (name, group) in keyspace.groupRecords(of: Log(record)) {
-            _ = unsafe take(.group, name, group.written)
+            _ = unsafe take(.group, name, group.written.bytes)
         }
     }
 
@@ -36,7 +37,7 @@ struct StreamExport {
         while let entry = keyspace.next(&cursor), entry.id <= lastID {
             copiedID = entry.id
             let part: Part = entry.kind == .fields ? .fields : .data
-            guard unsafe take(part, entry.id.packed, entry.bytes) else { return nil }
+            guard unsafe take(part, entry.id.packed, entry.bytes.bytes) else { return nil }
         }
         return cursor.state == .ready ? .end : .broken
     }
@@ -49,21 +50,21 @@ extension RDBStream {
         func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan)
             -> Bool
         {
-            unsafe stream.take(part, label, bytes)
+            stream.take(part, label, bytes)
             return true
         }
-        var export = unsafe StreamExport(record, in: &keyspace, take)
-        guard unsafe export.copy(Log(record), in: &keyspace, take) == .end else { return nil }
+        var export = StreamExport(record, in: &keyspace, take)
+        guard export.copy(Log(record), in: &keyspace, take) == .end else { return nil }
         self = stream
     }
 
     mutating func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan) {
         switch part {
         case .head:
-            let log = unsafe Log(bytes)
+            let log = Log(bytes.unsafeBuffer)
             (lastID, deletedIDMax) = (log.lastID, log.deletedIDMax)
             entriesAdded = Int64(clamping: log.addedCount)
-        case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes))))
+        case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
         case .fields:
             var fields = unsafe EntryFields(bytes)
             add(

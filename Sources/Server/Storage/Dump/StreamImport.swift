@@ -1,6 +1,7 @@
 import Journal
 import Keyspace
 import Machine
+import Safety
 
 /// The writes that make a log of a dump's stream.
 extension RDBStream {
@@ -84,19 +85,16 @@ struct StreamImport: ~Copyable {
         _ stream: RDBStream, of entry: RDBEntry, in table: [UInt8],
         _ take: (Record, _ table: [UInt8]) throws(LoadFailure) -> Void
     ) throws(LoadFailure) {
-        let isBuilt = unsafe table.withUnsafeBytes { table in
-            unsafe entry.key.withUnsafeBytes { key in
-                var write = unsafe LogWrite(Key(Self.heads, key, keyspace.hashing), reach: .all)
-                write.expiry = entry.expiresAtMs.map { .at($0) } ?? .never
-                return unsafe build(stream, write, in: table)
-            }
+        let isBuilt = unsafe entry.key.withUnsafeBytes { key in
+            var write = unsafe LogWrite(Key(Self.heads, key, keyspace.hashing), reach: .all)
+            write.expiry = entry.expiresAtMs.map { .at($0) } ?? .never
+            return build(stream, write, in: table.bytes)
         }
         guard isBuilt else { throw LoadFailure("a stream of the dump does not fit into memory") }
-        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let names = [(Self.heads, table), (LogParts.table, ReservedTable.name(LogParts.table))]
         for (number, name) in names {
-            var page = unsafe keyspace.list(
-                number, prefix: all.bytes, after: all.bytes, steps: .max)
+            var page = keyspace.list(
+                number, prefix: RawSpan(), after: RawSpan(), steps: .max)
             while let record = keyspace.next(&page, at: nowMs) { try take(record, name) }
         }
         for (number, _) in names {
@@ -105,11 +103,11 @@ struct StreamImport: ~Copyable {
     }
 
     private mutating func build(
-        _ stream: RDBStream, _ write: LogWrite, in table: UnsafeRawBufferPointer
+        _ stream: RDBStream, _ write: LogWrite, in table: RawSpan
     ) -> Bool {
         var isWhole = true
         stream.eachWrite(write) { write, entries in
-            isWhole = unsafe carryOut(write, entries, in: table)
+            isWhole = carryOut(write, entries, in: table)
             return isWhole
         }
         guard isWhole, let head = keyspace.get(write.key, at: nowMs) else { return false }
@@ -120,11 +118,11 @@ struct StreamImport: ~Copyable {
     }
 
     private mutating func carryOut(
-        _ write: LogWrite, _ entries: [NewLogEntry], in table: UnsafeRawBufferPointer
+        _ write: LogWrite, _ entries: [NewLogEntry], in table: RawSpan
     ) -> Bool {
-        let offset = unsafe ReservedTable.name(LogParts.table).withUnsafeBytes {
-            unsafe Slot.offset(.shared, table: table.bytes) &- Slot.offset(.shared, table: $0.bytes)
-        }
+        let partsTable = ReservedTable.name(LogParts.table)
+        let offset =
+            Slot.offset(.shared, table: table) &- Slot.offset(.shared, table: partsTable.bytes)
         let reply = unsafe entries.withUnsafeBufferPointer {
             unsafe keyspace.plan(write, $0, into: &plan, at: nowMs) {
                 unsafe Slot.of(write.key.bytes.bytes, offset: offset)
@@ -133,7 +131,8 @@ struct StreamImport: ~Copyable {
         guard reply.status == .done, let head = plan.head else { return reply.status == .done }
         var isWhole = true
         if let parts = plan.newParts {
-            isWhole = unsafe LogAnchor.value(.shared, table, write.key.bytes).withUnsafeBytes {
+            isWhole = unsafe LogAnchor.value(.shared, table, write.key.bytes.bytes).withUnsafeBytes
+            {
                 put(
                     unsafe Command(.put, write.key, value: Value(.bytes, $0)), as: .anchor, [],
                     of: parts)
@@ -149,12 +148,10 @@ struct StreamImport: ~Copyable {
     private mutating func put(
         _ command: Command, as kind: LogParts.Kind, _ name: [UInt8], of parts: LogParts
     ) -> Bool {
-        unsafe name.withUnsafeBytes { name in
-            unsafe parts.withKey(kind, name) { key in
-                var command = command
-                command.key = unsafe Key(LogParts.table, key, keyspace.hashing)
-                return run(command)
-            }
+        parts.withKey(kind, name.bytes) { key in
+            var command = command
+            command.key = unsafe Key(LogParts.table, key.unsafeBuffer, keyspace.hashing)
+            return run(command)
         }
     }
 

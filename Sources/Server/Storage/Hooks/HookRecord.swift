@@ -1,6 +1,7 @@
 public import Cluster
 public import Identity
 import Keyspace
+import Safety
 
 /// The name of a record in `ReservedTable.hooks`. `id` is a hook's owner and name.
 ///
@@ -27,7 +28,7 @@ public enum HookRecord {
         var number = 0
         while true {
             let tag = Array("{\(number)}".utf8)
-            let slot = unsafe tag.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
+            let slot = Slot.of(tag.bytes, offset: offset)
             if Slot.group(slot) == 0 { return tag }
             number += 1
         }

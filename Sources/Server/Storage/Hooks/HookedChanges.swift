@@ -201,7 +201,6 @@ extension Store {
         hooked.append(change, bytesMax: bytesMax)
         guard !hooked.isAnnounced else { return }
         hooked.isAnnounced = true
-        let none = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        unsafe changedKeys.append(.hooked, none.bytes, in: change.table, of: change.owner)
+        changedKeys.append(.hooked, RawSpan(), in: change.table, of: change.owner)
     }
 }

@@ -70,21 +70,21 @@ public struct Loading: Sendable {
                 "torn end cut", ("file", cut.file), ("offset", cut.offset),
                 ("bytes", cut.bytes))
         }
-        var loaders = unsafe try read(recovery, verdicts)
+        var loaders = try read(recovery, verdicts)
         // Strong tables and the result of `CONFIG SET eviction` are known only after a full pass. A
         // second pass does not evict what they protect.
         var second = self
-        for rule in unsafe loaders.flatMap({ unsafe $0.value.found.rules }) {
+        for rule in loaders.flatMap({ $0.value.found.rules }) {
             if rule == SharedOption.eviction.rule("lru") { second.keyspace.eviction = .lru }
             if rule == SharedOption.eviction.rule("none") { second.keyspace.eviction = .none }
         }
         let evicts = second.keyspace.eviction == .lru
-        if unsafe loaders.contains(where: { unsafe $0.value.mayHaveLost(ifEvicting: evicts) }) {
-            while let loader = unsafe loaders.popLast() {
-                unsafe loader.value.keyspace.releaseQuota()
+        if loaders.contains(where: { $0.value.mayHaveLost(ifEvicting: evicts) }) {
+            while let loader = loaders.popLast() {
+                loader.value.keyspace.releaseQuota()
                 _ = loader.take()
             }
-            unsafe loaders = try second.read(recovery, verdicts)
+            loaders = try second.read(recovery, verdicts)
         }
         let stamp = max(stampMin, verdicts.joined().map(\.stampMax).max() ?? stampMin)
         var accounts: [Account] = []
@@ -93,12 +93,12 @@ public struct Loading: Sendable {
         var excess = 0
         for loader in loaders {
             loader.value.keyspace.restore(stamp)
-            unsafe accounts += loader.value.accounts
-            unsafe records += UInt64(
+            accounts += loader.value.accounts
+            records += UInt64(
                 loader.value.keyspace.count
                     - loader.value.keyspace.count(of: ReservedTable.logs))
-            unsafe excess += loader.value.keyspace.excessBytes
-            found.add(unsafe loader.value.found)
+            excess += loader.value.keyspace.excessBytes
+            found.add(loader.value.found)
         }
         if excess > 0, !evicts {
             log.warn(
@@ -111,7 +111,7 @@ public struct Loading: Sendable {
         }
         let files = RunFiles(
             disk, after: recovery, verdicts, shards: shardCount, zeroed: policy.zeroesSegments)
-        var loaded: [MoveBox<LoadedShard>] = unsafe []
+        var loaded: [MoveBox<LoadedShard>] = []
         for (number, loader) in loaders.enumerated() {
             let writer = try makeWriter(for: number, files)
             let parts = loader.take()
@@ -126,7 +126,7 @@ public struct Loading: Sendable {
                 "loaded", ("records", records), ("log_bytes", journalBytes),
                 ("ms", Clock.monotonicMs() - startMs))
         }
-        return unsafe Loaded(
+        return Loaded(
             shards: loaded, files: files, journalBytes: UInt64(journalBytes),
             snapshotBytes: UInt64(recovery.snapshot?.bytes ?? 0), found: found)
     }
@@ -144,7 +144,7 @@ public struct Loading: Sendable {
     /// Reads everything and changes no file: a torn end is skipped, but not cut.
     public func readOnly() throws(LoadFailure) -> [MoveBox<ShardLoader>] {
         let recovery = try journal { () throws(JournalFailure) in try Recovery.open(disk) }
-        return unsafe try read(recovery, try examine(recovery))
+        return try read(recovery, try examine(recovery))
     }
 
     private func journal<Answer>(
@@ -182,7 +182,7 @@ public struct Loading: Sendable {
     private func read(
         _ recovery: Recovery, _ verdicts: [[JournalSource.Verdict]]
     ) throws(LoadFailure) -> [MoveBox<ShardLoader>] {
-        var loaders: [MoveBox<ShardLoader>] = unsafe []
+        var loaders: [MoveBox<ShardLoader>] = []
         for number in 0..<shardCount {
             do throws(ReservationRefused) {
                 let loader = ShardLoader(
@@ -203,7 +203,7 @@ public struct Loading: Sendable {
         try onThreads(shardCount, "load") { [loaders] number in
             let loader = loaders[number]
             let expected = recovery.recordsExpected(for: number, of: shardCount)
-            unsafe loader.value.keyspace.beginLoading(expecting: expected)
+            loader.value.keyspace.beginLoading(expecting: expected)
             do throws(JournalFailure) {
                 try recovery.read(
                     disk, for: number, of: shardCount, verdicts: verdicts, undone: undone,
@@ -221,19 +221,19 @@ public struct Loading: Sendable {
             } catch {
                 return results.fail(LoadFailure(error, in: directory))
             }
-            unsafe loader.value.finish(at: nowMs)
-            if let failure = unsafe loader.value.failure { return results.fail(failure) }
+            loader.value.finish(at: nowMs)
+            if let failure = loader.value.failure { return results.fail(failure) }
             results.set(number, ())
         }
         _ = try results.all()
-        let clearings = unsafe loaders.flatMap { unsafe $0.value.clearings }
+        let clearings = loaders.flatMap { $0.value.clearings }
         if !clearings.isEmpty {
             try onThreads(shardCount, "clear") { [loaders] number in
                 let loader = loaders[number]
-                for clearing in clearings { unsafe loader.value.resume(clearing) }
+                for clearing in clearings { loader.value.resume(clearing) }
             }
         }
-        return unsafe loaders
+        return loaders
     }
 
     /// Runs one thread for each number and waits for all of them. Logs the progress every second. A

@@ -3,6 +3,7 @@ public import Identity
 import Journal
 public import Keyspace
 import Options
+import Safety
 
 /// What loading has found in the node's own tables, and hands to other parts of the node.
 public struct StoredValues {
@@ -73,7 +74,7 @@ public struct StoredValues {
 
     @unsafe mutating func take(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
-        let applied = replay.take(
+        let applied = unsafe replay.take(
             record, key, owner: RecordOwner(rawValue: lastNumber),
             contentType: contentType(of: record), at: nowMs, into: &keyspace)
         switch applied {
@@ -92,7 +93,7 @@ public struct StoredValues {
 
     @unsafe mutating func passOver(_ record: borrowing JournalRecord, at nowMs: Int64) {
         guard failure == nil, let key = key(of: record) else { return }
-        replay.passOver(
+        unsafe replay.passOver(
             record, key, owner: RecordOwner(rawValue: lastNumber),
             contentType: contentType(of: record), at: nowMs)
     }
@@ -105,8 +106,8 @@ public struct StoredValues {
     /// Finds the numbers that this run gives to the record's table and owner. Returns the key with
     /// its table, and leaves the owner in `lastNumber`.
     private mutating func key(of record: borrowing JournalRecord) -> Key? {
-        if unsafe !isNamed(lastTable, record.space, record.table) {
-            guard let table = unsafe table(record.space, record.table) else {
+        if unsafe !isNamed(lastTable, record.space, record.table.bytes) {
+            guard let table = unsafe table(record.space, record.table.bytes) else {
                 failure = LoadFailure("the data files contain more tables than a node supports")
                 return nil
             }
@@ -122,18 +123,17 @@ public struct StoredValues {
         guard tables[table].space == space, let known = unsafe tables.name(table) else {
             return false
         }
-        return name.equals(known.bytes)
+        return unsafe name.equals(known.bytes)
     }
 
     private mutating func table(_ space: Space, _ name: RawSpan) -> TableNumber? {
-        if let known = unsafe tables.number(of: name, in: space) { return known }
-        return unsafe registry.number(of: name, in: space, adding: true, updating: &tables)
+        if let known = tables.number(of: name, in: space) { return known }
+        return registry.number(of: name, in: space, adding: true, updating: &tables)
     }
 
     private mutating func findOwner(_ owner: OwnerID) {
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         let id = Identifier(high: owner.high, low: owner.low)
-        guard let number = unsafe owners.number(adding: id, name: nameless.bytes) else {
+        guard let number = owners.number(adding: id, name: RawSpan()) else {
             failure = LoadFailure("the data files contain more users than a node supports")
             return
         }
@@ -145,8 +145,8 @@ public struct StoredValues {
     mutating func finish(at nowMs: Int64) {
         hasEvicted = keyspace.evicts && keyspace.isFullFromLoading
         keyspace.finishLoading()
-        unsafe forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
-            guard let account = unsafe Account(encoded: value) else {
+        forEach(ReservedTable.accounts, at: nowMs) { loader, _, value in
+            guard let account = Account(encoded: value) else {
                 loader.failure = LoadFailure(
                     "an account was written by a newer version; start with that version")
                 return
@@ -154,50 +154,49 @@ public struct StoredValues {
             loader.accounts.append(account)
             loader.owners.name(account)
         }
-        unsafe forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
-            unsafe loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
-            guard let id = unsafe Identifier(key), value.count > 2 else { return }
+        forEach(ReservedTable.owners, at: nowMs) { loader, key, value in
+            loader.keyspace.quota?.adoptBackend(recordKey: key, loader.owners)
+            guard let id = Identifier(key), value.count > 2 else { return }
             // The name is a JSON string of plain characters.
             let name = value.extracting(1..<value.count - 1)
-            _ = unsafe loader.owners.number(adding: id, name: name)
+            _ = loader.owners.number(adding: id, name: name)
         }
-        unsafe forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
-            if let id = unsafe Identifier(key),
-                let end = unsafe EndedLogins.End(id, encoded: value)
+        forEach(ReservedTable.logins, at: nowMs) { loader, key, value in
+            if let id = Identifier(key),
+                let end = EndedLogins.End(id, encoded: value)
             {
                 loader.found.endedLogins.append(end)
             }
         }
-        unsafe forEach(ReservedTable.apiKeys, at: nowMs) { loader, _, value in
-            guard let key = unsafe StoredKey(encoded: Array(value)) else {
+        forEach(ReservedTable.apiKeys, at: nowMs) { loader, _, value in
+            guard let key = StoredKey(encoded: Array(value)) else {
                 loader.failure = LoadFailure(
                     "an API key was written by a newer version; start with that version")
                 return
             }
             loader.found.apiKeys.append(key)
         }
-        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var cleared = unsafe keyspace.list(
-            ReservedTable.cleared, prefix: all.bytes, after: all.bytes, steps: .max)
+        var cleared = keyspace.list(
+            ReservedTable.cleared, prefix: RawSpan(), after: RawSpan(), steps: .max)
         while let record = keyspace.next(&cleared, at: nowMs) {
-            if let mark = unsafe ClearingRecord(record.key, upTo: record.stamp) {
+            if let mark = unsafe ClearingRecord(record.key.bytes, upTo: record.stamp) {
                 clearings.append(mark)
             }
         }
-        unsafe forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
+        forEach(ReservedTable.settings, at: nowMs) { loader, key, value in
             if Array(key) == StoredSetting.functionsName {
-                loader.found.libraries = (try? unsafe RDBPayload.readLibraries(value)) ?? []
+                loader.found.libraries = (try? RDBPayload.readLibraries(value)) ?? []
                 return
             }
             if Array(key) == KeyEventClasses.storedName {
-                loader.found.keyEvents = unsafe KeyEventClasses(StoredSetting.text(value))
+                loader.found.keyEvents = KeyEventClasses(StoredSetting.text(value))
                 return
             }
-            if let (option, value) = unsafe SharedOption.stored(key, value) {
+            if let (option, value) = SharedOption.stored(key, value) {
                 return loader.found.rules.append(option.rule(value))
             }
-            guard let settings = unsafe loader.parseSettings(Array(value)),
-                let table = unsafe loader.registry.number(
+            guard let settings = loader.parseSettings(Array(value)),
+                let table = loader.registry.number(
                     of: key, in: .shared, adding: true, updating: &loader.tables)
             else { return }
             loader.registry.change(table, settings)
@@ -220,10 +219,9 @@ public struct StoredValues {
         _ table: TableNumber, at nowMs: Int64,
         _ body: (inout ShardLoader, RawSpan, RawSpan) -> Void
     ) {
-        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe keyspace.list(table, prefix: all.bytes, after: all.bytes, steps: .max)
+        var page = keyspace.list(table, prefix: RawSpan(), after: RawSpan(), steps: .max)
         while let record = keyspace.next(&page, at: nowMs) {
-            unsafe body(&self, record.key, record.value)
+            unsafe body(&self, record.key.bytes, record.value.bytes)
         }
     }
 }

@@ -3,6 +3,7 @@ public import Cluster
 import Identity
 public import Keyspace
 import Pools
+import Safety
 
 extension Change {
     /// The expiry with which a presence ends its record.
@@ -26,13 +27,11 @@ extension Store {
 
     public mutating func hash(of name: RecordName) -> UInt64 {
         let hashing = keyspace.hashing
-        return unsafe name.key.withUnsafeBytes { unsafe hashing.hash(name.table, $0.bytes) }
+        return hashing.hash(name.table, name.key.bytes)
     }
 
     public mutating func record(named name: RecordName) -> Record? {
-        unsafe name.key.withUnsafeBytes {
-            unsafe keyspace.get(Key(name.table, $0, keyspace.hashing), at: wallMs)
-        }
+        keyspace.get(name.key.bytes, in: name.table, at: wallMs)
     }
 
     /// Counts a key's presence as client memory, unless it is counted. False: client memory, or the
@@ -65,11 +64,11 @@ extension Store {
     private mutating func markerKey(_ name: RecordName, _ origin: Origin) -> [UInt8] {
         learn(name.table)
         let offset = tables[name.table].slotOffset &- tables[ReservedTable.holds].slotOffset
-        let slot = unsafe name.key.withUnsafeBytes { unsafe Slot.of($0.bytes, offset: offset) }
+        let slot = Slot.of(name.key.bytes, offset: offset)
         let tag = Self.tags[Int(slot)]
         var key: [UInt8] = [0x7B, UInt8(tag >> 8), UInt8(tag & 255), 0x7D, origin]
         let path = unsafe Array(tableName(name.table)) + [UInt8(ascii: "/")] + name.key
-        unsafe Digest.sha256(path.span.bytes).append(to: &key)
+        Digest.sha256(path.bytes).append(to: &key)
         return Array(key.prefix(21))
     }
 
@@ -119,9 +118,8 @@ extension Store {
         let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
         let value = from.left > 0 ? from.takeBytes() : []
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        guard from.isWhole, let owner = unsafe owners.number(adding: id, name: nameless.bytes),
-            let table = unsafe tableName.withUnsafeBytes({ unsafe self.table(.shared, $0.bytes) })
+        guard from.isWhole, let owner = owners.number(adding: id, name: RawSpan()),
+            let table = self.table(.shared, tableName.bytes)
         else { return }
         let name = RecordName(table: table, key: key)
         let marker = PresenceMarker(
@@ -143,9 +141,8 @@ extension Store {
 
     /// Fills the index from the markers that earlier runs have left.
     public mutating func readMarkers() {
-        let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        var page = unsafe keyspace.list(
-            ReservedTable.holds, prefix: all.bytes, after: all.bytes, steps: .max)
+        var page = keyspace.list(
+            ReservedTable.holds, prefix: RawSpan(), after: RawSpan(), steps: .max)
         while let record = keyspace.next(&page, at: wallMs) {
             unsafe note(marker: Array(record.value), isStored: true)
         }

@@ -1,3 +1,4 @@
+import Safety
 public import Wire
 
 /// The names and values of an entry that XADD made, in turn.
@@ -5,8 +6,8 @@ public import Wire
 /// ```
 /// how many · length · name · length · value · …      numbers have seven bits a byte, low bits first
 /// ```
-@safe public struct EntryFields {
-    private let bytes: UnsafeRawBufferPointer
+public struct EntryFields: ~Escapable {
+    private let bytes: RawSpan
     private var at = 0
     /// How many names and values there are together.
     public private(set) var count = 0
@@ -14,22 +15,24 @@ public import Wire
     /// The one field that Redis clients see in an entry that came over HTTP.
     public static var dataName: StaticString { "data" }
 
-    public init(_ bytes: UnsafeRawBufferPointer) {
-        unsafe self.bytes = unsafe bytes
+    @_lifetime(copy bytes)
+    public init(_ bytes: RawSpan) {
+        self.bytes = bytes
         count = number()
     }
 
     /// The next name or value. Call it `count` times.
-    public mutating func next() -> UnsafeRawBufferPointer {
-        let length = unsafe min(number(), bytes.count - at)
+    @_lifetime(copy self)
+    public mutating func next() -> RawSpan {
+        let length = min(number(), bytes.count - at)
         at += length
-        return unsafe UnsafeRawBufferPointer(rebasing: bytes[(at - length)..<at])
+        return bytes.extracting((at - length)..<at)
     }
 
     private mutating func number() -> Int {
         var (value, shift) = (0, 0)
-        while unsafe at < bytes.count {
-            let byte = unsafe Int(bytes[at])
+        while at < bytes.count {
+            let byte = Int(bytes[at])
             at += 1
             value |= (byte & 0x7F) << shift
             if byte < 0x80 { break }
@@ -90,7 +93,7 @@ public import Wire
     public var jsonCount: Int {
         var rest = self
         var total = max(2, count + 1)
-        for _ in 0..<count { total += unsafe LooseText.byteCount(rest.next().bytes) }
+        for _ in 0..<count { total += unsafe LooseText.byteCount(rest.next()) }
         return total
     }
 
@@ -100,7 +103,7 @@ public import Wire
         writer.write(byte: UInt8(ascii: "{"))
         for place in 0..<count {
             if place > 0 { writer.write(byte: UInt8(ascii: place % 2 == 1 ? ":" : ",")) }
-            unsafe LooseText.write(rest.next().bytes, into: &writer)
+            unsafe LooseText.write(rest.next(), into: &writer)
         }
         writer.write(byte: UInt8(ascii: "}"))
     }

@@ -16,7 +16,7 @@ extension Keyspace {
     }
 
     public mutating func side(named name: [UInt8], of log: Log) -> Record? {
-        unsafe name.withUnsafeBytes { unsafe side($0.bytes, of: log) }
+        side(name.bytes, of: log)
     }
 }
 
@@ -43,12 +43,10 @@ extension Store {
 
     /// Edits a side record of the log at `key`. Without edits it is deleted.
     public mutating func changeGroup(_ side: [UInt8], of key: Key, _ edits: GroupEdits?) -> Reply {
-        unsafe side.withUnsafeBytes { name in
-            guard let edits else {
-                return unsafe changeSide(name.bytes, of: key, Command(.delete, key))
-            }
-            return edits.withCommand(key) { unsafe changeSide(name.bytes, of: key, $0) }
+        guard let edits else {
+            return changeSide(side.bytes, of: key, Command(.delete, key))
         }
+        return edits.withCommand(key) { changeSide(side.bytes, of: key, $0) }
     }
 
     /// Why `restore` might fail for lack of room. The estimate is generous.

@@ -34,10 +34,10 @@ public import Wire
         owner: UnsafeRawBufferPointer, version: UInt64, isInitial: Bool = false
     ) {
         self.kind = kind
-        unsafe self.table = unsafe table
-        unsafe key = unsafe record.key
+        unsafe self.table = table
+        unsafe key = record.key
         self.record = kind == .updated ? record : nil
-        unsafe self.owner = unsafe owner
+        unsafe self.owner = owner
         self.version = version
         self.isInitial = isInitial
     }
@@ -48,10 +48,10 @@ public import Wire
         as kind: Change.Kind = .deleted
     ) {
         self.kind = kind
-        unsafe self.table = unsafe table
-        unsafe self.key = unsafe key
+        unsafe self.table = table
+        unsafe self.key = key
         record = nil
-        unsafe owner = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
+        unsafe owner = UnsafeRawBufferPointer(start: nil, count: 0)
         self.version = version
         isInitial = false
     }

@@ -28,9 +28,9 @@ public struct LogEventHead: BitwiseCopyable {
     }
 
     /// nil: the text is not a log's event.
-    public init?(in text: UnsafeRawBufferPointer) {
-        guard unsafe text.first == 0 else { return nil }
-        self = unsafe text.loadUnaligned(as: LogEventHead.self)
+    public init?(in text: RawSpan) {
+        guard text.first == 0 else { return nil }
+        self = unsafe text.unsafeLoadUnaligned(as: LogEventHead.self)
     }
 
     public func write(into writer: inout ByteWriter) {
@@ -60,8 +60,8 @@ public struct LogEventHead: BitwiseCopyable {
         entry: LogEntry? = nil, isJSON: Bool = true
     ) {
         self.logHead = logHead
-        unsafe self.table = unsafe table
-        unsafe self.key = unsafe key
+        unsafe self.table = table
+        unsafe self.key = key
         self.entry = entry
         self.isJSON = isJSON
     }
@@ -111,12 +111,14 @@ public struct LogEventHead: BitwiseCopyable {
     }
 
     private func valueCount(_ entry: LogEntry) -> Int {
-        if entry.kind == .fields { return unsafe EntryFields(entry.bytes).jsonCount }
+        if entry.kind == .fields { return unsafe EntryFields(entry.bytes.bytes).jsonCount }
         return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes)
     }
 
     private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
-        if entry.kind == .fields { return unsafe EntryFields(entry.bytes).writeJSON(into: &writer) }
+        if entry.kind == .fields {
+            return unsafe EntryFields(entry.bytes.bytes).writeJSON(into: &writer)
+        }
         guard isJSON else {
             if unsafe RecordText.writeBytes(entry.bytes, into: &writer) {
                 writer.write(RecordText.encoding)

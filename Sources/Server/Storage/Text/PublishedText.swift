@@ -1,6 +1,7 @@
 import Buffers
 public import Cluster
 public import Keyspace
+import Safety
 import Wire
 
 /// A message that is not stored, as subscribers receive it:
@@ -20,7 +21,7 @@ enum PublishedText {
         } else {
             text.append(0x22)
             let value = message.value
-            unsafe Base64.append(value.span.bytes, .standard, to: &text)
+            Base64.append(value.bytes, .standard, to: &text)
             text.append(0x22)
         }
         text += ",\"timestamp\":\(message.timeMs),\"owner\":".utf8

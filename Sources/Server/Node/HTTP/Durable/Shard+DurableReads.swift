@@ -150,7 +150,7 @@ extension Shard {
                 unsafe batch.add(entry.bytes.bytes)
                 continue
             }
-            let fields = unsafe EntryFields(entry.bytes)
+            let fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
             count = fields.jsonCount
             guard count <= most else { break }
             unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: count) { room in
