@@ -235,7 +235,8 @@ public struct BackupReader {
             }
             if part == nil { (totalBytes, hasParts) = (length, version == Layout.versionWithParts) }
             part?.end = offset &+ length
-            (stage, wantedBytes) = (.head, Layout.headBytes)
+            stage = .head
+            wantedBytes = Layout.headBytes
             return nil
         case .head:
             guard let kind = taker.take(UInt32.self).flatMap(Layout.Kind.init),
@@ -243,7 +244,8 @@ public struct BackupReader {
                 kind == .end || (kind == .part) == (hasParts && part == nil)
             else { throw damage(at: offset) }
             crc = checksum(crc, of: bytes, bytes.count)
-            (stage, wantedBytes) = (.payload(kind), Int(count) + Layout.checksumBytes)
+            stage = .payload(kind)
+            wantedBytes = Int(count) + Layout.checksumBytes
             return nil
         case .payload(let kind): return try takePayload(kind, bytes)
         case .end:
@@ -270,13 +272,18 @@ public struct BackupReader {
             guard hasFile else { throw damage(at: start) }
             return .contents(payload)
         case .part:
-            (part, crc, hasFile) = ((crc, 0), 0, false)
-            (stage, wantedBytes) = (.header, Layout.headerBytes)
+            part = (crc, 0)
+            crc = 0
+            hasFile = false
+            stage = .header
+            wantedBytes = Layout.headerBytes
             return .part(label: Array(payload))
         case .end:
             guard offset + bytes.count == part?.end ?? totalBytes else { throw damage(at: start) }
             if let ended = part.take() {
-                (crc, stage, wantedBytes) = (ended.outerCRC, .head, Layout.headBytes)
+                crc = ended.outerCRC
+                stage = .head
+                wantedBytes = Layout.headBytes
             }
             return nil
         }

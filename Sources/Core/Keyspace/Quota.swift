@@ -144,7 +144,8 @@ extension Keyspace {
     /// The bytes that a splice may add. Every written member counts as new.
     private static func growth(_ splice: ListSplice, _ kind: ValueKind) -> Int {
         guard kind.hasMembers else { return unsafe splice.inserted.count - splice.removed }
-        var (place, bytes) = (0, 0)
+        var place = 0
+        var bytes = 0
         while let edit = unsafe MemberEdits.edit(splice.inserted.bytes, kind, at: &place) {
             if !edit.isRemoval { bytes += edit.bytes.count }
         }

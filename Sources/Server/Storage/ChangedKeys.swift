@@ -55,7 +55,9 @@ public struct ChangedKey {
         first += 1
         if first == entries.count {
             entries.removeAll(keepingCapacity: first <= Self.keptCountMax)
-            (first, bytes, isEmpty) = (0, 0, true)
+            first = 0
+            bytes = 0
+            isEmpty = true
         }
         return entry
     }
@@ -137,7 +139,9 @@ extension Store {
 
     @inline(never)
     mutating func queue(_ change: Change) {
-        let (key, table, owner) = unsafe (change.record.key, change.table, change.record.owner)
+        let key = change.record.key
+        let table = change.table
+        let owner = change.record.owner
         if table == ReservedTable.logs { return }
         if watchers.contains(.hooks) { queueForHooks(change) }
         if table == fileOutlet?.table { fileOutlet?.take(change) }

@@ -84,7 +84,8 @@ extension Store {
             guard keyspace.position != logs.sweep.position || logs.sweep.dueMs <= wallMs else {
                 return []
             }
-            (logs.sweep.position, logs.sweep.dueMs) = (keyspace.position, .max)
+            logs.sweep.position = keyspace.position
+            logs.sweep.dueMs = .max
             logs.sweep.round += 1
         }
         var found: [LogParts] = []
@@ -146,7 +147,8 @@ extension Store {
         unsafe chore.head.key.withUnsafeBytes { bytes in
             var write = unsafe LogWrite(
                 Key(chore.head.table, bytes, keyspace.hashing), by: .system, reach: .all)
-            (write.creates, write.renews) = (false, false)
+            write.creates = false
+            write.renews = false
             return !writeLog(write).isTrimUnfinished
         }
     }

@@ -33,7 +33,9 @@ extension Store {
     /// the bytes are estimated from its first records: a counter would slow down every write.
     public mutating func size(of table: TableNumber) -> (keys: Int, bytes: Int) {
         let keys = keyspace.count(of: table)
-        var (walk, seen, bytes) = (PrefixWalk(table), 0, 0)
+        var walk = PrefixWalk(table)
+        var seen = 0
+        var bytes = 0
         walk.advance(in: &self, steps: Self.sampleMax) {
             seen += 1
             bytes += $0.keyCount + $0.valueCount

@@ -85,7 +85,8 @@ extension Store {
         _ write: LogWrite, _ entry: NewLogEntry, remembering digest: Identifier
     ) -> LogReply {
         // Nothing can undo the append, so whatever could refuse the key is checked before it.
-        let (name, writer) = (name(of: digest, write.key), keyspace.writer)
+        let name = name(of: digest, write.key)
+        let writer = keyspace.writer
         let bytes = name.count + RememberedAppend.valueBytes
         guard fitsQuota(keys: 0, bytes: bytes, writer) else {
             return LogReply(.refused(.overQuota))
@@ -117,7 +118,8 @@ extension Store {
             let key = unsafe Key(LogParts.table, name, keyspace.hashing)
             guard draftPart(key) else { return }
             var clock = keyspace.clock
-            let (stamp, sharedCount) = (clock.next(at: wallMs), outbox.changes.count)
+            let stamp = clock.next(at: wallMs)
+            let sharedCount = outbox.changes.count
             unsafe append.packed.withUnsafeBytes { value in
                 let incoming = unsafe Incoming(
                     key, Value(.bytes, value), version: 1, stamp: stamp, created: stamp,

@@ -14,9 +14,11 @@ extension Store {
         of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
     ) {
         learn(change.table)
-        let (table, key) = unsafe (tableName(change.table), change.record.key)
+        let table = tableName(change.table)
+        let key = change.record.key
         if !events.late.isEmpty { _ = unsafe events.late.take(hash, key.bytes) }
-        let (log, before) = (Log(change.record), keyspace.log(before: change))
+        let log = Log(change.record)
+        let before = keyspace.log(before: change)
         let closes = log.isClosed && !before.wasClosed
         var offset = before.end
         if offset != log.end, events.recent.bytes <= LateEvents.backlogBytesMax {

@@ -66,7 +66,8 @@ extension Store {
 
     public mutating func deleteLogEntry(_ id: LogID, _ write: LogWrite) -> LogReply {
         var write = write
-        (write.deleted, write.creates) = (id, false)
+        write.deleted = id
+        write.creates = false
         return writeLog(write)
     }
 
@@ -88,7 +89,8 @@ extension Store {
             head = reply.record ?? head
         }
         var command = command
-        (command.principal, command.reach) = (head.owner, .all)
+        command.principal = head.owner
+        command.reach = .all
         let writer = keyspace.writer
         if chargesGuest, writer.isSignedIn, !writer.isPrivileged {
             command.principal = writer.principal
@@ -192,7 +194,8 @@ extension Store {
             undoPages(logs.plan.pageCount)
             return LogReply(.refused(result.status), keyspace.get(key, at: wallMs))
         }
-        (reply.record, reply.position) = (record, result.position)
+        reply.record = record
+        reply.position = result.position
         if isDrafting { noteDraftedEdit(formerExpiry: formerExpiry) }
         if logs.plan.pageCount > 0, !isDrafting { hastenSweep(afterPages: logs.plan.pageCount) }
         if logs.plan.freesPages, !isDrafting, let parts = Log(record).parts {
@@ -205,7 +208,8 @@ extension Store {
 
     private mutating func refusal(isCreation: Bool) -> Reply.Status? {
         let more = Quota.Amount(keys: isCreation ? 1 : 0, bytes: logs.plan.growthBytes)
-        let (owner, writer) = (logs.plan.owner, keyspace.writer)
+        let owner = logs.plan.owner
+        let writer = keyspace.writer
         // PostgreSQL has committed its call, which would wait for as long as the log's owner likes.
         if writer.principal != .postgres,
             limits.quota?.allows(more, for: owner, by: writer) == false
@@ -218,7 +222,8 @@ extension Store {
             countRefusal(at: .quota, of: guest)
             return .overQuota
         }
-        let (pages, bytes) = (logs.plan.pageCount, logs.plan.writtenBytes)
+        let pages = logs.plan.pageCount
+        let bytes = logs.plan.writtenBytes
         return pages == 0 || hasJournalRoom(changes: 2 * pages + 2, valueBytes: bytes)
             ? nil : .unwritable
     }

@@ -25,7 +25,8 @@ struct RDBListpack {
         bytes.append(0xFF)
         for place in 0..<4 { bytes[place] = UInt8(truncatingIfNeeded: bytes.count >> (8 * place)) }
         let said = min(count, Self.countMax + 1)
-        (bytes[4], bytes[5]) = (UInt8(truncatingIfNeeded: said), UInt8(said >> 8))
+        bytes[4] = UInt8(truncatingIfNeeded: said)
+        bytes[5] = UInt8(said >> 8)
         defer { self = RDBListpack() }
         return bytes
     }

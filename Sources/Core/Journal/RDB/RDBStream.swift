@@ -17,7 +17,9 @@ public struct RDBStream: Equatable, Sendable {
         public var consumers: [Consumer] = []
 
         public init(name: [UInt8], lastID: LogID, entriesRead: Int64?) {
-            (self.name, self.lastID, self.entriesRead) = (name, lastID, entriesRead)
+            self.name = name
+            self.lastID = lastID
+            self.entriesRead = entriesRead
         }
     }
 
@@ -28,7 +30,9 @@ public struct RDBStream: Equatable, Sendable {
         public var pending: [Pending] = []
 
         public init(name: [UInt8], seenMs: Int64, activeMs: Int64) {
-            (self.name, self.seenMs, self.activeMs) = (name, seenMs, activeMs)
+            self.name = name
+            self.seenMs = seenMs
+            self.activeMs = activeMs
         }
     }
 
@@ -38,7 +42,9 @@ public struct RDBStream: Equatable, Sendable {
         public var deliveries: Int64
 
         public init(id: LogID, deliveredMs: Int64, deliveries: Int64) {
-            (self.id, self.deliveredMs, self.deliveries) = (id, deliveredMs, deliveries)
+            self.id = id
+            self.deliveredMs = deliveredMs
+            self.deliveries = deliveries
         }
     }
 
@@ -103,7 +109,8 @@ public struct RDBStream: Equatable, Sendable {
             pack.add(Int64(pack.count - before))
         }
         nodes.append(Node(base: first.id, listpack: pack.end()))
-        (open, openBytes) = ([], 0)
+        open = []
+        openBytes = 0
     }
 
     // MARK: Unpacking
@@ -194,18 +201,22 @@ extension RDBStream {
 
     /// Returns the id of the last entry.
     private mutating func countEntries(_ limits: RDBLimits) throws(Refusal) -> LogID {
-        var (first, last, found) = (LogID.zero, LogID.zero, 0)
+        var first = LogID.zero
+        var last = LogID.zero
+        var found = 0
         var room = limits.streamBytesMax
         let isWhole = each { id, parts in
             guard id > last else { return false }
             if found == 0 { first = id }
-            (last, found) = (id, found + 1)
+            last = id
+            found = found + 1
             let bytes = parts.reduce(0) { $0 + $1.count + RDBLimits.elementCostBytes }
             room = bytes > limits.valueBytesMax ? -1 : room - bytes
             return room >= 0
         }
         guard isWhole else { throw room < 0 ? .tooLong : .damaged }
-        (firstID, count) = (first, found)
+        firstID = first
+        count = found
         return last
     }
 
@@ -226,7 +237,8 @@ extension RDBStream {
                 id: id, deliveredMs: parts.timeMs(), deliveries: Int64(clamping: parts.number()))
         }
         for _ in 0..<parts.number() {
-            let (name, seenMs) = (parts.string(), parts.timeMs())
+            let name = parts.string()
+            let seenMs = parts.timeMs()
             var consumer = Consumer(
                 name: name, seenMs: seenMs, activeMs: version >= 3 ? parts.timeMs() : seenMs)
             for _ in 0..<parts.number() {

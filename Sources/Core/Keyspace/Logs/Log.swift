@@ -50,12 +50,18 @@ struct LogState: BitwiseCopyable {
 
     var end: LogOffset {
         get { LogOffset(stamp: endStamp, ordinal: UInt32(truncatingIfNeeded: endOrdinal)) }
-        set { (endStamp, endOrdinal) = (newValue.stamp, UInt64(newValue.ordinal)) }
+        set {
+            endStamp = newValue.stamp
+            endOrdinal = UInt64(newValue.ordinal)
+        }
     }
 
     var start: LogOffset {
         get { LogOffset(stamp: startStamp, ordinal: UInt32(truncatingIfNeeded: startOrdinal)) }
-        set { (startStamp, startOrdinal) = (newValue.stamp, UInt64(newValue.ordinal)) }
+        set {
+            startStamp = newValue.stamp
+            startOrdinal = UInt64(newValue.ordinal)
+        }
     }
 
     var isClosed: Bool { flags & 1 != 0 }
@@ -73,7 +79,10 @@ struct LogState: BitwiseCopyable {
 
     var parts: LogParts {
         get { LogParts(tag: UInt16(truncatingIfNeeded: flags >> 16), id: partsID) }
-        set { (flags, partsID) = (flags & 0xFFFF | UInt64(newValue.tag) << 16, newValue.id) }
+        set {
+            flags = flags & 0xFFFF | UInt64(newValue.tag) << 16
+            partsID = newValue.id
+        }
     }
 }
 
@@ -146,7 +155,8 @@ struct LogState: BitwiseCopyable {
 
     /// A copy of the head that keeps entries of any age.
     public var withoutAgeLimit: [UInt8] {
-        var (head, changed) = (unsafe Array(value), state)
+        var head = unsafe Array(value)
+        var changed = state
         changed.retention.ageMs = 0
         unsafe head.withUnsafeMutableBytes {
             unsafe $0.storeBytes(of: changed, toByteOffset: Self.stateAt, as: LogState.self)

@@ -79,7 +79,8 @@ extension Keyspace {
                 cursor.state = .missing
                 break
             }
-            (cursor.page, cursor.place) = (first, log.state.firstPlace)
+            cursor.page = first
+            cursor.place = log.state.firstPlace
         case .after(let offset):
             if offset > log.start, offset < log.end { search(&cursor) { $0.offset <= offset } }
             if cursor.state == .ready, cursor.offset != offset {
@@ -155,7 +156,8 @@ extension Keyspace {
             guard let next = page(cursor.page.number + 1, of: cursor.log) else {
                 return cursor.stop(.missing)
             }
-            (cursor.page, cursor.place) = (next, 0)
+            cursor.page = next
+            cursor.place = 0
         }
         let entry = cursor.page.entry(at: cursor.place)
         cursor.place += entry.size
@@ -169,7 +171,8 @@ extension Keyspace {
             guard cursor.page.number > cursor.log.state.firstPage else { return nil }
             guard let before = page(cursor.page.number - 1, cursor.page.previous, of: cursor.log)
             else { return cursor.stop(.missing) }
-            (cursor.page, cursor.place) = (before, before.count)
+            cursor.page = before
+            cursor.place = before.count
         }
         let entry = cursor.page.entry(before: cursor.place)
         cursor.place -= entry.size

@@ -77,8 +77,10 @@ import Glibc
     /// Writes the changed head to `start`, which may be where it is.
     func write(_ log: Log, to start: UnsafeMutableRawPointer) {
         let old = unsafe log.value.baseAddress.unsafelyUnwrapped
-        let (noteAt, noteBytes) = (log.noteAt, noteBytes(after: log))
-        let (kept, keptAt) = (log.tailBytes - splice.removed, log.tailAt + splice.removed)
+        let noteAt = log.noteAt
+        let noteBytes = noteBytes(after: log)
+        let kept = log.tailBytes - splice.removed
+        let keptAt = log.tailAt + splice.removed
         let tail = unsafe start + noteAt + noteBytes
         if unsafe old != UnsafeRawPointer(start) {
             unsafe memcpy(
@@ -96,12 +98,14 @@ import Glibc
         unsafe (tail + kept).fill(from: entries)
         unsafe Log.writeLengths(
             type: noteAt - Log.fixedBytes, note: noteBytes, tail: kept + entries.count, to: start)
-        var (left, place) = (mask, 4)
+        var left = mask
+        var place = 4
         while left != 0 {
             unsafe start.storeBytes(
                 of: splice.inserted.loadUnaligned(fromByteOffset: place, as: UInt64.self),
                 toByteOffset: Log.stateAt + 8 * left.trailingZeroBitCount, as: UInt64.self)
-            (left, place) = (left & (left - 1), place + 8)
+            left = left & (left - 1)
+            place = place + 8
         }
     }
 }

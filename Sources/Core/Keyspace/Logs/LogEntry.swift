@@ -73,7 +73,9 @@ import Safety
 
     /// The entry that ends at `end`.
     init(in all: RawSpan, before end: Int) {
-        var (place, length, shift) = (end, 0, 0)
+        var place = end
+        var length = 0
+        var shift = 0
         repeat {
             place -= 1
             length |= Int(all[place] & 127) &<< shift

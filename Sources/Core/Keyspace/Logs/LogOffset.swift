@@ -31,9 +31,11 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
         var high: UInt64 = 0
         var low: UInt64 = 0
         for place in 0..<16 {
-            let (one, other) = (text[place] &- 0x30, text[17 + place] &- 0x30)
+            let one = text[place] &- 0x30
+            let other = text[17 + place] &- 0x30
             guard one < 10, other < 10 else { return nil }
-            (high, low) = (high * 10 + UInt64(one), low * 10 + UInt64(other))
+            high = high * 10 + UInt64(one)
+            low = low * 10 + UInt64(other)
         }
         guard high <= Stamp.millisecondsMax, low / Self.ordinals < 1 << 20 else {
             self = .max
@@ -52,7 +54,8 @@ public struct LogOffset: Comparable, Hashable, Sendable, BitwiseCopyable {
         for place in (0..<16).reversed() {
             unsafe text[place] = 0x30 + UInt8(high % 10)
             unsafe text[17 + place] = 0x30 + UInt8(low % 10)
-            (high, low) = (high / 10, low / 10)
+            high = high / 10
+            low = low / 10
         }
     }
 

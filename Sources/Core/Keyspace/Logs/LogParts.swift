@@ -54,10 +54,10 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
     }
 
     /// Calls `body` with the key that ends in `rest`.
-    public func withKey<Answer>(
+    public func withKey<Result>(
         _ kind: Kind, _ rest: RawSpan = RawSpan(),
-        _ body: (RawSpan) -> Answer
-    ) -> Answer {
+        _ body: (RawSpan) -> Result
+    ) -> Result {
         invariant(rest.count <= Self.sideNameBytesMax, "the name of a part is too long")
         return unsafe withUnsafeTemporaryAllocation(byteCount: Key.bytesMax, alignment: 8) { key in
             unsafe key[0] = kind.rawValue
@@ -72,9 +72,9 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
         }
     }
 
-    func withKey<Answer>(
-        ofPage number: UInt64, _ stamp: Stamp, _ body: (RawSpan) -> Answer
-    ) -> Answer {
+    func withKey<Result>(
+        ofPage number: UInt64, _ stamp: Stamp, _ body: (RawSpan) -> Result
+    ) -> Result {
         unsafe withUnsafeBytes(of: (number.bigEndian, stamp.rawValue.bigEndian)) {
             unsafe withKey(.page, $0.bytes, body)
         }

@@ -155,7 +155,10 @@ extension Keyspace {
         _ write: LogWrite, _ entries: UnsafeBufferPointer<NewLogEntry>,
         into plan: inout LogPlan, at now: Int64, crcOfParts: () -> UInt16
     ) -> LogReply {
-        (plan.head, plan.newParts, plan.pageCount, plan.freesPages) = (nil, nil, 0, false)
+        plan.head = nil
+        plan.newParts = nil
+        plan.pageCount = 0
+        plan.freesPages = false
         plan.end()
         let live = get(write.key, at: now)
         let adds = unsafe entries.count + write.copied.count > 0
@@ -166,7 +169,8 @@ extension Keyspace {
             unsafe planned.stored = log.tail
             planned.isByGuest = isGuest(write.command.principal, of: live)
         } else {
-            (planned.state.start, planned.state.end) = (write.start, write.start)
+            planned.state.start = write.start
+            planned.state.end = write.start
         }
         if let status = unsafe add(write.copied, entries, to: &planned, &plan, at: now)
             ?? set(write, in: &planned)
@@ -198,7 +202,8 @@ extension Keyspace {
         if isSealed { seal(&planned, &plan, at: now) }
         var holeInTail = 0
         if let (cursor, offset) = hole, offset > planned.state.start {
-            let (page, place) = (cursor.page, cursor.place)
+            let page = cursor.page
+            let place = cursor.place
             if page.number == cursor.log.state.tailPage {
                 holeInTail = place + 1
             } else {
@@ -209,14 +214,17 @@ extension Keyspace {
             }
         }
         finish(write, &planned, holeInTail: holeInTail, live, &plan, at: now)
-        (planned.reply.end, planned.reply.lastID) = (planned.state.end, planned.state.lastID)
-        (planned.reply.record, planned.reply.isCreated) = (live, live == nil)
+        planned.reply.end = planned.state.end
+        planned.reply.lastID = planned.state.lastID
+        planned.reply.record = live
+        planned.reply.isCreated = live == nil
         return planned.reply
     }
 
     /// When the log's retention, or the loss of its first page, next asks for a write.
     public mutating func trimDueMs(of log: Log) -> Int64 {
-        let (state, kept) = (log.state, log.retention)
+        let state = log.state
+        let kept = log.retention
         var cursor = seek(log, .start)
         guard let entry = step(&cursor) else {
             return cursor.state == .missing
@@ -282,7 +290,8 @@ extension Keyspace {
                 return .idTooSmall
             }
             planned.count(entry, 1)
-            (planned.state.end, planned.state.lastID) = (entry.offset, entry.id)
+            planned.state.end = entry.offset
+            planned.state.lastID = entry.id
             planned.state.addedCount &+= 1
             place += entry.size
         }
@@ -303,7 +312,8 @@ extension Keyspace {
             planned.state.count += 1
             planned.state.bytes += count
             planned.state.addedCount &+= 1
-            (planned.state.end, planned.state.lastID) = (offset, id)
+            planned.state.end = offset
+            planned.state.lastID = id
             offset.ordinal += 1
         }
         unsafe planned.fresh = UnsafeRawBufferPointer(
@@ -364,7 +374,8 @@ extension Keyspace {
             }
             if let ended = page, let log = planned.log, place + entry.size == ended.count {
                 guard let next = self.page(ended.number + 1, of: log) else { return false }
-                (planned.state.firstPage, planned.state.firstPageStamp) = (next.number, next.stamp)
+                planned.state.firstPage = next.number
+                planned.state.firstPageStamp = next.stamp
                 planned.state.firstPlace = 0
                 page = isInTail(planned.state) ? nil : next
             } else {
@@ -374,7 +385,8 @@ extension Keyspace {
             planned.state.start = entry.offset
             work += min(entry.size, LogPlan.pageBytes) + 128
         }
-        (planned.state.count, planned.state.bytes) = (0, 0)
+        planned.state.count = 0
+        planned.state.bytes = 0
         return true
     }
 
@@ -385,7 +397,9 @@ extension Keyspace {
             isLost(page: old.firstPage, old.firstPageStamp, of: log)
         else { return false }
         var cursor = seek(log, .end)
-        var (count, bytes, oldest) = (0, 0, old.end)
+        var count = 0
+        var bytes = 0
+        var oldest = old.end
         while let entry = stepBack(&cursor) {
             if !entry.isHole { (count, bytes) = unsafe (count + 1, bytes + entry.bytes.count) }
             // No entry has this offset, so every earlier reader gets `gone`.
@@ -395,25 +409,29 @@ extension Keyspace {
         guard isLost(page: cursor.page.number - 1, cursor.page.previous, of: log) else {
             return false
         }
-        (planned.state.count, planned.state.bytes, planned.state.start) = (count, bytes, oldest)
-        (planned.state.firstPage, planned.state.firstPageStamp) = (
-            cursor.page.number, cursor.page.stamp
-        )
+        planned.state.count = count
+        planned.state.bytes = bytes
+        planned.state.start = oldest
+        planned.state.firstPage = cursor.page.number
+        planned.state.firstPageStamp = cursor.page.stamp
         planned.state.firstPlace = 0
         return true
     }
 
     /// Moves entries from the tail into new pages, until at most a page is left.
     private mutating func seal(_ planned: inout Planned, _ plan: inout LogPlan, at now: Int64) {
-        let (stamp, storedBytes) = (nextStamp(at: now), unsafe planned.stored.count)
+        let stamp = nextStamp(at: now)
+        let storedBytes = unsafe planned.stored.count
         let firstNew = planned.state.tailPage
         if planned.state.firstPage == firstNew {
-            (planned.state.firstPageStamp, planned.state.firstPlace) = (stamp, 0)
+            planned.state.firstPageStamp = stamp
+            planned.state.firstPlace = 0
         }
         // A guest leaves nothing for the next one to pay.
         let keptBytesMax = planned.isPaidByGuest ? 0 : pageBytes
         while planned.tailBytes - planned.cut > keptBytesMax {
-            let (start, number) = (planned.cut, planned.state.tailPage)
+            let start = planned.cut
+            let number = planned.state.tailPage
             var end = storedBytes - start <= pageBytes ? max(start, storedBytes) : start
             repeat {
                 let size = planned.entry(inTailAt: end).size
@@ -438,9 +456,9 @@ extension Keyspace {
                 unsafe (room + (middle - start)).fill(
                     from: .init(rebasing: planned.fresh[middle - storedBytes..<end - storedBytes]))
             }
-            (planned.cut, planned.state.tailPage, planned.state.lastPageStamp) = (
-                end, number + 1, stamp
-            )
+            planned.cut = end
+            planned.state.tailPage = number + 1
+            planned.state.lastPageStamp = stamp
         }
     }
 
@@ -459,7 +477,8 @@ extension Keyspace {
         let entries = unsafe plan.edit.base + LogPlan.entriesAt + skipped
         let entryBytes = unsafe planned.fresh.count - skipped
         var command = write.command
-        (command.isSequel, command.condition) = (true, .none)
+        command.isSequel = true
+        command.condition = .none
         let idleMs = planned.state.idleMs
         if idleMs > 0, command.expiry == .keep, write.renews,
             write.idleMs != nil || (live?.expiresAt ?? 0) - now < idleMs
@@ -480,7 +499,8 @@ extension Keyspace {
                 countChange: (note?.count ?? -1) + 1)
             plan.freesPages = planned.state.firstPage > log.state.firstPage
         } else {
-            let (type, note) = unsafe (write.contentType, write.note ?? .init(start: nil, count: 0))
+            let type = write.contentType
+            let note = write.note ?? .init(start: nil, count: 0)
             let start = unsafe entries - note.count - type.count - Log.fixedBytes
             unsafe Log.writeLengths(type: type.count, note: note.count, tail: entryBytes, to: start)
             unsafe start.storeBytes(of: planned.state, toByteOffset: Log.stateAt, as: LogState.self)

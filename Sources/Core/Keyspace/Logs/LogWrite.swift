@@ -89,6 +89,7 @@ public struct LogTrim: Sendable {
         self.status = status
         self.record = record
         guard let record, record.kind == .log else { return }
-        (end, lastID) = (Log(record).end, Log(record).lastID)
+        end = Log(record).end
+        lastID = Log(record).lastID
     }
 }

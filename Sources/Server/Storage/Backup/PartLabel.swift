@@ -8,7 +8,8 @@ public struct PartLabel {
     public let exceptions: Set<[UInt8]>
 
     public init(groups: GroupSet, exceptions: Set<[UInt8]>) {
-        (self.groups, self.exceptions) = (groups, exceptions)
+        self.groups = groups
+        self.exceptions = exceptions
     }
 
     public var encoded: [UInt8] {

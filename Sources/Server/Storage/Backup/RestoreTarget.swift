@@ -137,9 +137,9 @@ public final class RestoreTarget {
         try disk.sync(open)
     }
 
-    private func asking<Answer>(
-        _ calls: () throws(DiskFailure) -> Answer
-    ) throws(LoadFailure) -> Answer {
+    private func asking<Result>(
+        _ calls: () throws(DiskFailure) -> Result
+    ) throws(LoadFailure) -> Result {
         do throws(DiskFailure) { return try calls() } catch {
             throw LoadFailure(error, in: directory)
         }

@@ -150,7 +150,8 @@ public import Synchronization
     func dismiss(_ backup: LiveBackup) {
         state.withLock {
             guard $0.backup === backup else { return }
-            ($0.backup, $0.isBackupWaiting) = (nil, false)
+            $0.backup = nil
+            $0.isBackupWaiting = false
             problems.end(.backupStalled)
         }
     }

@@ -157,8 +157,11 @@ public struct DumpImport {
     /// Adds the head of a log, or one of its parts.
     private func add(_ built: Record, in table: [UInt8], to rows: SnapshotRows) {
         var record = JournalRecord()
-        (record.stamp, record.created, record.version) = (built.stamp, built.created, 1)
-        (record.expiresAt, record.valueKind) = (built.expiresAt, built.kind)
+        record.stamp = built.stamp
+        record.created = built.created
+        record.version = 1
+        record.expiresAt = built.expiresAt
+        record.valueKind = built.kind
         unsafe add(record, built.key, built.written, in: table, to: rows)
     }
 

@@ -24,7 +24,9 @@ struct StreamExport {
 
     /// Passes on the head and the groups.
     init(_ record: Record, in keyspace: inout Keyspace, _ take: Taking) {
-        (key, created, lastID) = (unsafe Array(record.key), record.created, Log(record).lastID)
+        key = unsafe Array(record.key)
+        created = record.created
+        lastID = Log(record).lastID
         _ = unsafe take(.head, [], record.written.bytes)
         for (name, group) in keyspace.groupRecords(of: Log(record)) {
             _ = unsafe take(.group, name, group.written.bytes)
@@ -62,7 +64,8 @@ extension RDBStream {
         switch part {
         case .head:
             let log = Log(bytes.unsafeBuffer)
-            (lastID, deletedIDMax) = (log.lastID, log.deletedIDMax)
+            lastID = log.lastID
+            deletedIDMax = log.deletedIDMax
             entriesAdded = Int64(clamping: log.addedCount)
         case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
         case .fields:

@@ -12,7 +12,10 @@ extension RDBStream {
         var bytes: [UInt8] = []
         var places: [(id: LogID, range: Range<Int>)] = []
         func flush(_ write: LogWrite) -> Bool {
-            defer { (bytes, places) = ([], []) }
+            defer {
+                bytes = []
+                places = []
+            }
             return unsafe bytes.withUnsafeBytes { all in
                 let entries = places.map {
                     unsafe NewLogEntry(
@@ -28,7 +31,8 @@ extension RDBStream {
             return bytes.count < Self.writtenBytesMax || flush(write)
         }
         var last = write
-        (last.lastID, last.deletedIDMax) = (lastID, deletedIDMax)
+        last.lastID = lastID
+        last.deletedIDMax = deletedIDMax
         last.addedCount = UInt64(entriesAdded)
         last.needsParts = !groups.isEmpty
         if isWhole { _ = flush(last) }

@@ -30,8 +30,12 @@ public struct HookedChange {
     public var entries: Entries?
 
     init(_ change: Change, position: CommitPosition) {
-        (kind, table, version, stamp) = (change.kind, change.table, change.version, change.stamp)
-        (key, owner) = unsafe (Array(change.record.key), change.record.owner)
+        kind = change.kind
+        table = change.table
+        version = change.version
+        stamp = change.stamp
+        key = Array(change.record.key)
+        owner = change.record.owner
         revision = kind == .updated ? change.record.revision : stamp.rawValue
         expiry = change.record.expiry
         self.position = position

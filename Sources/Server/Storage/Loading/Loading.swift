@@ -147,9 +147,9 @@ public struct Loading: Sendable {
         return try read(recovery, try examine(recovery))
     }
 
-    private func journal<Answer>(
-        _ body: () throws(JournalFailure) -> Answer
-    ) throws(LoadFailure) -> Answer {
+    private func journal<Result>(
+        _ body: () throws(JournalFailure) -> Result
+    ) throws(LoadFailure) -> Result {
         do throws(JournalFailure) {
             return try body()
         } catch {

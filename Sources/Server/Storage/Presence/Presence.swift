@@ -18,7 +18,9 @@ public struct PresenceMarker: Equatable, Sendable {
 
         public init(principal: Principal, reach: OwnerSet, lingerMs: Int64, value: [UInt8] = []) {
             self.value = value
-            (self.principal, self.reach, self.lingerMs) = (principal, reach, lingerMs)
+            self.principal = principal
+            self.reach = reach
+            self.lingerMs = lingerMs
         }
     }
 
@@ -28,7 +30,9 @@ public struct PresenceMarker: Equatable, Sendable {
     public var leftMs: Int64?
 
     public init(origin: Origin, terms: Terms, leftMs: Int64? = nil) {
-        (self.origin, self.terms, self.leftMs) = (origin, terms, leftMs)
+        self.origin = origin
+        self.terms = terms
+        self.leftMs = leftMs
     }
 }
 
@@ -41,7 +45,9 @@ public struct PresenceOutlook: Equatable, Sendable {
     public var mayEnd: Bool
 
     public init(origin: Origin, living: Set<Origin>, mayEnd: Bool) {
-        (self.origin, self.living, self.mayEnd) = (origin, living, mayEnd)
+        self.origin = origin
+        self.living = living
+        self.mayEnd = mayEnd
     }
 }
 

@@ -50,7 +50,10 @@ public struct PresenceIndex {
     /// `isAnew`: every linger begins again, even if the outlook is the same.
     public mutating func look(_ seen: PresenceOutlook, isAnew: Bool = false, at nowMs: Int64) {
         guard seen != outlook || isAnew else { return }
-        (outlook, sinceMs, sweep, nextPart) = (seen, nowMs, [], 0)
+        outlook = seen
+        sinceMs = nowMs
+        sweep = []
+        nextPart = 0
     }
 
     public mutating func join(_ name: RecordName, _ hash: UInt64, _ terms: PresenceMarker.Terms) {

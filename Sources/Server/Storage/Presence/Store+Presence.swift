@@ -113,8 +113,11 @@ extension Store {
     /// Takes a stored marker into the index, or out of it.
     public mutating func note(marker bytes: [UInt8], isStored: Bool) {
         var from = Unpacker(bytes)
-        let (tableName, key, origin) = (from.takeBytes(), from.takeBytes(), from.take(Origin.self))
-        let (leftMs, lingerMs) = (from.take(Int64.self), from.take(Int64.self))
+        let tableName = from.takeBytes()
+        let key = from.takeBytes()
+        let origin = from.take(Origin.self)
+        let leftMs = from.take(Int64.self)
+        let lingerMs = from.take(Int64.self)
         let id = Identifier(high: from.take(UInt64.self), low: from.take(UInt64.self))
         let reach = OwnerSet(rawValue: from.take(UInt8.self))
         let value = from.left > 0 ? from.takeBytes() : []

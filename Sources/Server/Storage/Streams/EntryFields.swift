@@ -30,7 +30,8 @@ public struct EntryFields: ~Escapable {
     }
 
     private mutating func number() -> Int {
-        var (value, shift) = (0, 0)
+        var value = 0
+        var shift = 0
         while at < bytes.count {
             let byte = Int(bytes[at])
             at += 1
@@ -78,10 +79,12 @@ public struct EntryFields: ~Escapable {
 
     @inlinable
     static func write(_ number: Int, to room: UnsafeMutableRawBufferPointer, at start: Int) -> Int {
-        var (rest, at) = (number, start)
+        var rest = number
+        var at = start
         while rest >= 0x80 {
             unsafe room[at] = UInt8(truncatingIfNeeded: rest) | 0x80
-            (rest, at) = (rest >> 7, at + 1)
+            rest = rest >> 7
+            at = at + 1
         }
         unsafe room[at] = UInt8(rest)
         return at + 1

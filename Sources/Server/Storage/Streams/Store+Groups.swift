@@ -22,7 +22,7 @@ extension Keyspace {
 
 extension GroupEdits {
     /// Lends `body` the command that applies the edits. Its key is still to be set.
-    func withCommand<Answer>(_ key: Key, _ body: (Command) -> Answer) -> Answer {
+    func withCommand<Result>(_ key: Key, _ body: (Command) -> Result) -> Result {
         unsafe bytes.withUnsafeBytes { edits in
             var command = Command(.splice, key, reach: .all)
             command.value.kind = .sortedSet

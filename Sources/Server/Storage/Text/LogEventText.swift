@@ -20,7 +20,9 @@ public struct LogEventHead: BitwiseCopyable {
     @inlinable public static var byteCount: Int { MemoryLayout<LogEventHead>.size }
 
     public init(_ kind: Kind, before: LogOffset, after: LogOffset) {
-        (self.kind, self.before, self.after) = (kind, before, after)
+        self.kind = kind
+        self.before = before
+        self.after = after
     }
 
     public init(_ kind: Kind, at offset: LogOffset) {
