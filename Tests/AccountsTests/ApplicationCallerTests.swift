@@ -35,7 +35,7 @@ private final class Doors {
         return topics.withUnsafeBytes { topics in
             Array(table.utf8).withUnsafeBytes { table in
                 Array(key.utf8).withUnsafeBytes { key in
-                    Grants.name(topics, use, table: table, key: key)
+                    Grants.name(topics.bytes, use, table: table.bytes, key: key.bytes)
                 }
             }
         }

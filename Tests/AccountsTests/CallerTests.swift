@@ -150,5 +150,5 @@ private func token(_ name: String, _ change: (inout AccountSettings) -> Void = {
 }
 
 extension OwnerNumbers {
-    func text(_ number: UInt32) -> String { String(decoding: name(of: number), as: UTF8.self) }
+    func text(_ number: UInt32) -> String { String(decoding: name(of: number)) }
 }

@@ -5,7 +5,7 @@ import Testing
 
 @Suite("Changed keys") struct ChangedKeysTests {
     private func append(_ reason: ChangedKey.Reason, _ key: String, to queue: inout ChangedKeys) {
-        Array(key.utf8).withUnsafeBytes { queue.append(reason, $0, in: 7, of: .anonymous) }
+        Array(key.utf8).withUnsafeBytes { queue.append(reason, $0.bytes, in: 7, of: .anonymous) }
     }
 
     private func drain(_ queue: inout ChangedKeys) -> [ChangedKey] {

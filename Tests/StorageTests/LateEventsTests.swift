@@ -8,7 +8,7 @@ import Testing
         var late = LateEvents()
         func push(_ list: UInt64, _ position: Int) {
             let isNoted = unsafe withUnsafeBytes(of: list) {
-                unsafe late.add(TableNumber(0), list, $0, CommitPosition(position))
+                unsafe late.add(TableNumber(0), list, $0.bytes, CommitPosition(position))
             }
             #expect(isNoted)
         }

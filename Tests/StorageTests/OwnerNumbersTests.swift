@@ -13,10 +13,10 @@ extension OwnerNumbers {
     }
 
     func number(_ id: Identifier, _ name: String) -> UInt32? {
-        Array(name.utf8).withUnsafeBytes { number(adding: id, name: $0) }
+        Array(name.utf8).withUnsafeBytes { number(adding: id, name: $0.bytes) }
     }
 
-    func text(_ number: UInt32) -> String { String(decoding: name(of: number), as: UTF8.self) }
+    func text(_ number: UInt32) -> String { String(decoding: name(of: number)) }
 }
 
 @Suite("Numbers of owners") struct OwnerNumberTests {

@@ -45,16 +45,16 @@ final class RecordStore {
     /// What is written, into exactly as much room as was announced.
     private func shown(_ record: Record, owner: [UInt8] = []) -> String {
         withExact(owner) { owner in
-            let count = RecordText.byteCount(record, owner: owner)
-            let text = written(count) { RecordText.write(record, owner: owner, into: &$0) }
+            let count = RecordText.byteCount(record, owner: owner.bytes)
+            let text = written(count) { RecordText.write(record, owner: owner.bytes, into: &$0) }
             return text.utf8.count == count ? text : "not \(count) bytes: \(text)"
         }
     }
 
     private func loose(_ text: [UInt8]) -> String {
         withExact(text) { text in
-            let count = LooseText.byteCount(text)
-            let shown = written(count) { LooseText.write(text, into: &$0) }
+            let count = LooseText.byteCount(text.bytes)
+            let shown = written(count) { LooseText.write(text.bytes, into: &$0) }
             return shown.utf8.count == count ? shown : "not \(count) bytes: \(shown)"
         }
     }

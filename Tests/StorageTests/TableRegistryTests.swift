@@ -9,7 +9,7 @@ import Testing
         _ registry: TableRegistry, _ name: String, adding: Bool, _ copy: inout Tables
     ) -> TableNumber? {
         Array(name.utf8).withUnsafeBytes {
-            registry.number(of: $0, adding: adding, updating: &copy)
+            registry.number(of: $0.bytes, adding: adding, updating: &copy)
         }
     }
 
@@ -17,7 +17,7 @@ import Testing
         _ registry: TableRegistry, _ name: String, _ network: UInt64, _ copy: inout Tables
     ) -> TableNumber? {
         Array(name.utf8).withUnsafeBytes {
-            registry.number(awaiting: $0, for: .address(network), updating: &copy)
+            registry.number(awaiting: $0.bytes, for: .address(network), updating: &copy)
         }
     }
 
@@ -53,7 +53,7 @@ import Testing
             let isSame = name(copy, number) == name(other, number)
             #expect(isSame)
             let found = Array(name(copy, number).utf8).withUnsafeBytes {
-                other.number(of: $0, in: .shared)
+                other.number(of: $0.bytes, in: .shared)
             }
             if !isSame || copy[number].space == .shared && found != number {
                 Issue.record("\(number) is \(name(copy, number)), not \(name(other, number))")

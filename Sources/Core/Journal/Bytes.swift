@@ -42,6 +42,8 @@ func checksum(_ crc: UInt32 = 0, of bytes: [UInt8], _ count: Int) -> UInt32 {
 func aligned(_ bytes: Int) -> Int { (bytes + 7) & ~7 }
 
 /// A reusable buffer that grows to the largest size requested.
+///
+/// It is safe because it owns its memory, and checks each offset.
 @safe
 struct Scratch: ~Copyable {
     private(set) var base: UnsafeMutableRawPointer

@@ -42,6 +42,8 @@ public struct OwnerID: Hashable, Sendable, BitwiseCopyable {
 ///     u64  the list's stamp before, u32 place, u32 bytes removed, i32 elements more
 ///     table name, content type, key, value
 /// ```
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe
 public struct JournalRecord {
     public enum Kind: UInt8, Sendable {

@@ -23,6 +23,9 @@ public import Keyspace
 ///
 /// Getters are `mutating`, so that the writer is passed by address: see
 /// docs/internals/compiler-workarounds.md.
+///
+/// It is safe because it owns its buffer and its ring, and `append`, which reads borrowed bytes, is
+/// marked.
 @safe
 public struct JournalWriter: ~Copyable {
     public enum State: UInt8, Sendable {
@@ -56,6 +59,8 @@ public struct JournalWriter: ~Copyable {
         public var bytes: Int
     }
 
+    /// It is safe because its bytes can be reached only through a pointer, and each use of that is
+    /// marked.
     @safe
     public struct Write {
         public var file: DiskFile

@@ -11,7 +11,6 @@ public import Keyspace
 ///   journaled.
 /// - The record was evicted.
 /// - Otherwise something is wrong, and the result is `changed`.
-@safe
 public struct Replay {
     private struct Passed {
         var record: Incoming

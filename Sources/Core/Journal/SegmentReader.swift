@@ -2,7 +2,6 @@ import Keyspace
 import Safety
 
 /// Steps through the frames of one segment.
-@safe
 struct SegmentReader: ~Copyable {
     let segment: Segment
     let header: Segment.HeaderVerdict
@@ -94,7 +93,6 @@ struct SegmentReader: ~Copyable {
 }
 
 /// Iterates over the records of a frame.
-@safe
 struct RecordSteps: ~Escapable {
     enum Step {
         case record(JournalRecord)

@@ -3,6 +3,8 @@ import Safety
 import Keyspace
 
 /// Encodes rows as blocks: first into columns, then with zstd. Each worker reuses one.
+///
+/// It is safe because it owns its zstd context.
 @safe
 struct SnapshotBlockMaker: ~Copyable {
     private let context: OpaquePointer

@@ -3,6 +3,8 @@ import Keyspace
 import Safety
 
 /// Reads blocks one at a time into reused buffers, with no allocation per record.
+///
+/// It is safe because it owns its zstd context, and gives zstd the true sizes of its buffers.
 @safe
 struct SnapshotBlockReader: ~Copyable {
     private let context: OpaquePointer

@@ -5,6 +5,8 @@ import Safety
 /// The shard only copies records here, a few hundred per turn. A worker does the slow part
 /// (columns, compression, writing) and returns the buffer empty. Each shard has two buffers, so
 /// that both threads stay busy.
+///
+/// It is safe because it owns its buffer, and the members that read or lend records are marked.
 @safe
 public final class SnapshotRows: @unchecked Sendable {
     /// The target size of a block before it is compressed. One scan step or a single large record

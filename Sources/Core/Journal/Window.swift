@@ -2,7 +2,6 @@
 ///
 /// The buffer grows to the largest single read, which never exceeds the file's size. So a corrupt
 /// length cannot cause an allocation larger than the file.
-@safe
 struct Window: ~Copyable {
     private let disk: any Disk
     private let file: DiskFile

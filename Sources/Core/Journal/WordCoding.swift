@@ -15,7 +15,6 @@ import Safety
 /// ```
 ///
 /// A word is two letters of ASCII or more, with the space that follows.
-@safe
 struct WordCoding: ~Copyable {
     /// Larger input is usually a single value and not text.
     static let bytesMax = 1 << 20
@@ -213,7 +212,7 @@ struct WordCoding: ~Copyable {
         guard codesAt <= coded.count,
             Int(coded.integer(at: codesAt - 4, as: UInt32.self)) == coded.count - codesAt
         else { return false }
-        let room = Meanings.bytes + textBytes + wordBytesMax
+        let room = unsafe Meanings.bytes + textBytes + wordBytesMax
         return unsafe withUnsafeTemporaryAllocation(byteCount: room, alignment: 16) { room in
             let meanings = unsafe Meanings(
                 room.baseAddress.unsafelyUnwrapped, coded.part(2, words),
@@ -227,7 +226,7 @@ struct WordCoding: ~Copyable {
 }
 
 /// The decoding table. Literal bytes and words are looked up in the same way.
-@safe
+@unsafe
 private struct Meanings {
     /// One-byte codes are indexed by their byte. Two-byte codes start at this index.
     private static let longFrom = 256
@@ -248,7 +247,7 @@ private struct Meanings {
         unsafe places = room.bindMemory(to: UInt32.self, capacity: Meanings.count)
         unsafe text = UnsafeRawPointer(room + Meanings.textAt)
         unsafe places.initialize(repeating: 0, count: Meanings.count)
-        let escaped = Meanings.count - 256
+        let escaped = unsafe Meanings.count - 256
         for byte in 0..<256 {
             unsafe room.put(UInt8(byte), at: Meanings.textAt + byte)
             let place = UInt32(byte << 8 | 1)
@@ -259,7 +258,7 @@ private struct Meanings {
         var from = 256
         for word in 0..<counts.count {
             let code =
-                word < WordCoding.shortWords
+                unsafe word < WordCoding.shortWords
                 ? 0x80 + word : Meanings.longFrom + word - WordCoding.shortWords
             let count = Int(counts[word])
             unsafe places[code] = UInt32(from << 8 | count)
@@ -288,8 +287,9 @@ private struct Meanings {
                 let byte = Int(truncatingIfNeeded: bits & 0xFF)
                 let next = Int(truncatingIfNeeded: bits >> 8 & 0xFF)
                 // Branch-free, because short and long codes alternate unpredictably.
-                let isLong = (byte &+ 256 &- Meanings.firstOfLong) &>> 8
-                let more = Meanings.longFrom &- Meanings.firstOfLong &* 256 &+ byte &* 255 &+ next
+                let isLong = unsafe (byte &+ 256 &- Meanings.firstOfLong) &>> 8
+                let more =
+                    unsafe Meanings.longFrom &- Meanings.firstOfLong &* 256 &+ byte &* 255 &+ next
                 let meaning = unsafe Int(places[byte &+ (more & (0 &- isLong))])
                 let width = 8 &<< isLong
                 bits &>>= UInt64(truncatingIfNeeded: width)
@@ -317,10 +317,10 @@ private struct Meanings {
         while at < coded.count {
             var code = Int(coded[at])
             at += 1
-            if code >= Meanings.firstOfLong {
+            if unsafe code >= Meanings.firstOfLong {
                 guard at < coded.count else { return false }
                 let next = Int(coded[at])
-                code = Meanings.longFrom + (code - Meanings.firstOfLong) * 256 + next
+                code = unsafe Meanings.longFrom + (code - Meanings.firstOfLong) * 256 + next
                 at += 1
             }
             let meaning = unsafe Int(places[code])

@@ -28,6 +28,9 @@ public struct Principal: RawRepresentable, Hashable, Sendable, BitwiseCopyable {
 ///
 /// The caller owns the bytes and must keep them valid during the call. The hash comes from
 /// `KeyHash`, so that a pipeline can prefetch its records and no key is hashed twice.
+///
+/// It is safe because its bytes can be reached only through a pointer, and each use of that is
+/// marked.
 @safe
 public struct Key {
     public var table: TableNumber
@@ -54,6 +57,9 @@ public struct Key {
 }
 
 /// A value to be stored. Its bytes are the caller's and must not lie in the arena.
+///
+/// It is safe because its bytes can be reached only through a pointer, and each use of that is
+/// marked.
 @safe
 public struct Value {
     public var kind: ValueKind
@@ -101,7 +107,6 @@ public enum Condition: Equatable, Sendable, BitwiseCopyable {
 ///
 /// PATCH, INCR, APPEND and their like are a `get` and a `put` in the same turn of the shard:
 /// nothing runs between the two calls.
-@safe
 public struct Command {
     public enum Kind: UInt8, Sendable {
         /// Reads a record.
@@ -154,7 +159,6 @@ public struct Command {
 public typealias CommitPosition = UInt64
 
 /// A shard's result for a command, as plain data.
-@safe
 public struct Reply {
     public enum Status: UInt8, Sendable {
         /// The result is in `record`, or in `number` for `count`.
@@ -212,7 +216,6 @@ public struct Reply {
 ///
 /// Changes are results, not commands: applying one by its stamp, once or twice, gives the same
 /// record.
-@safe
 public struct Change {
     public enum Kind: UInt8, Sendable, BitwiseCopyable {
         case updated, deleted, expired, evicted

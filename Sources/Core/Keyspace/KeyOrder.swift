@@ -3,7 +3,6 @@
 /// Reading a key is a cache miss, so the sort reads as few as possible. Each entry holds a ref and
 /// the eight key bytes after the common prefix. An in-place radix sort orders the entries by these
 /// bytes. Only keys that tie are read again, for their next eight bytes.
-@safe
 struct KeyOrder {
     struct Entry {
         /// The sort key. While records are collected: the first eight bytes of the key.

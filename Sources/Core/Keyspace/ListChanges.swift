@@ -3,6 +3,9 @@ import Safety
 
 /// A change to part of a value: it replaces a range of bytes. In a list, the old and the new bytes
 /// are whole elements.
+///
+/// It is safe because its bytes can be reached only through a pointer, and each use of that is
+/// marked.
 @safe
 public struct ListSplice {
     public var place: Int
@@ -32,7 +35,6 @@ public struct ListSplice {
 
 /// The splice that produced the change at a position, if it changed part of a list. It is enough to
 /// update a copy of the old list.
-@safe
 public struct SplicedChange {
     /// The change's position; 0 is none.
     public var position: CommitPosition
@@ -121,7 +123,8 @@ extension Keyspace {
             return applyLogEdit(incoming, splice, over: ref, isJournaled: isJournaled)
         }
         if kind.hasMembers {
-            return unsafe applyEdits(incoming, splice.inserted, over: ref, isJournaled: isJournaled)
+            return unsafe applyEdits(
+                incoming, splice.inserted.bytes, over: ref, isJournaled: isJournaled)
         }
         let live = records[ref]
         let fits =

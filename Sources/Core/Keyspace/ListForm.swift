@@ -14,6 +14,8 @@ import Safety
 /// a long list). So a push takes amortized constant time, at both ends and for queues too. An
 /// element in the middle is found by walking from the nearer end, as in Redis. Apart from spare
 /// room, the overhead is two bytes per element and twelve per list.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe
 public struct ListForm {
     public static let headBytes = 12
@@ -53,7 +55,7 @@ public struct ListForm {
         var place = 0
         var seen = 0
         while place < form.used {
-            guard let bytes = form.size(at: place) else { return false }
+            guard let bytes = unsafe form.size(at: place) else { return false }
             place += bytes
             seen += 1
         }
@@ -88,14 +90,14 @@ public struct ListForm {
     }
 
     /// Appends the elements between two offsets to `elements`.
-    public func append(_ places: Range<Int>, to elements: inout [UInt8]) {
+    @unsafe public func append(_ places: Range<Int>, to elements: inout [UInt8]) {
         let from = front + places.lowerBound
         unsafe elements.append(contentsOf: value[from..<(from + places.count)])
     }
 
     /// The start offset of the element that ends at `end`.
     @inline(__always)
-    public func place(before end: Int) -> Int {
+    @unsafe public func place(before end: Int) -> Int {
         invariant(end > 0 && end <= used, "an element outside of its list")
         var at = front + end - 1
         var length = 0
@@ -111,14 +113,14 @@ public struct ListForm {
     }
 
     /// The offset of the element with a zero-based index. For `count`, the end of the list.
-    public func place(of index: Int) -> Int {
+    @unsafe public func place(of index: Int) -> Int {
         var cursor = nearerEnd(to: index)
-        _ = move(&cursor, to: index, steps: .max)
+        _ = unsafe move(&cursor, to: index, steps: .max)
         return cursor.place
     }
 
     /// The encoded size of the element at `place`, or nil if it overruns the list.
-    private func size(at place: Int) -> Int? {
+    @unsafe private func size(at place: Int) -> Int? {
         var length = 0
         var shift = 0
         var at = place
@@ -143,11 +145,11 @@ public struct ListForm {
 
     /// The number of elements between two offsets, or nil if the offsets are not element
     /// boundaries.
-    func elements(between places: Range<Int>) -> Int? {
+    @unsafe func elements(between places: Range<Int>) -> Int? {
         var place = places.lowerBound
         var seen = 0
         while place < places.upperBound {
-            guard let bytes = size(at: place) else { return nil }
+            guard let bytes = unsafe size(at: place) else { return nil }
             place += bytes
             seen += 1
         }
@@ -156,13 +158,13 @@ public struct ListForm {
 
     /// Whether a splice from outside is valid for this list: it is in range, consists of whole
     /// elements, and does not empty the list.
-    func fits(_ splice: ListSplice) -> Bool {
+    @unsafe func fits(_ splice: ListSplice) -> Bool {
         let inserted = unsafe splice.inserted
         let spare = Keyspace.valueBytesMax / 2 - used
         guard front >= Self.headBytes, unsafe front + used <= value.count else { return false }
         guard splice.place >= 0, splice.removed >= 0, splice.place <= used,
             splice.removed <= used - splice.place, inserted.count <= spare,
-            let gone = elements(between: splice.place..<(splice.place + splice.removed)),
+            let gone = unsafe elements(between: splice.place..<(splice.place + splice.removed)),
             let come = unsafe ListForm(elements: inserted).elements(between: 0..<inserted.count)
         else { return false }
         return come - gone == splice.countChange && count + splice.countChange > 0

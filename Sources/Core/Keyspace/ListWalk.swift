@@ -24,7 +24,7 @@ extension ListForm {
     public func nearerEnd(to index: Int) -> ListCursor { index <= count / 2 ? start : end }
 
     /// Moves a cursor at most `steps` elements towards an index. Returns true if it has arrived.
-    public func move(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
+    @unsafe public func move(_ cursor: inout ListCursor, to index: Int, steps: Int) -> Bool {
         invariant(index >= 0 && index <= count, "an index outside of its list")
         var place = cursor.place
         if cursor.index <= index {
@@ -33,7 +33,7 @@ extension ListForm {
             cursor.index += moved
         } else {
             let moved = min(steps, cursor.index - index)
-            for _ in 0..<moved { place = self.place(before: place) }
+            for _ in 0..<moved { place = unsafe self.place(before: place) }
             cursor.index -= moved
         }
         cursor.place = place
@@ -73,7 +73,7 @@ extension ListForm {
         } else {
             while left > 0, place > 0 {
                 left -= 1
-                let start = self.place(before: place)
+                let start = unsafe self.place(before: place)
                 let isSame = unsafe isEqual(element(at: start).bytes, wanted)
                 let element = start..<place
                 place = start

@@ -17,7 +17,6 @@ import Safety
 /// block:  count u16 · level u8 · unused u8 · skip u16 · unused u16
 ///         leaf: refs u32 | inner: (first u32, child u32, head u64)
 /// ```
-@safe
 struct Listing {
     static let leafMax = 126
     static let innerMax = 31

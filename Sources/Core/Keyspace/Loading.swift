@@ -113,6 +113,8 @@ extension Keyspace {
 /// Each record is noted on arrival, while its key is in the cache. Reading it again at the end
 /// would be a cache miss. This works as long as each key arrives once, as in a snapshot. Otherwise
 /// the entries have to be collected from the records.
+///
+/// It is safe because it owns its entries, and checks their count.
 @safe
 struct Arrivals: ~Copyable {
     typealias Part = UnsafeMutableBufferPointer<KeyOrder.Entry>

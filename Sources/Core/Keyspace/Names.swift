@@ -6,6 +6,8 @@ import Safety
 /// Numbers are assigned in order from `firstNumber`, and are never reused while a record may carry
 /// one. They are valid only within one run of one node, so data that leaves the process carries the
 /// name. Looking a name up allocates nothing.
+///
+/// It is safe because it owns its memory, and checks each number.
 @safe
 public struct Names: ~Copyable {
     @usableFromInline struct Entry {

@@ -7,6 +7,8 @@ import Safety
 /// them atomically. A check and its write are two steps: each other shard may pass one write in
 /// between. The counters are not stored. They follow from the records, also from those that are
 /// loaded or come from another node.
+///
+/// It is safe because each owner has counters in the reserved range, and `destroy` is marked.
 @safe public struct Quota: @unchecked Sendable {
     public struct Amount: Equatable, Sendable {
         public var keys: Int
@@ -36,7 +38,7 @@ import Safety
     }
 
     /// Frees the counters, once no keyspace uses them.
-    public func destroy() {
+    @unsafe public func destroy() {
         _ = unsafe Region(owning: UnsafeMutableRawPointer(counters), bytes: Self.addressBytes)
     }
 

@@ -4,6 +4,9 @@ import Safety
 extension Keyspace {
     /// A cursor over part of a table. It is valid until the keyspace changes. To continue in a
     /// later turn, a reader must remember the last key instead.
+    ///
+    /// It is safe because its bytes can be reached only through a pointer, and each use of that is
+    /// marked.
     @safe
     public struct Page {
         public let table: TableNumber

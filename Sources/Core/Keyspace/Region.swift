@@ -9,6 +9,8 @@ import Glibc
 ///
 /// Huge pages are disabled: with them one touched byte could pin two megabytes, and giving back one
 /// page would not shrink the process.
+///
+/// It is safe because it unmaps only the range that it owns, and each use of an address is marked.
 @safe
 struct Region: ~Copyable {
     let base: UnsafeMutableRawPointer

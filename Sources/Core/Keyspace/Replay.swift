@@ -1,6 +1,5 @@
 /// A record from the journal, a snapshot or another node. Its write was already accepted, earlier
 /// or elsewhere.
-@safe
 public struct Incoming {
     public var key: Key
     public var value: Value

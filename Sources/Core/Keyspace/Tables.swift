@@ -67,6 +67,8 @@ public struct TableInfo: Sendable {
 /// that was only ever asked about needs no entry here (`number(of:)` doesn't make one). Every shard
 /// keeps its own copy. One shard assigns the numbers, so all copies get the same entries in the
 /// same order.
+///
+/// It is safe because it owns its memory, and checks each number.
 @safe
 public struct Tables: ~Copyable {
     /// A table number has 20 bits. Each table costs a few dozen bytes per shard.

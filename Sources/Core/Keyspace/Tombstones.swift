@@ -6,6 +6,8 @@ import Safety
 /// the key back. Tombstones are limited by age, count and bytes, so endless creating and
 /// deleting costs a fixed amount of memory. At a limit the oldest is dropped, and its key restarts
 /// at version 1.
+///
+/// It is safe because it owns its entries, and masks each index.
 @safe
 struct Tombstones: ~Copyable {
     struct Entry {
@@ -61,6 +63,7 @@ struct Tombstones: ~Copyable {
     }
 
     mutating func dropOldest() {
+        invariant(count > 0, "a tombstone was dropped from an empty list")
         droppedMs = unsafe entries[first].sinceMs
         bytesLeft += unsafe entries[first].bytes
         first = (first + 1) & (capacity - 1)

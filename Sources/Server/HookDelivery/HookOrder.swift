@@ -166,8 +166,8 @@ public struct HookOrder: Sendable {
     private func refusal(of hook: Hook, _ store: inout Store) -> StaticString? {
         guard hook.isPush || asker.mayAdminister else { return "Only the admin may make a webhook" }
         for topic in hook.topics + [hook.unless].compactMap(\.self) {
-            let why: StaticString? = unsafe topic.withParts(asTopic: true) { name, key in
-                let table = unsafe store.table(name.bytes, adding: false)
+            let why: StaticString? = topic.withParts(asTopic: true) { name, key in
+                let table = store.table(name.bytes, adding: false)
                 let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
                 let lists = store.topicLists(of: asker) ?? []
                 let isNamed = unsafe lists.withUnsafeBytes {

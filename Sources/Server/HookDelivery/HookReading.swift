@@ -64,7 +64,7 @@ public struct HookReading: Sendable {
             let text = unsafe EventText(
                 gone: key.unsafeBuffer, table: table.unsafeBuffer, version: end.version,
                 as: end.kind)
-            return [UInt8](capacity: text.byteCount, writing: text.write)
+            return unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         }
         return message(text, "\(end.revision) gone", .all)
     }
@@ -84,7 +84,7 @@ public struct HookReading: Sendable {
             case .tooLong: text.isTooLong = true
             case .length, .later, .text: return later(store.wallMs)
             }
-            body = [UInt8](capacity: text.byteCount, writing: text.write)
+            body = unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         } else if record.valueCount <= Self.pushedBytesMax {
             body =
                 unsafe record.kind == .bytes
@@ -182,7 +182,7 @@ public struct HookReading: Sendable {
                 key: key.unsafeBuffer,
                 entry: entry,
                 isJSON: log.holdsJSON)
-            return [UInt8](capacity: text.byteCount, writing: text.write)
+            return unsafe [UInt8](capacity: text.byteCount, writing: text.write)
         }
     }
 

@@ -116,7 +116,7 @@ public import Wire
             let record = stored(key)
         else {
             store.counts.misses &+= 1
-            if store.reading(context.table, context.asker).admits(key) {
+            if unsafe store.reading(context.table, context.asker).admits(key) {
                 return .missing
             }
             out.error(RedisError.noPermission)
@@ -136,7 +136,7 @@ public import Wire
 
     /// Whether the client may read from the table at all; if not, the error has been written.
     func mayReadTable() -> Bool {
-        if store.reading(context.table, context.asker).admits(prefix: RawSpan()) {
+        if unsafe store.reading(context.table, context.asker).admits(prefix: RawSpan()) {
             return true
         }
         out.error(RedisError.noPermission)
@@ -161,7 +161,7 @@ public import Wire
         _ kind: Command.Kind, _ key: RawSpan, value: Value = .none,
         expiry: Expiry = .never, condition: Condition = .none
     ) -> Command {
-        let reach = store.writing(context.table, context.asker).reach(
+        let reach = unsafe store.writing(context.table, context.asker).reach(
             at: key, deletes: kind == .delete)
         return unsafe Command(
             kind, storeKey(key),
@@ -224,7 +224,7 @@ public import Wire
     /// Whether the target of a write exists. A key that the client may not write counts as absent,
     /// so that the write is refused alike in both cases.
     func isThere(_ key: RawSpan) -> Bool {
-        guard store.writing(context.table, context.asker).admits(key) else {
+        guard unsafe store.writing(context.table, context.asker).admits(key) else {
             return false
         }
         return stored(key) != nil
@@ -241,10 +241,10 @@ public import Wire
 
     public func mayOverwrite(_ key: RawSpan) -> Bool {
         let access = store.writing(context.table, context.asker)
-        guard access.reach(at: key) != .nothing else { return false }
+        guard unsafe access.reach(at: key) != .nothing else { return false }
         guard
             let record = stored(key)
         else { return true }
-        return access.covers(record)
+        return unsafe access.covers(record)
     }
 }

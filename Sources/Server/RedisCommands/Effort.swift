@@ -77,7 +77,7 @@ extension Call {
                 return 1
             }
             let list = unsafe ListForm(value.bytes)
-            let last = list.used - list.place(before: list.used)
+            let last = unsafe list.used - list.place(before: list.used)
             return unsafe max(list.element(at: 0).next, last) / 256 + 1
         case .setbit, .setrange, .bitfield, .bitfieldRO:
             let bytes = touchedBytes() ?? 0..<0

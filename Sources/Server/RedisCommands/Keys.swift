@@ -464,7 +464,9 @@ extension Call {
                 context.table, prefix: prefix, after: last.bytes, steps: steps)
             while let record = store.keyspace.next(&page, at: now) {
                 guard unsafe everything || Glob.matches(pattern, record.key.bytes) else { continue }
-                guard access.covers(record), primaryGroups?.has(record) != false else { continue }
+                guard unsafe access.covers(record), primaryGroups?.has(record) != false else {
+                    continue
+                }
                 walk.found += 1
                 unsafe out.bulk(record.key)
             }
@@ -492,7 +494,7 @@ extension Call {
                 break
             }
             guard record.expiresAt == 0 || record.expiresAt > store.wallMs,
-                access.covers(record), primaryGroups?.has(record) != false
+                unsafe access.covers(record), primaryGroups?.has(record) != false
             else { continue }
             return unsafe out.bulk(record.key)
         }
@@ -501,7 +503,9 @@ extension Call {
             context.table, prefix: RawSpan(), after: RawSpan(), steps: 64 * Self.randomTries
         )
         while let record = store.keyspace.next(&page, at: store.wallMs) {
-            guard access.covers(record), primaryGroups?.has(record) != false else { continue }
+            guard unsafe access.covers(record), primaryGroups?.has(record) != false else {
+                continue
+            }
             return unsafe out.bulk(record.key)
         }
         out.null()
@@ -574,7 +578,7 @@ extension Call {
                     {
                         return
                     }
-                    guard access.covers(record) else { return }
+                    guard unsafe access.covers(record) else { return }
                     found += 1
                     unsafe out.bulk(record.key)
                 }

@@ -73,7 +73,7 @@ extension Call {
             walk.hasBegun = true
             walk.cursor = list.nearerEnd(to: index)
         }
-        return list.move(&walk.cursor, to: index, steps: steps)
+        return unsafe list.move(&walk.cursor, to: index, steps: steps)
     }
 
     func listIndex(_ walk: inout ListWalk, _ steps: Int) -> Bool {
@@ -107,7 +107,7 @@ extension Call {
         var isDone = false
         // Elements may be long, so their bytes are counted, too.
         while !isDone, left > 0, walk.cursor.place - from < Self.rangeStepBytes {
-            isDone = list.move(&walk.cursor, to: range.upperBound, steps: min(left, 64))
+            isDone = unsafe list.move(&walk.cursor, to: range.upperBound, steps: min(left, 64))
             left -= 64
         }
         let places = from..<walk.cursor.place
@@ -296,7 +296,7 @@ extension Call {
             let number = isForward ? walk.joined : runs - walk.joined
             let before = walk.removed[isForward ? number - 1 : number]
             let behind = walk.removed[isForward ? number : number - 1]
-            list.append(Int(before.end)..<Int(behind.start), to: &walk.kept)
+            unsafe list.append(Int(before.end)..<Int(behind.start), to: &walk.kept)
             walk.joined += 1
         }
         return walk.joined == runs

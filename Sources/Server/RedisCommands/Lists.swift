@@ -119,7 +119,7 @@ extension Call {
         guard isSame || mayOverwrite(words[2]),
             mayOverwrite(words[1])
         else { return out.error(RedisError.noPermission) }
-        let place = fromFront ? 0 : source.place(before: source.used)
+        let place = unsafe fromFront ? 0 : source.place(before: source.used)
         let (bytes, next) = unsafe source.element(at: place)
         guard store.hasJournalRoom(changes: 2, valueBytes: bytes.count * 2) else {
             return refuse(.unwritable)
@@ -159,9 +159,9 @@ extension Call {
 
     func listRange() {
         guard let (list, range) = rangeOfList() else { return }
-        var place = list.place(of: range.lowerBound)
+        var place = unsafe list.place(of: range.lowerBound)
         if list.used > ReplyMemory.inlineBytesMax {
-            let end = list.place(of: range.upperBound)
+            let end = unsafe list.place(of: range.upperBound)
             if end - place > ReplyMemory.inlineBytesMax {
                 out.array(range.count)
                 _ = longRange(list, place..<end, from: replyStart)

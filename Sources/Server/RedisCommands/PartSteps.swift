@@ -102,12 +102,12 @@ extension Store {
         -> UInt64?
     {
         let access = reading(table, asker)
-        guard access.admits(key) else { return nil }
+        guard unsafe access.admits(key) else { return nil }
         guard
             let trace = unsafe keyspace.trace(
                 of: Key(table, key.unsafeBuffer, keyspace.hashing), at: wallMs)
         else { return 0 }
-        if access.covers(key, of: trace.owner) { return trace.number }
+        if unsafe access.covers(key, of: trace.owner) { return trace.number }
         // For a client that could not read a deleted record, the record never existed.
         return trace.isThere ? nil : 0
     }

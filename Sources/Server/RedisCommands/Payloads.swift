@@ -63,7 +63,7 @@ extension Call {
                 ? 128 << 10 : 8 * store.limits.valueBytesMax)
         let read: RDBValue
         do throws(RDBPayload.Refusal) {
-            read = try unsafe RDBPayload.read(words[3].unsafeBuffer, limits)
+            read = try RDBPayload.read(words[3], limits)
         } catch {
             return error == .footer
                 ? out.error("ERR DUMP payload version or checksum are wrong")

@@ -142,7 +142,7 @@ extension Call {
         let from = walk.cursor
         var isLast = false
         while !isLast, walk.cursor.place - from.place < Self.partBytes {
-            isLast = list.move(&walk.cursor, to: list.count, steps: 256)
+            isLast = unsafe list.move(&walk.cursor, to: list.count, steps: 256)
         }
         let places = from.place..<walk.cursor.place
         let count = walk.cursor.index - from.index

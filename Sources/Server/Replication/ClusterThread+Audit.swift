@@ -104,15 +104,15 @@ final class AuditScan {
         if kind == .list, unsafe ListForm.isValid(value) {
             let list = unsafe ListForm(value)
             var elements: [UInt8] = []
-            list.append(0..<list.used, to: &elements)
+            unsafe list.append(0..<list.used, to: &elements)
             return hash(elements.bytes, seed)
         }
         guard kind.hasMembers else { return unsafe hash(value.bytes, seed) }
         let members = unsafe Members(value)
         var sum = seed
-        members.each(0..<members.count) {
+        unsafe members.each(0..<members.count) {
             let numbers = $0.score.bitPattern ^ UInt64(bitPattern: $0.endMs)
-            sum &+= unsafe hash($0.value.bytes, hash($0.name.bytes, seed ^ numbers))
+            sum &+= hash($0.value, hash($0.name, seed ^ numbers))
         }
         return sum
     }

@@ -4,6 +4,8 @@ import Safety
 /// Tells which records of one table a client may read or change right now. `Keyspace/Access.swift`
 /// decides; this type supplies the table's rules and the credential's topics. It is valid for one
 /// turn at most, because it points into the shard's memory and rules can change.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe public struct Access {
     public let reach: OwnerSet
     @usableFromInline let asker: Asker
@@ -26,39 +28,39 @@ import Safety
     }
 
     @inlinable @inline(__always)
-    public func covers(_ record: Record) -> Bool {
+    @unsafe public func covers(_ record: Record) -> Bool {
         unsafe covers(record.key.bytes, of: record.owner)
     }
 
     @inlinable @inline(__always)
-    public func covers(_ key: RawSpan, of owner: RecordOwner) -> Bool {
-        reach.covers(recordOf: owner, for: asker, isNamed: isNamed(key))
+    @unsafe public func covers(_ key: RawSpan, of owner: RecordOwner) -> Bool {
+        unsafe reach.covers(recordOf: owner, for: asker, isNamed: isNamed(key))
     }
 
     /// Whether the client may learn if there is a record under this key.
     @inlinable @inline(__always)
-    public func admits(_ key: RawSpan) -> Bool {
-        reach.admits(isNamed: isNamed(key))
+    @unsafe public func admits(_ key: RawSpan) -> Bool {
+        unsafe reach.admits(isNamed: isNamed(key))
     }
 
     /// Whether the client may list the keys with this prefix, and subscribe to them. `covers` then
     /// filters the individual records.
-    public func admits(prefix: RawSpan) -> Bool {
-        reach.admits(isNamed: isNamed(prefix, isPrefix: true))
+    @unsafe public func admits(prefix: RawSpan) -> Bool {
+        unsafe reach.admits(isNamed: isNamed(prefix, isPrefix: true))
     }
 
     /// The owners whose record a write to this key may change.
     @inlinable @inline(__always)
-    public func reach(at key: RawSpan, deletes: @autoclosure () -> Bool = false)
+    @unsafe public func reach(at key: RawSpan, deletes: @autoclosure () -> Bool = false)
         -> OwnerSet
     {
         guard reach.contains(.onlyNamed) else { return reach }
-        return isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
+        return unsafe isNamed(key) && (!reach.contains(.onlyDeletes) || deletes())
             ? reach : .nothing
     }
 
     @inlinable @inline(__always)
-    func isNamed(_ key: RawSpan) -> Bool {
+    @unsafe func isNamed(_ key: RawSpan) -> Bool {
         unsafe Self.isNamed(key, reach, asker, use, table, topics)
     }
 
@@ -71,7 +73,7 @@ import Safety
         unsafe Access(reach, asker, use, table: table, topics: topics).isNamed(key, isPrefix: false)
     }
 
-    private func isNamed(_ key: RawSpan, isPrefix: Bool) -> Bool {
+    @unsafe private func isNamed(_ key: RawSpan, isPrefix: Bool) -> Bool {
         var name = unsafe table
         if reach.contains(.orPublicChannels) {
             if isPrefix || Self.isPublicChannel(key) { return true }
@@ -80,7 +82,7 @@ import Safety
             }
         }
         if !reach.isDisjoint(with: [.inFolder, .onlyDeletes]) {
-            if reach.contains(.inFolder), !isInFolder(key, isPrefix: isPrefix) {
+            if reach.contains(.inFolder), unsafe !isInFolder(key, isPrefix: isPrefix) {
                 return false
             }
             if asker.grants == 0 { return true }
@@ -97,7 +99,7 @@ import Safety
             && !key.contains { $0 == UInt8(ascii: "/") || $0 == UInt8(ascii: "#") }
     }
 
-    private func isInFolder(_ key: RawSpan, isPrefix: Bool) -> Bool {
+    @unsafe private func isInFolder(_ key: RawSpan, isPrefix: Bool) -> Bool {
         let count = unsafe table.count
         // A longer name may have been cut, so several users may have it.
         guard count > 0, count <= OwnerNumbers.nameBytesMax - 3 else { return false }
@@ -125,7 +127,7 @@ extension Store {
 
     @inlinable @inline(__always)
     public mutating func shows(_ record: Record, to asker: Asker) -> Bool {
-        reading(record.table, asker).covers(record)
+        unsafe reading(record.table, asker).covers(record)
     }
 
     @inlinable @inline(__always)

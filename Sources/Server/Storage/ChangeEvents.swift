@@ -129,11 +129,11 @@ extension Store {
             case .length(let count): textCount = count - LongEvent.count(0)
             case .tooLong:
                 text.isTooLong = true
-                textCount = text.byteCount
+                textCount = unsafe text.byteCount
             case .later, .text: break
             }
         } else {
-            textCount = text.byteCount
+            textCount = unsafe text.byteCount
         }
         if textCount > ReplyMemory.inlineBytesMax, !mayCopy(textCount, to: interest.shards, mayWait)
         {
@@ -147,7 +147,7 @@ extension Store {
         var writer = unsafe ByteWriter(
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)
-        if textCount > 0 { return text.write(into: &writer) }
+        if textCount > 0 { return unsafe text.write(into: &writer) }
         unsafe events.interest.passOver(
             change.table, hash, key.bytes, events.recent.lastSeq)
     }
@@ -173,8 +173,8 @@ extension Store {
     ) -> Rendered {
         render(
             text.isInitial ? .initialEvent : .event, record, of: table, wanted, mayWait: mayWait,
-            measure: { LongEvent.count(text.byteCount) },
-            write: { writer in LongEvent.write(into: &writer) { text.write(into: &$0) } })
+            measure: { unsafe LongEvent.count(text.byteCount) },
+            write: { writer in LongEvent.write(into: &writer) { unsafe text.write(into: &$0) } })
     }
 
     /// Writes the events of long values that changed, as far as their share of the time allows.

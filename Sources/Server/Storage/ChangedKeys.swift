@@ -139,7 +139,7 @@ extension Store {
 
     @inline(never)
     mutating func queue(_ change: Change) {
-        let key = change.record.key
+        let key = unsafe change.record.key
         let table = change.table
         let owner = change.record.owner
         if table == ReservedTable.logs { return }

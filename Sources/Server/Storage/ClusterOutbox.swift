@@ -7,7 +7,7 @@ public import Synchronization
 
 /// This shard's changes that the other nodes of a cluster do not have yet. A short record goes whole,
 /// and a long one as a splice (a partial update) where possible.
-@safe public struct ClusterOutbox {
+public struct ClusterOutbox {
     /// A record of this size or more is replicated as splices (partial updates), or whole at most
     /// once every `lateMs`.
     @inlinable public static var longBytesMin: Int { 4096 }

@@ -9,6 +9,8 @@ import Safety
 /// A type gets its number on first use and keeps it for the life of the process. A text is never
 /// moved, and its number is handed out only after the text was written. So texts are read without a
 /// lock.
+///
+/// It is safe because each 16-bit number has an entry, and no text is ever freed.
 @safe public final class ContentTypes: @unchecked Sendable {
     /// A record stores the number in 16 bits.
     @inlinable public static var countMax: Int { 1 << 16 }

@@ -92,9 +92,13 @@ public final class GrantRegistry: Sendable {
 }
 
 /// One shard's cache of recently used topic lists, so that a check takes no lock.
+///
+/// It is safe because it owns the copies, and lends them only as pointers.
 @safe struct GrantCopies: ~Copyable {
     private static let placesMax = 1024
 
+    /// It is safe because its bytes can be reached only through a pointer, and each use of that is
+    /// marked.
     @safe private struct Place {
         var number: GrantsNumber = 0
         var bytes = unsafe UnsafeMutableRawBufferPointer(start: nil, count: 0)

@@ -17,7 +17,7 @@ import Synchronization
 /// This struct is a handle: every shard has a copy, and all copies refer to the same registry.
 /// `admin` is `Principal.system`, who may overwrite every record. The anonymous user has the empty
 /// name.
-@safe public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
+public struct OwnerNumbers: @unchecked Sendable, BitwiseCopyable {
     /// The most users that records can distinguish.
     public static let namesMax = Principal.principalsMax - Int(Principal.firstNamed)
     /// The longest name: that of an application's user. Its length is stored in one byte.
@@ -30,6 +30,7 @@ import Synchronization
     private static let arenaBytes = 64 * 1024
     private static let slotsAtFirst = 1024
 
+    /// It is safe because it only stores the pointers, and each use of them is marked.
     @safe private struct State: ~Copyable {
         /// Chunks of pointers to users. A user is stored as the identifier, the length of the name
         /// in one byte, and the name.
@@ -42,6 +43,8 @@ import Synchronization
     }
 
     /// Used only under the lock.
+    ///
+    /// It is safe because it only stores the pointer, and each use of that is marked.
     @safe private struct Adding: ~Copyable, @unchecked Sendable {
         var arena: UnsafeMutableRawPointer?
         var arenaLeft = 0

@@ -14,8 +14,8 @@ extension Store {
         of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
     ) {
         learn(change.table)
-        let table = tableName(change.table)
-        let key = change.record.key
+        let table = unsafe tableName(change.table)
+        let key = unsafe change.record.key
         if !events.late.isEmpty { _ = unsafe events.late.take(hash, key.bytes) }
         let log = Log(change.record)
         let before = keyspace.log(before: change)
@@ -45,7 +45,7 @@ extension Store {
         _ text: LogEventText, of change: Change, _ hash: UInt64, _ interest: InterestIndex.Interest
     ) {
         let key = unsafe change.record.key
-        let textCount = LogEventHead.byteCount + text.byteCount
+        let textCount = unsafe LogEventHead.byteCount + text.byteCount
         let memory = unsafe events.recent.append(
             RecentChanges.Entry(
                 .updated, stamp: change.stamp, position: change.position, hash: hash,
@@ -55,6 +55,6 @@ extension Store {
             memory.assumingMemoryBound(to: UInt8.self), capacity: key.count + textCount)
         unsafe writer.write(key)
         text.logHead.write(into: &writer)
-        text.write(into: &writer)
+        unsafe text.write(into: &writer)
     }
 }

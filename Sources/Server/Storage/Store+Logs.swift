@@ -248,7 +248,7 @@ extension Store {
         }
         var place = 0
         for done in 0..<logs.plan.pageCount {
-            let status = changePart(logs.plan.page(at: &place, keyspace.hashing)).status
+            let status = unsafe changePart(logs.plan.page(at: &place, keyspace.hashing)).status
             guard status == .created || status == .updated else {
                 undoPages(done)
                 return status
@@ -261,7 +261,7 @@ extension Store {
     private mutating func undoPages(_ count: Int) {
         var place = 0
         for _ in 0..<count {
-            let page = logs.plan.page(at: &place, keyspace.hashing)
+            let page = unsafe logs.plan.page(at: &place, keyspace.hashing)
             if page.kind == .put {
                 _ = changePart(Command(.delete, page.key, by: .system, reach: .all))
             }

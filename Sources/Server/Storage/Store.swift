@@ -10,7 +10,7 @@ public import Synchronization
 ///
 /// The store calls nobody. It writes each change into its outlets, and the node reads them: the
 /// journal, the changed keys, `events` and `outbox`.
-@safe public struct Store: ~Copyable {
+public struct Store: ~Copyable {
     /// An atomic cannot move, so `Store` is passed by address. See docs/internals/compiler-workarounds.md.
     private let pinned = Atomic(false)
     /// The number of this store's shard.

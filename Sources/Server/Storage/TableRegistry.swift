@@ -14,7 +14,7 @@ public import Synchronization
 /// A client may subscribe to a table that nobody has written to. Such an *awaited* table gets a
 /// number like any other, and the first write makes the table permanent. Until then its number can
 /// be given to another name, once its last subscriber has left and no new numbers are available.
-@safe public final class TableRegistry: @unchecked Sendable {
+public final class TableRegistry: @unchecked Sendable {
     private struct AwaitedTable {
         var listeners = 0
         let payer: Payer

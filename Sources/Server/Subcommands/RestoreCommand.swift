@@ -101,7 +101,7 @@ public enum RestoreCommand {
                 moved.insert(id)
             }
             unsafe bytes.withUnsafeBytes {
-                if let record = unsafe JournalRecord(travelled: $0) { rows.add(record) }
+                if let record = unsafe JournalRecord(travelled: $0) { unsafe rows.add(record) }
             }
             if rows.isFull { try snapshot.add(rows) }
         }

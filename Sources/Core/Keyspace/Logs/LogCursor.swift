@@ -16,7 +16,7 @@ public enum LogPlace: Equatable, Sendable {
 
 /// A place between two entries of a log. It is valid until the keyspace changes; a reader that
 /// continues later keeps only `offset`.
-@safe public struct LogCursor {
+public struct LogCursor {
     public enum State: Sendable {
         case ready
         /// The log has no such offset: its entry was trimmed or lost, or belongs to another log.
@@ -47,9 +47,9 @@ public enum LogPlace: Equatable, Sendable {
 
     /// This cursor, moved forward past the entries with smaller ids. nil: that leads to another page.
     public func advanced(to id: LogID) -> LogCursor? {
-        guard place < page.count, id <= page.entry(before: page.count).id else { return nil }
+        guard place < page.count, unsafe id <= page.entry(before: page.count).id else { return nil }
         var cursor = self
-        while case let entry = page.entry(at: cursor.place), entry.id < id {
+        while case let entry = unsafe page.entry(at: cursor.place), entry.id < id {
             cursor.place += entry.size
             cursor.offset = entry.offset
         }
@@ -159,7 +159,7 @@ extension Keyspace {
             cursor.page = next
             cursor.place = 0
         }
-        let entry = cursor.page.entry(at: cursor.place)
+        let entry = unsafe cursor.page.entry(at: cursor.place)
         cursor.place += entry.size
         cursor.offset = entry.offset
         return entry
@@ -174,7 +174,7 @@ extension Keyspace {
             cursor.page = before
             cursor.place = before.count
         }
-        let entry = cursor.page.entry(before: cursor.place)
+        let entry = unsafe cursor.page.entry(before: cursor.place)
         cursor.place -= entry.size
         return entry
     }
@@ -184,7 +184,7 @@ extension Keyspace {
         let log = cursor.log
         let first = log.state.firstPage
         func isTooLate(_ page: LogPage) -> Bool {
-            page.number > first && (page.count == 0 || !isBefore(page.entry(at: 0)))
+            unsafe page.number > first && (page.count == 0 || !isBefore(page.entry(at: 0)))
         }
         while isTooLate(cursor.page) {
             let late = cursor.page
@@ -200,7 +200,7 @@ extension Keyspace {
         }
         cursor.place = cursor.page.count
         while cursor.place > cursor.lowest {
-            let entry = cursor.page.entry(before: cursor.place)
+            let entry = unsafe cursor.page.entry(before: cursor.place)
             if isBefore(entry) { return cursor.offset = entry.offset }
             cursor.place -= entry.size
         }

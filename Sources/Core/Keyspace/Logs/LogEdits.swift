@@ -11,6 +11,8 @@ import Glibc
 /// ```
 ///
 /// An edit is a result and not a command, so applying it needs no page and no clock.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe struct LogEdit {
     private let splice: ListSplice
     private var mask: UInt32 = 0
@@ -21,7 +23,7 @@ import Glibc
     static var headBytesMax: Int { 4 + 8 * LogState.words + Log.noteBytesMax }
 
     /// nil: the splice does not fit the log.
-    init?(_ splice: ListSplice, of log: Log) {
+    @unsafe init?(_ splice: ListSplice, of log: Log) {
         self.splice = splice
         let bytes = unsafe splice.inserted
         if bytes.count >= 4 { mask = unsafe bytes.loadUnaligned(as: UInt32.self) }
@@ -64,7 +66,7 @@ import Glibc
     }
 
     /// The length of all entries of the log, which is word 1 of its state.
-    func bytes(after log: Log) -> Int {
+    @unsafe func bytes(after log: Log) -> Int {
         guard mask & 2 != 0 else { return log.bytes }
         return unsafe splice.inserted.loadUnaligned(
             fromByteOffset: 4 + 8 * Int(mask & 1), as: Int.self)
@@ -126,7 +128,7 @@ extension Keyspace {
         let ref = liveOrTombstone(command.key, at: now)
         // Making room for a page may have evicted the head.
         guard ref != 0, case let live = records[ref], live.kind == .log,
-            let edit = LogEdit(command.splice, of: Log(live))
+            let edit = unsafe LogEdit(command.splice, of: Log(live))
         else { return Reply(.outOfMemory) }
         var head = live.head
         let base = head.stamp
@@ -149,7 +151,7 @@ extension Keyspace {
     mutating func applyLogEdit(
         _ incoming: borrowing Incoming, _ splice: ListSplice, over ref: Ref, isJournaled: Bool
     ) -> Applied {
-        guard let edit = LogEdit(splice, of: Log(records[ref])) else { return .changed }
+        guard let edit = unsafe LogEdit(splice, of: Log(records[ref])) else { return .changed }
         var head = records[ref].head
         head.stamp = incoming.stamp
         head.version = min(incoming.version, Record.versionMax)
@@ -167,7 +169,8 @@ extension Keyspace {
         remember(log)
         let used = edit.usedBytes(after: log)
         // A long log will soon fill its room again. A short one gives it back.
-        let wanted = max(used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
+        let wanted = unsafe max(
+            used + used / 2, min(edit.bytes(after: log) / 16, LogPlan.pageBytes))
         let keepsExpiry = head.expiresAt == live.expiresAt
         if used <= live.valueCount, live.valueCount <= 2 * wanted,
             keepsExpiry ? live.has(Record.Flag.created) : live.hasRoomForExpiry

@@ -90,6 +90,8 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
 /// The value of a page is two stamps and its entries. The stamps name the page before it, and the
 /// page whose number is its own without the lowest set bit. So a search from the head reaches any
 /// page in a few dozen steps, and only pages of the head's own history.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe struct LogPage {
     var number: UInt64
     var stamp = Stamp(rawValue: 0)
@@ -103,8 +105,10 @@ public struct LogParts: Hashable, Sendable, BitwiseCopyable {
     var farNumber: UInt64 { number & (number - 1) }
     var count: Int { unsafe entries.count }
 
-    func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, at: place) }
-    func entry(before place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, before: place) }
+    @unsafe func entry(at place: Int) -> LogEntry { unsafe LogEntry(in: entries.bytes, at: place) }
+    @unsafe func entry(before place: Int) -> LogEntry {
+        unsafe LogEntry(in: entries.bytes, before: place)
+    }
 }
 
 extension Log {
@@ -114,6 +118,8 @@ extension Log {
 }
 
 /// What a keyspace remembers about its logs.
+///
+/// It is safe because it only stores `lender`, and each use of that is marked.
 @safe struct LogNotes {
     /// In a draft: the keyspace that has the parts which the draft has not borrowed.
     var lender: UnsafeMutablePointer<Keyspace>? = nil

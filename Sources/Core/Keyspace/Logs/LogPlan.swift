@@ -4,7 +4,7 @@ import Safety
 /// only once the head names it, so the write is atomic without a transaction.
 ///
 /// A plan is used again and again, and keeps its memory.
-@safe public struct LogPlan: ~Copyable {
+public struct LogPlan: ~Copyable {
     /// The tail is sealed beyond this length. With its key and headers a page then has at most
     /// 16 KiB, so that pages fill a segment of the arena without a long rest.
     static var pageBytes: Int { 16 << 10 - 104 }
@@ -38,7 +38,7 @@ import Safety
     public init() {}
 
     /// The command for the page at `place`, which begins at 0 and moves to the next page.
-    public mutating func page(at place: inout Int, _ hashing: KeyHash) -> Command {
+    @unsafe public mutating func page(at place: inout Int, _ hashing: KeyHash) -> Command {
         let start = unsafe pages.base + place
         let count = unsafe Int(start.loadUnaligned(as: UInt32.self))
         let hole = unsafe Int(start.loadUnaligned(fromByteOffset: 4, as: UInt32.self))
@@ -75,6 +75,8 @@ import Safety
     }
 
     /// Bytes that grow at their end.
+    ///
+    /// It is safe because it owns its memory, and each use of an address is marked.
     @safe struct Room: ~Copyable {
         private static var keptBytes: Int { 64 << 10 }
         private(set) var base = UnsafeMutableRawPointer.allocate(byteCount: 1, alignment: 8)
@@ -105,6 +107,8 @@ import Safety
 }
 
 /// A log while a write is planned. Its tail is the stored tail, followed by the new entries.
+///
+/// It is safe because `entry`, which reads the borrowed bytes, is marked.
 @safe private struct Planned {
     let log: Log?
     var state: LogState
@@ -120,7 +124,7 @@ import Safety
     var tailBytes: Int { unsafe stored.count + fresh.count }
     var adds: Bool { unsafe !fresh.isEmpty }
 
-    func entry(inTailAt place: Int) -> LogEntry {
+    @unsafe func entry(inTailAt place: Int) -> LogEntry {
         unsafe place < stored.count
             ? LogEntry(in: stored.bytes, at: place)
             : LogEntry(in: fresh.bytes, at: place - stored.count)
@@ -365,7 +369,7 @@ extension Keyspace {
         var work = 0
         while page != nil || planned.state.firstPlace < planned.tailBytes {
             let place = planned.state.firstPlace
-            let entry = page?.entry(at: place) ?? planned.entry(inTailAt: place)
+            let entry = unsafe page?.entry(at: place) ?? planned.entry(inTailAt: place)
             let isHole = entry.isHole || entry.offset == hole
             guard isHole || planned.mustGo(entry, trim, at: now) else { return true }
             guard work < LogPlan.trimmedBytesMax else {
@@ -499,8 +503,8 @@ extension Keyspace {
                 countChange: (note?.count ?? -1) + 1)
             plan.freesPages = planned.state.firstPage > log.state.firstPage
         } else {
-            let type = write.contentType
-            let note = write.note ?? .init(start: nil, count: 0)
+            let type = unsafe write.contentType
+            let note = unsafe write.note ?? .init(start: nil, count: 0)
             let start = unsafe entries - note.count - type.count - Log.fixedBytes
             unsafe Log.writeLengths(type: type.count, note: note.count, tail: entryBytes, to: start)
             unsafe start.storeBytes(of: planned.state, toByteOffset: Log.stateAt, as: LogState.self)

@@ -16,6 +16,9 @@ public struct LogTrim: Sendable {
 }
 
 /// One write to a log, without its new entries. What is nil stays as it is.
+///
+/// It is safe because its bytes can be reached only through a pointer, and each use of that is
+/// marked.
 @safe public struct LogWrite {
     /// The key, who writes, the condition and the expiry.
     var command: Command
@@ -56,7 +59,7 @@ public struct LogTrim: Sendable {
 }
 
 /// The result of a write to a log.
-@safe public struct LogReply {
+public struct LogReply {
     public enum Status: Equatable, Sendable {
         case done
         /// The key holds another kind of value.

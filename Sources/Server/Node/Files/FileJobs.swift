@@ -135,7 +135,9 @@ struct FolderScan: ShardJob {
             found.end = examined.map { unsafe Array($0.key) }
             guard let record, let key = found.end else { continue }
             guard !isDeep, let slash = key[prefix.count...].firstIndex(of: FilePath.slash) else {
-                if isDeep || key != prefix, access.covers(record), let copy = FileRecord(record) {
+                if isDeep || key != prefix, unsafe access.covers(record),
+                    let copy = FileRecord(record)
+                {
                     found.records.append(copy)
                 }
                 continue

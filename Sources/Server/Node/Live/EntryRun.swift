@@ -31,13 +31,13 @@ final class EntryRun {
             writeID(text.logHead.after, into: &writer)
             if format == .webSocket {
                 let brace = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(0), count: 1)
-                text.write(into: &writer)
+                unsafe text.write(into: &writer)
                 // The id has opened the object already.
                 if logName != nil { unsafe brace[0] = UInt8(ascii: ",") }
                 return
             }
             writer.write("data: ")
-            text.write(into: &writer)
+            unsafe text.write(into: &writer)
             writer.write("\n\n")
             if format == .chunked { HTTPChunkWriter.tail(into: &writer) }
         }

@@ -36,7 +36,7 @@ final class EventFrame {
         self.change = change
         self.shard = shard
         topic = Topic(change.table, isKey: true, hash: change.hash, Array(key))
-        logHead = unsafe LogEventHead(in: text.unsafeBuffer)
+        logHead = LogEventHead(in: text)
         let dataCount = text.count + EventStream.dataOverhead
         var capacity = EventStream.idOverhead + EventID.bytesMax(positions: 1) + dataCount
         if change.skipped > 0 { capacity += EventStream.laggedBytesMax }

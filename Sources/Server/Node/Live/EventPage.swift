@@ -114,7 +114,7 @@ struct EventPage {
     mutating func add(_ key: [UInt8], _ text: LogEventText, count: Int) {
         add(key, seq: head.seq, textCount: LogEventHead.byteCount + count) {
             text.logHead.write(into: &$0)
-            text.write(into: &$0)
+            unsafe text.write(into: &$0)
         }
     }
 

@@ -210,7 +210,7 @@ extension Shard {
             // With one topic on one shard, the client can resume after any of the missed changes.
             if isSingleReplay { subscribers.advance(stream, to: entry.seq, on: Int(head.from)) }
             let withID = isSingleReplay || isCurrent && isLast
-            if let logHead = unsafe LogEventHead(in: entry.text.bytes.unsafeBuffer) {
+            if let logHead = LogEventHead(in: entry.text.bytes) {
                 replay(logHead, entry, to: head.subscription, stream, withID: withID)
             } else if let long = entry.long {
                 sendEvent(stream, long, withID: withID)

@@ -21,7 +21,7 @@ extension Shard {
         let key = unsafe Key(topic.table, topic.key.bytes.unsafeBuffer, hash: topic.hash)
         var record = store.keyspace.get(key, at: turn.wallMs)
         let access = store.reading(topic.table, ask.asker)
-        let isHidden = record.map { !access.covers($0) } ?? false
+        let isHidden = record.map { unsafe !access.covers($0) } ?? false
         // To a client that may see other users' records, a hidden one looks absent.
         if isHidden, access.reach.contains(.others) { record = nil }
         let isLog = record?.kind == .log && !isHidden
@@ -119,7 +119,7 @@ extension Shard {
         let text = unsafe LogEventText(
             LogEventHead(kind, at: offset), table: store.tableName(topic.table),
             key: topic.key.bytes.unsafeBuffer)
-        page.add(topic.key, text, count: text.byteCount)
+        unsafe page.add(topic.key, text, count: text.byteCount)
     }
 
     /// False: there is no memory for a long entry now.
@@ -136,10 +136,10 @@ extension Shard {
         var event = isLong ? replyMemory.texts.find(name) : nil
         if event == nil {
             if isLong, replyMemory.hasMadeEnoughText() { return false }
-            var count = text.byteCount
+            var count = unsafe text.byteCount
             if count > store.textBytesMax(isCopied: log.holdsJSON && entry.kind == .data) {
                 text.entry = nil
-                count = text.byteCount
+                count = unsafe text.byteCount
             }
             if count <= ReplyMemory.inlineBytesMax {
                 page.add(topic.key, text, count: count)
@@ -147,7 +147,7 @@ extension Shard {
             }
             event = replyMemory.sharedText(name, count: LongEvent.count(count), mayWait: true) {
                 writer in
-                LongEvent.write(into: &writer) { text.write(into: &$0) }
+                LongEvent.write(into: &writer) { unsafe text.write(into: &$0) }
             }
         }
         guard let event else { return false }

@@ -86,7 +86,7 @@ extension Shard {
                 let text = unsafe LogEventText(
                     LogEventHead(.appended, at: entry.offset), table: store.tableName(topic.table),
                     key: topic.key.bytes.unsafeBuffer, entry: entry, isJSON: name.isJSON)
-                let count = text.byteCount
+                let count = unsafe text.byteCount
                 guard writer.count + count + EntryRun.Framing.bytesMax <= room.count else { break }
                 marks.append(
                     EntryRun.Mark(offset: entry.offset, entryBytes: entryBytes, start: writer.count)

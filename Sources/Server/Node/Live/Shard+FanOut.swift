@@ -454,11 +454,11 @@ extension Shard {
         else { return false }
         let key = frame.topic.key
         let everybody = store.reading(frame.change.table, .nobody)
-        if everybody.covers(key.bytes, of: frame.change.owner) { return true }
+        if unsafe everybody.covers(key.bytes, of: frame.change.owner) { return true }
         if subscribers[stream].isTranslated { return true }
         let access = store.reading(
             frame.change.table, subscribers[stream].credential.asker(atMs: turn.wallMs))
-        return access.covers(key.bytes, of: frame.change.owner)
+        return unsafe access.covers(key.bytes, of: frame.change.owner)
     }
 
     /// False if the stream has already received the event through another topic. Otherwise marks

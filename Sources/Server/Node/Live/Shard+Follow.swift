@@ -248,7 +248,7 @@ extension Shard {
         }
         while let entry = entries.popFirst() {
             let withID = subscribers[stream].pending == 0 && entries.isEmpty
-            let logHead = unsafe LogEventHead(in: entry.text.bytes.unsafeBuffer)
+            let logHead = LogEventHead(in: entry.text.bytes)
             if isNamed {
                 let index = follow(topic, from: .after(logHead?.after ?? .zero), stream)
                 if logHead?.kind == .following {

@@ -147,7 +147,7 @@ extension Shard {
             atMs: turn.wallMs)
         for presence in presences(of: stream) {
             let access = store.writing(presence.name.table, asker)
-            let reach = access.reach(at: presence.name.key.bytes)
+            let reach = unsafe access.reach(at: presence.name.key.bytes)
             let needed = presence.terms.reach.subtracting(.onlyNamed)
             if asker.principal == presence.terms.principal, reach.isSuperset(of: needed) {
                 continue

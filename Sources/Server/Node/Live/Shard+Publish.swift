@@ -293,7 +293,7 @@ extension Shard {
             return true
         }
         let access = store.reading(topic.table, ask.asker)
-        guard access.covers(record) else {
+        guard unsafe access.covers(record) else {
             // If the client may see other users' records, a hidden record without an owner looks
             // absent.
             page.head.isRefused = !access.reach.contains(.others)
@@ -309,8 +309,8 @@ extension Shard {
         let version = store.keyspace.tombstoneVersion(of: key) ?? 0
         let text = unsafe EventText(
             gone: topic.key.bytes.unsafeBuffer, table: name, version: version)
-        page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
-            text.write(into: &$0)
+        unsafe page.add(topic.key, seq: page.head.seq, textCount: text.byteCount) {
+            unsafe text.write(into: &$0)
         }
     }
 
@@ -331,10 +331,10 @@ extension Shard {
         case .length(let length): count = length - LongEvent.count(0)
         case .tooLong:
             text.isTooLong = true
-            count = text.byteCount
+            count = unsafe text.byteCount
         }
         unsafe page.add(Array(record.key), seq: page.head.seq, textCount: count) {
-            text.write(into: &$0)
+            unsafe text.write(into: &$0)
         }
         return true
     }
@@ -350,7 +350,7 @@ extension Shard {
             steps: ListingPage.stepsMax)
         var last = after
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
-            if access.covers(record),
+            if unsafe access.covers(record),
                 unsafe ask.place?.current.has(store.group(of: record.key.bytes, in: topic.table))
                     ?? true,
                 !add(record, of: topic.table, isInitial: true, &page)

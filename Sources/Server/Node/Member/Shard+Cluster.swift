@@ -382,7 +382,7 @@ extension Shard {
             }
         case ReservedTable.settings
         where Array(recordKey).elementsEqual(StoredSetting.functionsName):
-            guard let texts = try? unsafe RDBPayload.readLibraries(stored.unsafeBuffer) else {
+            guard let texts = try? RDBPayload.readLibraries(stored) else {
                 return
             }
             FunctionLibraries.adopt(

@@ -324,7 +324,7 @@ extension Shard {
         }
         let isMuted = mail.pending[place].isMuted
         if parts.isEmpty, !isMuted, line(of: ticket)?.flags.contains(.logsRefusals) == false {
-            return unsafe deliverInOrder(ticket, whole: bytes)
+            return deliverInOrder(ticket, whole: bytes)
         }
         deliverInOrder(ticket) { shard, line, _ in
             if line.flags.contains(.logsRefusals) {

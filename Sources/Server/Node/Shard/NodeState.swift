@@ -93,7 +93,7 @@ import Synchronization
     let files: FileService
     let stores = Immortal(SharedStoreState())
     /// Each shard's data from earlier runs. Written before `Durability.isLoaded`, and read once.
-    let loaded = unsafe Guarded([MoveBox<LoadedShard>]())
+    let loaded = Guarded([MoveBox<LoadedShard>]())
 
     static func make(
         shardCount: Int, socketsMax: Int, clientBytesMax: Int, bodyBytesMax: Int,

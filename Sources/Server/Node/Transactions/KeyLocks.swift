@@ -333,12 +333,12 @@ extension Shard {
     mutating func mayLock(_ key: RawSpan, _ table: TableNumber, _ user: Asker)
         -> Bool
     {
-        store.reading(table, user).admits(key)
+        unsafe store.reading(table, user).admits(key)
             || store.writing(table, user).admits(key)
     }
 
     mutating func mayLock(_ record: Record, _ user: Asker) -> Bool {
-        store.shows(record, to: user) || store.writing(record.table, user).covers(record)
+        unsafe store.shows(record, to: user) || store.writing(record.table, user).covers(record)
     }
 
     /// A transaction's lock set without the records that its user may neither read nor write.

@@ -231,7 +231,7 @@ extension Shard {
             if confirmsAbsence(line, session, request) { return }
             return unsafe sendError(line, id: request.id.unsafeBuffer, .notFound, .noSuchTable)
         }
-        if let table, !store.reading(table, work.asker).admits(prefix: request.prefix) {
+        if let table, unsafe !store.reading(table, work.asker).admits(prefix: request.prefix) {
             let topic = Wanted(table: table, isKey: false, key: Array(request.prefix))
             return unsafe sendRefusal(line, session, request.id.unsafeBuffer, topic, work.asker)
         }

@@ -120,10 +120,10 @@ import Wire
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
         case .withoutValue(let record):
             unsafe RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, .tooLong)
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong)
         case .record(let record):
             unsafe RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
+                record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): RecordText.byteCount(valueOf: record)
         case .stored(let text): text.byteCount
         case .made(let text): text.count
@@ -158,12 +158,12 @@ import Wire
         switch body {
         case .none, .later: break
         case .withoutValue(let record):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, .tooLong,
+            RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), .tooLong,
                 into: &writer)
         case .record(let record):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
+            RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
         case .value(let record): RecordText.write(valueOf: record, into: &writer)
         case .stored(let text): text.write(into: &writer)
         case .made(let text): unsafe writer.write(text)
@@ -177,15 +177,15 @@ import Wire
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .placed(let record, let offset):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
+            RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"offset\":")
             offset.writeQuoted(into: &writer)
             writer.write("}")
         case .counted(let record, let count):
-            unsafe RecordText.write(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer, into: &writer)
+            RecordText.write(
+                record, owner: owners.name(of: record.owner.rawValue), into: &writer)
             writer.rewind(to: writer.count - 1)
             writer.write(",\"after\":")
             writer.write(decimal: count)

@@ -146,7 +146,8 @@ extension Shard {
     mutating func readRefusal(_ work: TableWork, _ record: Record?) -> Outcome? {
         let access = store.reading(work.table, work.asker)
         if access.reach == .all { return nil }
-        let isOpen = record.map { access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
+        let isOpen =
+            record.map { unsafe access.covers($0) } ?? (unsafe access.admits(work.key.bytes))
         return isOpen ? nil : unseen(work, record)
     }
 
@@ -194,7 +195,7 @@ extension Shard {
         else {
             return .error(.forbidden, Store.mayNotWrite(store.rules(of: work.table), work.asker))
         }
-        if let record, !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
+        if let record, unsafe !access.covers(record) { return .error(.unauthorized, Self.notOwner) }
         return nil
     }
 

@@ -89,7 +89,7 @@ extension Call {
                 unsafe out.bulk(bytes)
                 place = next
             } else {
-                place = list.place(before: place)
+                place = unsafe list.place(before: place)
                 unsafe out.bulk(list.element(at: place).bytes)
             }
         }

@@ -6,7 +6,7 @@ import Safety
 import Synchronization
 
 /// One shard's progress through the running snapshot, which scans ("walks") all its records.
-@safe struct SnapshotWalk {
+struct SnapshotWalk {
     enum Stage: UInt8 {
         case none
         /// The journal must begin a new segment first.

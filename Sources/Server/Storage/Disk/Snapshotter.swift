@@ -20,7 +20,7 @@ public import Synchronization
 ///    journals that are deleted by then.
 /// 4. Once every journal is synced up to there (`synced`), the worker finishes the file, replaces
 ///    the previous snapshot, writes the manifest, and removes files that are no longer needed.
-@safe public final class Snapshotter: @unchecked Sendable {
+public final class Snapshotter: @unchecked Sendable {
     /// Results of the snapshots so far.
     public struct Metrics: Sendable {
         public var taken: UInt64 = 0
@@ -48,7 +48,7 @@ public import Synchronization
         var atCut: Set<Int> = []
     }
 
-    @safe private struct State {
+    private struct State {
         var run: Run?
         var manifest: Manifest
         var metrics = Metrics()
@@ -414,7 +414,7 @@ public import Synchronization
 
 /// Shared values that each shard reads every turn, without a lock, to see whether a snapshot or a
 /// dump has work for it.
-@safe public struct SnapshotSignals: ~Copyable {
+public struct SnapshotSignals: ~Copyable {
     /// The stage of the running snapshot.
     public enum Stage: UInt8, AtomicRepresentable {
         case idle, beginning, walking, cutting, calming, settling, ending, syncing, finishing

@@ -1,4 +1,4 @@
-public import Keyspace
+import Keyspace
 import Machine
 import Safety
 
@@ -10,7 +10,7 @@ import Safety
 /// ```
 /// kind u8 · key length u16 · value length u32 · expiry i64 · key · value
 /// ```
-@safe final class DumpRows: @unchecked Sendable {
+final class DumpRows: @unchecked Sendable {
     /// A single large record may take more.
     private static let bytesTarget = 256 << 10
     private static let headBytes = 15

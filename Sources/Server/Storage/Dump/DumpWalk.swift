@@ -4,7 +4,7 @@ import Safety
 import Synchronization
 
 /// One shard's progress through the running dump.
-@safe struct DumpWalk {
+struct DumpWalk {
     /// The last dump this shard took part in.
     var number: UInt64 = 0
     var isWalking = false

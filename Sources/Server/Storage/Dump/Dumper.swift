@@ -11,7 +11,7 @@ import Synchronization
 /// is written once, with the value that it has when the scan reaches it. A key that changes during
 /// the dump is saved either with its old or with its new value. Nothing is copied on write, and
 /// nobody waits.
-@safe public final class Dumper: @unchecked Sendable {
+public final class Dumper: @unchecked Sendable {
     /// Figures about dumps that clients can ask for.
     public struct Metrics: Sendable {
         /// Successful dumps.
@@ -42,7 +42,7 @@ import Synchronization
         var counts: [UInt64: Int] = [:]
     }
 
-    @safe private struct State {
+    private struct State {
         var run: Run?
         var metrics: Metrics
     }

@@ -63,19 +63,19 @@ extension RDBStream {
     mutating func take(_ part: StreamExport.Part, _ label: [UInt8], _ bytes: RawSpan) {
         switch part {
         case .head:
-            let log = Log(bytes.unsafeBuffer)
+            let log = unsafe Log(bytes.unsafeBuffer)
             lastID = log.lastID
             deletedIDMax = log.deletedIDMax
             entriesAdded = Int64(clamping: log.addedCount)
         case .group: groups.append(Group(label, ConsumerGroup(unsafe Members(bytes.unsafeBuffer))))
         case .fields:
-            var fields = unsafe EntryFields(bytes)
+            var fields = EntryFields(bytes)
             add(
                 LogID(packed: label[...]),
-                (0..<fields.count).map { _ in unsafe Array(fields.next()) })
+                (0..<fields.count).map { _ in Array(fields.next()) })
         case .data:
             let name = Array(EntryFields.dataName.description.utf8)
-            add(LogID(packed: label[...]), [name, unsafe Array(bytes)])
+            add(LogID(packed: label[...]), [name, Array(bytes)])
         case .end, .dropped, .broken: break
         }
     }

@@ -144,7 +144,7 @@ struct StreamImport: ~Copyable {
         }
         var place = 0
         for _ in 0..<plan.pageCount where isWhole {
-            isWhole = run(plan.page(at: &place, keyspace.hashing))
+            isWhole = unsafe run(plan.page(at: &place, keyspace.hashing))
         }
         return isWhole && run(head)
     }

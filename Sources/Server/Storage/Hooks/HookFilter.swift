@@ -8,6 +8,8 @@ import Synchronization
 /// topics. One thread changes it.
 ///
 /// A topic is a number: a hash, with the length of its prefix in the lowest 11 bits.
+///
+/// It is safe because it owns its counters, and masks each index.
 @safe public final class HookFilter: @unchecked Sendable {
     /// With 100,000 topics, one look in 2,500 is a false alarm. Untouched pages take no memory.
     private static let counterCount = 4 << 20

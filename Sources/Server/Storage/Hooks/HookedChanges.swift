@@ -34,7 +34,7 @@ public struct HookedChange {
         table = change.table
         version = change.version
         stamp = change.stamp
-        key = Array(change.record.key)
+        key = unsafe Array(change.record.key)
         owner = change.record.owner
         revision = kind == .updated ? change.record.revision : stamp.rawValue
         expiry = change.record.expiry

@@ -4,7 +4,7 @@ public import Machine
 
 /// The directory that holds all files of a node. Only the node's user may open it. It is locked, so
 /// that two processes never write to the same files.
-@safe public struct DataDirectory: ~Copyable {
+public struct DataDirectory: ~Copyable {
     public static let idName = "node-id"
 
     public let path: String

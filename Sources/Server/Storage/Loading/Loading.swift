@@ -6,7 +6,7 @@ public import Machine
 public import Options
 
 /// What a shard gets after the files of earlier runs were read: its records and its journal.
-@safe @frozen public struct LoadedShard: ~Copyable {
+@frozen public struct LoadedShard: ~Copyable {
     public var keyspace: Keyspace
     public var writer: JournalWriter
     /// All accounts of the node. Only shard 0 gets them.
@@ -132,7 +132,7 @@ public struct Loading: Sendable {
     }
 
     /// The loaded state with which the node starts.
-    @safe public struct Loaded {
+    public struct Loaded {
         public let shards: [MoveBox<LoadedShard>]
         let files: RunFiles
         /// Bytes in journals that no snapshot covers.
@@ -297,6 +297,8 @@ private final class Results<Value: Sendable>: Sendable {
 
 /// Counts the threads that still work. The waiting thread sleeps: on a single processor, polling
 /// would take time from the others.
+///
+/// It is safe because it owns its lock and its condition.
 @safe
 private final class Countdown: @unchecked Sendable {
     private let lock: UnsafeMutablePointer<pthread_mutex_t>

@@ -26,7 +26,7 @@ public struct StoredValues {
 }
 
 /// Builds one shard's keyspace, on its own thread.
-@safe public struct ShardLoader: ~Copyable {
+public struct ShardLoader: ~Copyable {
 
     let number: Int
     public var keyspace: Keyspace

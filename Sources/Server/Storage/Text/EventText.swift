@@ -6,6 +6,8 @@ public import Wire
 /// `version` of the change instead of a value. A record that is sent because a client has
 /// subscribed has `"initial":true`. `"changes"` lists the changed members of a hash, a set or a
 /// sorted set. The record of a long collection is sent without its value.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe public struct EventText {
     private static let eventName: StaticString = "{\"event\":\""
     private static let tableName: StaticString = "\",\"table\":"
@@ -72,7 +74,7 @@ public import Wire
     }
 
     /// Exactly how many bytes `write` writes.
-    public var byteCount: Int {
+    @unsafe public var byteCount: Int {
         var count =
             unsafe Self.eventName.utf8CodeUnitCount + word.utf8CodeUnitCount
             + Self.tableName.utf8CodeUnitCount + LooseText.byteCount(table.bytes)
@@ -94,7 +96,7 @@ public import Wire
 
     /// Writes the event as one line. Raw line breaks in a value can only be between its tokens;
     /// they become spaces.
-    public func write(into writer: inout ByteWriter) {
+    @unsafe public func write(into writer: inout ByteWriter) {
         let start = writer.count
         writer.write(Self.eventName)
         writer.write(word)

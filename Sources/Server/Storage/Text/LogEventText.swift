@@ -42,6 +42,8 @@ public struct LogEventHead: BitwiseCopyable {
 
 /// An event of a log: `{"event":"Appended","table":"t","key":"k","offset":"…","value":V}`. Other
 /// events have no value.
+///
+/// It is safe because each member that reads the borrowed bytes is marked.
 @safe public struct LogEventText {
     private static let eventName: StaticString = "{\"event\":\""
     private static let tableName: StaticString = "\",\"table\":"
@@ -79,7 +81,7 @@ public struct LogEventHead: BitwiseCopyable {
     }
 
     /// Exactly how many bytes `write` writes.
-    public var byteCount: Int {
+    @unsafe public var byteCount: Int {
         if logHead.kind == .wake { return 0 }
         let count =
             unsafe Self.eventName.utf8CodeUnitCount + Self.word(logHead.kind).utf8CodeUnitCount
@@ -93,7 +95,7 @@ public struct LogEventHead: BitwiseCopyable {
     }
 
     /// Writes the event as one line, without its head.
-    public func write(into writer: inout ByteWriter) {
+    @unsafe public func write(into writer: inout ByteWriter) {
         if logHead.kind == .wake { return }
         writer.write(Self.eventName)
         writer.write(Self.word(logHead.kind))

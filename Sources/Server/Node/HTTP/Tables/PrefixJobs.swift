@@ -90,7 +90,7 @@ struct PrefixCount: GatherJob {
         let access = shard.store.reading(walk.table, credential.asker(atMs: shard.turn.wallMs))
         var found = 0
         walk.advance(in: &shard.store, steps: ListingPage.stepsMax) {
-            if isAsked($0), access.covers($0) { found += 1 }
+            if isAsked($0), unsafe access.covers($0) { found += 1 }
         }
         count += found
         return walk.isAtEnd ? .done(PrefixTally(count: count)) : .more
@@ -196,7 +196,7 @@ struct PrefixDeletion: GatherJob {
             let writing = shard.store.writing(walk.table, credential.asker(atMs: shard.turn.wallMs))
             var found: [[UInt8]] = []
             walk.advance(in: &shard.store, steps: Self.stepsMax) {
-                if isAsked($0), reading.covers($0), writing.covers($0) {
+                if isAsked($0), unsafe reading.covers($0), unsafe writing.covers($0) {
                     found.append(unsafe Array($0.key))
                 }
             }

@@ -524,7 +524,7 @@ extension Shard {
             steps: ListingPage.stepsMax)
         var last: Record?
         while !page.isFull, let record = store.keyspace.next(&scan, at: turn.wallMs) {
-            if isAsked?(record) != false, access.covers(record),
+            if isAsked?(record) != false, unsafe access.covers(record),
                 !add(record, of: table, withRecords: withRecords, to: &page)
             {
                 // These records are sent now. The next page brings the rest.
@@ -553,15 +553,15 @@ extension Shard {
         if withRecords {
             switch store.render(
                 .record, record, of: table, .text, mayWait: true,
-                measure: { unsafe RecordText.byteCount(record, owner: owner.unsafeBuffer) },
-                write: { unsafe RecordText.write(record, owner: owner.unsafeBuffer, into: &$0) })
+                measure: { RecordText.byteCount(record, owner: owner) },
+                write: { RecordText.write(record, owner: owner, into: &$0) })
             {
             case .later: return false
             case .text(let text): long = text
             case .length(let count): textCount += count
             case .tooLong:
                 detail = .tooLong
-                textCount += unsafe RecordText.byteCount(record, owner: owner.unsafeBuffer, detail)
+                textCount += RecordText.byteCount(record, owner: owner, detail)
             }
         }
         unsafe page.add(record.key.bytes, textCount: textCount, long) { [long, detail] writer in
@@ -569,7 +569,7 @@ extension Shard {
             guard withRecords else { return }
             writer.write(byte: UInt8(ascii: ":"))
             if long == nil {
-                unsafe RecordText.write(record, owner: owner.unsafeBuffer, detail, into: &writer)
+                RecordText.write(record, owner: owner, detail, into: &writer)
             }
         }
         return true

@@ -40,7 +40,7 @@ extension Shard {
             if isOwn { countUse(by: asker, isServed: false) }
             replyError(line, shape, .badRequest, ErrorText(sentence))
         case .query(let query):
-            if let table, !store.reading(table, asker).admits(prefix: query.prefix) {
+            if let table, unsafe !store.reading(table, asker).admits(prefix: query.prefix) {
                 if isOwn { countUse(by: asker, isServed: false) }
                 return asker.isSignedIn
                     ? replyError(

@@ -135,7 +135,7 @@ extension Shard {
         _ = deliverToSubscribers(
             channel.bytes, message.value.bytes, visit: countWaiting
         ) {
-            $0.store.reading(table, $1).covers(key.bytes, of: owner)
+            unsafe $0.store.reading(table, $1).covers(key.bytes, of: owner)
         }
         guard waiting > 0 else { return }
         let hash = store.keyspace.hashing.hash(table, key.bytes)

@@ -236,7 +236,7 @@ extension Shard {
 
     /// A client that may not read a record must not learn that it changed.
     private mutating func mayLearn(_ asker: Asker, of entry: InvalidatedKeys.Entry) -> Bool {
-        store.reading(entry.table, asker).covers(entry.key.bytes, of: entry.owner)
+        unsafe store.reading(entry.table, asker).covers(entry.key.bytes, of: entry.owner)
     }
 
     private static func write(_ keys: InvalidatedKeys, into out: inout RESPWriter) {

@@ -146,7 +146,7 @@ extension Shard {
     }
 
     private mutating func restoreLibraries(_ words: RESPWords, into out: inout RESPWriter) {
-        guard let texts = try? unsafe RDBPayload.readLibraries(words[2].unsafeBuffer) else {
+        guard let texts = try? RDBPayload.readLibraries(words[2]) else {
             return out.error("ERR DUMP payload version or checksum are wrong")
         }
         let isFlushing = words.count == 4 && words[3].isOption("flush")

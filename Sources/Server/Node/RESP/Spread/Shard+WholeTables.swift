@@ -176,7 +176,7 @@ extension Shard {
             words.count == 2 && (words[1].isOption("async") || words[1].isOption("sync"))
         guard words.count == 1 || hasOption else { return refuseCommand(RedisError.syntax) }
         let everyKey = RawSpan()
-        guard store.reading(context.table, context.asker).admits(prefix: everyKey)
+        guard unsafe store.reading(context.table, context.asker).admits(prefix: everyKey)
         else {
             return refuseCommand(RedisError.noPermission)
         }
