@@ -55,7 +55,7 @@ public struct SharedCredentials: Sendable {
     /// Takes over the logins and API keys of earlier runs.
     public func adopt(_ loaded: Loading.Loaded) {
         let nowS = Clock.wallMs() / 1000
-        for account in unsafe loaded.shards[0].value.accounts { ends.adopt(account) }
+        for account in loaded.shards[0].value.accounts { ends.adopt(account) }
         for end in loaded.found.endedLogins { _ = ends.apply(end, nowS: nowS) }
         for key in loaded.found.apiKeys { keys.adopt(key) }
     }

@@ -44,10 +44,10 @@ public enum DumpCommand {
             directory.disk, in: directory.path, keyspace: settings,
             parseSettings: TableSettingsBody.readStored, log: log)
         loading.signals = Signals.block()
-        guard let loader = unsafe try loading.readOnly().first else { return 1 }
+        guard let loader = try loading.readOnly().first else { return 1 }
         var tables = Tables(seed: 0)
         loading.registry.update(&tables)
-        let (written, leftOut) = unsafe try export(
+        let (written, leftOut) = try export(
             loader, tables, to: path, configuration.dumpDialect)
         log.info("exported", ("file", path), ("records", written))
         if leftOut > 0 {
@@ -65,11 +65,11 @@ public enum DumpCommand {
         _ dialect: RDBDialect
     ) throws -> (written: Int, leftOut: Int) {
         let nowMs = Int64(Clock.wallMs())
-        let export = try unsafe DumpExport(path, dialect, libraries: loader.value.found.libraries)
+        let export = try DumpExport(path, dialect, libraries: loader.value.found.libraries)
         var leftOut = 0
         for number in ReservedTable.count..<TableNumber(tables.count) {
             guard let name = unsafe tables.name(number) else { continue }
-            let count = unsafe loader.value.keyspace.count(of: number)
+            let count = loader.value.keyspace.count(of: number)
             let isShared = tables[number].space == .shared
             guard count > 0 else { continue }
             guard isShared, let database = unsafe DumpNames.database(of: Array(name)) else {
@@ -80,8 +80,8 @@ public enum DumpCommand {
             let all = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
             var page = unsafe loader.value.keyspace.list(
                 number, prefix: all.bytes, after: all.bytes, steps: .max)
-            while let record = unsafe loader.value.keyspace.next(&page, at: nowMs) {
-                try unsafe export.add(record, in: &loader.value.keyspace)
+            while let record = loader.value.keyspace.next(&page, at: nowMs) {
+                try export.add(record, in: &loader.value.keyspace)
             }
         }
         try export.end()

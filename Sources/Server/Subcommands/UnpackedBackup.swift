@@ -99,13 +99,13 @@ final class UnpackedBackup {
                 parseSettings: TableSettingsBody.readStored,
                 log: Logger(level: tables == nil ? .info : .warn, format: .text))
             loading.onlyTables = tables
-            let loader = unsafe try loading.readOnly()[0]
+            let loader = try loading.readOnly()[0]
             defer { _ = loader.take() }
             if place == 0 {
-                unsafe rules += loader.value.found.rules
+                rules += loader.value.found.rules
                 try begin()
             }
-            unsafe try Self.read(
+            try Self.read(
                 loader.value.keyspace, loading, part.label, isFirst: place == 0,
                 forRunningNode: forRunningNode, visit)
         }
@@ -158,7 +158,7 @@ final class UnpackedBackup {
                 let isTrimmed = forRunningNode && Log(record).retention.ageMs > 0
                 try emit(record, as: isTrimmed ? Log(record).withoutAgeLimit : nil)
                 for kind in [LogParts.Kind.anchor, .page, .side] {
-                    let prefix = unsafe parts.withKey(kind) { unsafe Array($0) }
+                    let prefix = parts.withKey(kind) { Array($0) }
                     try each(ReservedTable.logs, prefix) { part in
                         try emit(part)
                     }
@@ -191,7 +191,7 @@ struct BackupRecord {
             guard var record = unsafe JournalRecord(travelled: bytes) else { return [] }
             return unsafe value.withUnsafeBytes {
                 unsafe record.value = $0
-                return record.travelling
+                return unsafe record.travelling
             }
         }
     }

@@ -438,7 +438,7 @@ extension Keyspace {
             let number = planned.state.tailPage
             var end = storedBytes - start <= pageBytes ? max(start, storedBytes) : start
             repeat {
-                let size = planned.entry(inTailAt: end).size
+                let size = unsafe planned.entry(inTailAt: end).size
                 if end > start, end + size - start > pageBytes { break }
                 end += size
             } while end < planned.tailBytes

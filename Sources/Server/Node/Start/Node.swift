@@ -160,7 +160,7 @@ public struct Node {
             throw LoadFailure(conflict)
         }
         state.value.options.begin(with: configuration, parts.registry)
-        unsafe try database?.load(into: &loaded.shards[0].value.accounts)
+        try database?.load(into: &loaded.shards[0].value.accounts)
         let keyEvents =
             configuration.keyEvents.flatMap { KeyEventClasses($0) } ?? loaded.found.keyEvents
         state.value.stores.value.keyEvents.store(
@@ -168,7 +168,7 @@ public struct Node {
         FunctionLibraries.adopt(
             loaded.found.libraries, into: state.value.scripts,
             countedIn: state.value.clientMemory, log)
-        unsafe state.value.loaded.withLock { unsafe $0 = unsafe loaded.shards }
+        state.value.loaded.withLock { $0 = loaded.shards }
         try parts.durability.handOver(
             loaded, startedS: setup.facts.startedMs / 1000,
             wakers: (0..<setup.shardCount).map { state.value.wakers[$0] }, log)

@@ -98,6 +98,6 @@ extension RESPWriter {
         }
         var fields = unsafe EntryFields(RawSpan(unsafeBuffer: entry.bytes))
         array(fields.count)
-        for _ in 0..<fields.count { unsafe bulk(fields.next()) }
+        for _ in 0..<fields.count { bulk(fields.next()) }
     }
 }

@@ -184,12 +184,7 @@ public final class DumpExport {
 
     private static func text(_ json: RawSpan) -> [UInt8] {
         guard json.first == UInt8(ascii: "\"") else { return Array(json) }
-        return unsafe [UInt8](
-            unsafeUninitializedCapacity: JSONString.decodedCountMax(json)
-        ) { room, count in
-            count =
-                unsafe JSONString.decode(json, into: UnsafeMutableRawBufferPointer(room)) ?? 0
-        }
+        return JSONString.decoded(json) ?? []
     }
 }
 

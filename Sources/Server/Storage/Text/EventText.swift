@@ -82,12 +82,13 @@ public import Wire
         if isInitial { count += Self.initial.utf8CodeUnitCount }
         if unsafe !edits.isEmpty {
             unsafe count +=
-                Self.changesName.utf8CodeUnitCount + MembersText.changesCount(edits, editedKind)
+                Self.changesName.utf8CodeUnitCount
+                + MembersText.changesCount(edits.bytes, editedKind)
         }
         if let record {
             unsafe count +=
                 Self.valueName.utf8CodeUnitCount
-                + RecordText.byteCount(record, owner: owner, detail)
+                + RecordText.byteCount(record, owner: owner.bytes, detail)
         } else {
             count += Self.versionName.utf8CodeUnitCount + ByteWriter.decimalDigits(of: version)
         }
@@ -107,12 +108,12 @@ public import Wire
         if isInitial { writer.write(Self.initial) }
         if unsafe !edits.isEmpty {
             writer.write(Self.changesName)
-            unsafe MembersText.writeChanges(edits, editedKind, into: &writer)
+            unsafe MembersText.writeChanges(edits.bytes, editedKind, into: &writer)
         }
         if let record {
             writer.write(Self.valueName)
             unsafe RecordText.write(
-                record, owner: owner, detail, into: &writer)
+                record, owner: owner.bytes, detail, into: &writer)
         } else {
             writer.write(Self.versionName)
             writer.write(decimal: version)

@@ -116,7 +116,7 @@ public struct LogEventHead: BitwiseCopyable {
 
     private func valueCount(_ entry: LogEntry) -> Int {
         if entry.kind == .fields { return unsafe EntryFields(entry.bytes.bytes).jsonCount }
-        return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes)
+        return unsafe isJSON ? entry.bytes.count : RecordText.bytesCount(entry.bytes.bytes)
     }
 
     private func writeValue(_ entry: LogEntry, into writer: inout ByteWriter) {
@@ -124,7 +124,7 @@ public struct LogEventHead: BitwiseCopyable {
             return unsafe EntryFields(entry.bytes.bytes).writeJSON(into: &writer)
         }
         guard isJSON else {
-            if unsafe RecordText.writeBytes(entry.bytes, into: &writer) {
+            if unsafe RecordText.writeBytes(entry.bytes.bytes, into: &writer) {
                 writer.write(RecordText.encoding)
             }
             return

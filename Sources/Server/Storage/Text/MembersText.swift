@@ -16,24 +16,24 @@ enum MembersText {
     private static let looseBytesMax = 256 * 1024
 
     /// The size of the value as JSON, and whether its strings are in base64.
-    static func byteCount(_ value: UnsafeRawBufferPointer) -> (count: Int, isEncoded: Bool) {
-        let members = unsafe Members(value)
+    static func byteCount(_ value: RawSpan) -> (count: Int, isEncoded: Bool) {
+        let members = unsafe Members(value.unsafeBuffer)
         let isText = isText(members)
         var count = bracesCount + max(0, members.count - 1)
         var looseBytes = 0
         unsafe members.each(0..<members.count) { member in
             switch members.kind {
             case .hash:
-                if unsafe !UTF8Text.isValid(member.name.unsafeBuffer) {
+                if !UTF8Text.isValid(member.name) {
                     looseBytes += member.name.count
                 }
                 if looseBytes > looseBytesMax { return }
-                count += unsafe LooseText.byteCount(member.name.unsafeBuffer) + 1
+                count += LooseText.byteCount(member.name) + 1
                 count += stringCount(member.value, isText)
             case .sortedSet:
                 count += memberName.utf8CodeUnitCount + scoreName.utf8CodeUnitCount + 1
                 count += stringCount(member.name, isText)
-                unsafe withScore(member.score) { count += $0.count }
+                withScore(member.score) { count += $0.count }
             default: count += stringCount(member.name, isText)
             }
         }
@@ -41,8 +41,8 @@ enum MembersText {
     }
 
     /// Answers whether the strings are written in base64.
-    static func write(_ value: UnsafeRawBufferPointer, into writer: inout ByteWriter) -> Bool {
-        let members = unsafe Members(value)
+    static func write(_ value: RawSpan, into writer: inout ByteWriter) -> Bool {
+        let members = unsafe Members(value.unsafeBuffer)
         let isText = isText(members)
         let isObject = members.kind == .hash
         writer.write(byte: UInt8(ascii: isObject ? "{" : "["))
@@ -52,14 +52,14 @@ enum MembersText {
             isFirst = false
             switch members.kind {
             case .hash:
-                unsafe LooseText.write(member.name.unsafeBuffer, into: &writer)
+                LooseText.write(member.name, into: &writer)
                 writer.write(byte: UInt8(ascii: ":"))
                 writeString(member.value, isText, into: &writer)
             case .sortedSet:
                 writer.write(memberName)
                 writeString(member.name, isText, into: &writer)
                 writer.write(scoreName)
-                unsafe withScore(member.score) { unsafe writer.write($0) }
+                withScore(member.score) { writer.write($0) }
                 writer.write(byte: UInt8(ascii: "}"))
             default: writeString(member.name, isText, into: &writer)
             }
@@ -73,19 +73,19 @@ enum MembersText {
     /// Writes `{"name":V}` for each added or changed member. V is a field's value, a score, or
     /// `true`. For a removed member it is `null`.
     static func writeChanges(
-        _ edits: UnsafeRawBufferPointer, _ kind: ValueKind, into writer: inout ByteWriter
+        _ edits: RawSpan, _ kind: ValueKind, into writer: inout ByteWriter
     ) {
         writer.write(byte: UInt8(ascii: "{"))
         var place = 0
-        while let edit = unsafe MemberEdits.edit(edits.bytes, kind, at: &place) {
-            unsafe LooseText.write(edit.member.name.unsafeBuffer, into: &writer)
+        while let edit = MemberEdits.edit(edits, kind, at: &place) {
+            LooseText.write(edit.member.name, into: &writer)
             writer.write(byte: UInt8(ascii: ":"))
             if edit.isRemoval {
                 writer.write(removed)
             } else if kind == .hash {
-                unsafe LooseText.write(edit.member.value.unsafeBuffer, into: &writer)
+                LooseText.write(edit.member.value, into: &writer)
             } else if kind == .sortedSet {
-                unsafe withScore(edit.member.score) { unsafe writer.write($0) }
+                withScore(edit.member.score) { writer.write($0) }
             } else {
                 writer.write(added)
             }
@@ -94,17 +94,17 @@ enum MembersText {
         writer.write(byte: UInt8(ascii: "}"))
     }
 
-    static func changesCount(_ edits: UnsafeRawBufferPointer, _ kind: ValueKind) -> Int {
+    static func changesCount(_ edits: RawSpan, _ kind: ValueKind) -> Int {
         var count = bracesCount
         var place = 0
-        while let edit = unsafe MemberEdits.edit(edits.bytes, kind, at: &place) {
-            unsafe count += LooseText.byteCount(edit.member.name.unsafeBuffer) + 1
+        while let edit = MemberEdits.edit(edits, kind, at: &place) {
+            count += LooseText.byteCount(edit.member.name) + 1
             if edit.isRemoval {
                 count += removed.utf8CodeUnitCount
             } else if kind == .hash {
-                unsafe count += LooseText.byteCount(edit.member.value.unsafeBuffer)
+                count += LooseText.byteCount(edit.member.value)
             } else if kind == .sortedSet {
-                unsafe withScore(edit.member.score) { count += $0.count }
+                withScore(edit.member.score) { count += $0.count }
             } else {
                 count += added.utf8CodeUnitCount
             }
@@ -121,44 +121,36 @@ enum MembersText {
         unsafe members.each(0..<members.count) { member in
             guard isText else { return }
             let shown = members.kind == .hash ? member.value : member.name
-            isText = unsafe UTF8Text.isValid(shown.unsafeBuffer)
+            isText = UTF8Text.isValid(shown)
         }
         return isText
     }
 
-    private static func stringCount(_ bytes: RawSpan, _ isText: Bool) -> Int {
+    static func stringCount(_ bytes: RawSpan, _ isText: Bool) -> Int {
         isText
-            ? unsafe JSONString.encodedCount(bytes.unsafeBuffer)
+            ? JSONString.encodedCount(bytes)
             : Base64.encodedCount(bytes.count, .standard) + 2
     }
 
-    private static func writeString(
+    static func writeString(
         _ bytes: RawSpan, _ isText: Bool, into writer: inout ByteWriter
     ) {
-        let count = stringCount(bytes, isText)
-        let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
-        if isText {
-            _ = unsafe JSONString.encode(bytes.unsafeBuffer, into: room)
-        } else {
-            unsafe room[0] = 0x22
-            unsafe room[count - 1] = 0x22
-            _ = unsafe Base64.encode(
-                bytes.bytes.unsafeBuffer, .standard,
-                into: UnsafeMutableRawBufferPointer(rebasing: room[1..<(count - 1)]))
-        }
+        if isText { return JSONString.write(bytes, into: &writer) }
+        writer.write(byte: 0x22)
+        Base64.write(bytes, .standard, into: &writer)
+        writer.write(byte: 0x22)
     }
 
     /// JSON has no infinite numbers: they are strings.
-    private static func withScore(_ score: Double, _ body: (UnsafeRawBufferPointer) -> Void) {
+    private static func withScore(_ score: Double, _ body: (RawSpan) -> Void) {
         if abs(score) < 0x1p53, score == score.rounded(.towardZero) {
-            return RESPNumber.text(score) { unsafe body($0.unsafeBuffer) }
+            return RESPNumber.text(score, body)
         }
         guard score.isInfinite else {
             // The shortest digits that give the number back. printf takes several times as long.
-            var digits = score.description
-            return digits.withUTF8 { unsafe body(UnsafeRawBufferPointer($0)) }
+            return score.description.withBytes(body)
         }
         let text: StaticString = score < 0 ? "\"-inf\"" : "\"inf\""
-        unsafe body(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
+        body(text.bytes)
     }
 }

@@ -1,4 +1,5 @@
 public import Keyspace
+import Safety
 import Synchronization
 public import Wire
 
@@ -40,7 +41,7 @@ public enum RecordText {
     /// Exactly how many bytes `write` writes. `owner` is the name of the record's owner, or empty
     /// if it has none.
     public static func byteCount(
-        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole
+        _ record: Record, owner: RawSpan, _ detail: Detail = .whole
     ) -> Int {
         var count =
             detail == .whole
@@ -49,7 +50,7 @@ public enum RecordText {
         count +=
             ByteWriter.decimalDigits(of: record.version)
             + ByteWriter.decimalDigits(of: UInt64(record.timestamp.magnitude))
-        unsafe count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner.bytes)
+        count += owner.isEmpty ? null.utf8CodeUnitCount : LooseText.byteCount(owner)
         let expiresAt = record.expiresAt
         if expiresAt != 0 {
             count += expiryName.utf8CodeUnitCount + decimalCount(expiresAt)
@@ -58,7 +59,7 @@ public enum RecordText {
     }
 
     public static func write(
-        _ record: Record, owner: UnsafeRawBufferPointer, _ detail: Detail = .whole,
+        _ record: Record, owner: RawSpan, _ detail: Detail = .whole,
         into writer: inout ByteWriter
     ) {
         var hasLabel = false
@@ -82,10 +83,10 @@ public enum RecordText {
             writer.write(decimal: time)
         }
         writer.write(ownerName)
-        if unsafe owner.isEmpty {
+        if owner.isEmpty {
             writer.write(null)
         } else {
-            unsafe LooseText.write(owner.bytes, into: &writer)
+            LooseText.write(owner, into: &writer)
         }
         let expiresAt = record.expiresAt
         if expiresAt != 0 {
@@ -171,24 +172,24 @@ public enum RecordText {
     private static func valueCount(_ record: Record) -> Int {
         switch record.kind {
         case .json: record.valueCount
-        case .bytes: unsafe bytesCount(record.value)
-        case .list: unsafe listCount(record.value)
-        case .hash, .set, .sortedSet: unsafe membersCount(record.value)
+        case .bytes: unsafe bytesCount(record.value.bytes)
+        case .list: unsafe listCount(record.value.bytes)
+        case .hash, .set, .sortedSet: unsafe membersCount(record.value.bytes)
         case .log: logText(record).utf8.count + logType.utf8CodeUnitCount
         }
     }
 
     @inline(never)
-    private static func membersCount(_ value: UnsafeRawBufferPointer) -> Int {
+    private static func membersCount(_ value: RawSpan) -> Int {
         collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
-        let (count, isEncoded) = unsafe MembersText.byteCount(value)
+        let (count, isEncoded) = MembersText.byteCount(value)
         return isEncoded ? count + encoding.utf8CodeUnitCount : count
     }
 
     @inline(never)
-    static func bytesCount(_ bytes: UnsafeRawBufferPointer) -> Int {
-        if unsafe UTF8Text.isValid(bytes.bytes) {
-            return unsafe JSONString.encodedCount(bytes.bytes)
+    static func bytesCount(_ bytes: RawSpan) -> Int {
+        if UTF8Text.isValid(bytes) {
+            return JSONString.encodedCount(bytes)
         }
         return Base64.encodedCount(bytes.count, .standard) + 2 + encoding.utf8CodeUnitCount
     }
@@ -198,9 +199,10 @@ public enum RecordText {
     private static func writeValue(_ record: Record, into writer: inout ByteWriter) -> Bool {
         switch record.kind {
         case .json: unsafe writer.write(record.value)
-        case .bytes: return unsafe writeBytes(record.value, into: &writer)
-        case .list: return unsafe writeList(record.value, into: &writer)
-        case .hash, .set, .sortedSet: return unsafe MembersText.write(record.value, into: &writer)
+        case .bytes: return unsafe writeBytes(record.value.bytes, into: &writer)
+        case .list: return unsafe writeList(record.value.bytes, into: &writer)
+        case .hash, .set, .sortedSet:
+            return unsafe MembersText.write(record.value.bytes, into: &writer)
         case .log:
             writeLog(record, into: &writer)
             return true
@@ -210,21 +212,11 @@ public enum RecordText {
 
     @inline(never)
     static func writeBytes(
-        _ bytes: UnsafeRawBufferPointer, into writer: inout ByteWriter
+        _ bytes: RawSpan, into writer: inout ByteWriter
     ) -> Bool {
-        if unsafe UTF8Text.isValid(bytes.bytes) {
-            let count = unsafe JSONString.encodedCount(bytes.bytes)
-            let room = unsafe UnsafeMutableRawBufferPointer(
-                start: writer.reserve(count), count: count)
-            _ = unsafe JSONString.encode(bytes.bytes, into: room)
-            return false
-        }
-        writer.write(byte: 0x22)
-        let count = Base64.encodedCount(bytes.count, .standard)
-        let room = unsafe UnsafeMutableRawBufferPointer(start: writer.reserve(count), count: count)
-        _ = unsafe Base64.encode(bytes.bytes, .standard, into: room)
-        writer.write(byte: 0x22)
-        return true
+        let isText = UTF8Text.isValid(bytes)
+        MembersText.writeString(bytes, isText, into: &writer)
+        return !isText
     }
 
     // MARK: Logs
@@ -259,19 +251,15 @@ public enum RecordText {
     }
 
     @inline(never)
-    private static func listCount(_ value: UnsafeRawBufferPointer) -> Int {
+    private static func listCount(_ value: RawSpan) -> Int {
         collectionBytes.wrappingAdd(value.count, ordering: .relaxed)
-        let list = unsafe ListForm(value)
+        let list = unsafe ListForm(value.unsafeBuffer)
         let isText = isText(list)
         var count = 2 + max(0, list.count - 1)
         var place = 0
         while place < list.used {
             let (bytes, next) = unsafe list.element(at: place)
-            if isText {
-                unsafe count += JSONString.encodedCount(bytes.bytes)
-            } else {
-                count += Base64.encodedCount(bytes.count, .standard) + 2
-            }
+            unsafe count += MembersText.stringCount(bytes.bytes, isText)
             place = next
         }
         return isText ? count : count + encoding.utf8CodeUnitCount
@@ -279,28 +267,16 @@ public enum RecordText {
 
     @inline(never)
     private static func writeList(
-        _ value: UnsafeRawBufferPointer, into writer: inout ByteWriter
+        _ value: RawSpan, into writer: inout ByteWriter
     ) -> Bool {
-        let list = unsafe ListForm(value)
+        let list = unsafe ListForm(value.unsafeBuffer)
         let isText = isText(list)
         writer.write(byte: UInt8(ascii: "["))
         var place = 0
         while place < list.used {
             if place > 0 { writer.write(byte: UInt8(ascii: ",")) }
             let (bytes, next) = unsafe list.element(at: place)
-            if isText {
-                let count = unsafe JSONString.encodedCount(bytes.bytes)
-                let room = unsafe UnsafeMutableRawBufferPointer(
-                    start: writer.reserve(count), count: count)
-                _ = unsafe JSONString.encode(bytes.bytes, into: room)
-            } else {
-                writer.write(byte: 0x22)
-                let count = Base64.encodedCount(bytes.count, .standard)
-                let room = unsafe UnsafeMutableRawBufferPointer(
-                    start: writer.reserve(count), count: count)
-                _ = unsafe Base64.encode(bytes.bytes, .standard, into: room)
-                writer.write(byte: 0x22)
-            }
+            unsafe MembersText.writeString(bytes.bytes, isText, into: &writer)
             place = next
         }
         writer.write(byte: UInt8(ascii: "]"))

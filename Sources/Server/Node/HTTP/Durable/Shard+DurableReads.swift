@@ -3,6 +3,7 @@ import Buffers
 import HTTPAPI
 import Keyspace
 import Replication
+import Safety
 import Storage
 import Wire
 
