@@ -147,6 +147,13 @@ public import Wire
     @unsafe @inlinable @inline(__always) @_lifetime(immortal)
     func text(_ record: Record) -> RawSpan { unsafe RawSpan(unsafeBuffer: scratch.text(record)) }
 
+    /// The same, and empty if there is no record.
+    @unsafe @_lifetime(immortal)
+    func text(orNothing record: Record?) -> RawSpan {
+        guard let record else { return RawSpan() }
+        return unsafe text(record)
+    }
+
     /// Parses an integer. nil: the error has been written.
     @inline(__always)
     func integer(_ word: RawSpan) -> Int64? { out.requireInteger(word) }

@@ -280,20 +280,6 @@ extension Call {
         "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
     }
 
-    /// Builds a value of `count` bytes with `fill` and stores it. The key keeps its expiry.
-    private func store(
-        _ key: RawSpan, _ count: Int, _ event: KeyEvent,
-        _ fill: (UnsafeMutableRawBufferPointer) -> Void
-    ) -> Bool {
-        guard count <= store.limits.valueBytesMax else {
-            out.error(Self.tooLong)
-            return false
-        }
-        let room = unsafe scratch.value.take(count)
-        unsafe fill(room)
-        return unsafe put(key, .bytes, room.bytes, expiry: .keep, event: event)
-    }
-
     /// Replaces a part of a key's text, and returns the new length; nil when the error has been
     /// written. If the value is stored as bytes, only the part is written, to memory and to the
     /// journal. Any other value is stored anew, as bytes.
@@ -301,12 +287,14 @@ extension Call {
         _ removed: Range<Int>, of record: Record?, with added: RawSpan,
         _ key: RawSpan, _ event: KeyEvent
     ) -> Int? {
-        let old =
-            unsafe record.map { unsafe scratch.text($0) }
-            ?? UnsafeRawBufferPointer(start: nil, count: 0)
+        let old = unsafe text(orNothing: record)
         let count = old.count - removed.count + added.count
+        guard count <= store.limits.valueBytesMax else {
+            out.error(Self.tooLong)
+            return nil
+        }
         let isStored: Bool
-        if let record, record.kind == .bytes, count <= store.limits.valueBytesMax {
+        if record?.kind == .bytes {
             var command = unsafe command(.splice, key)
             command.value.kind = .bytes
             command.splice = unsafe ListSplice(
@@ -314,15 +302,12 @@ extension Call {
                 countChange: 0)
             isStored = write(command, event: event)
         } else {
-            isStored = unsafe store(key, count, event) { room in
-                unsafe room.copyMemory(
-                    from: UnsafeRawBufferPointer(rebasing: old[..<removed.lowerBound]))
-                let rest = unsafe UnsafeMutableRawBufferPointer(
-                    rebasing: room[removed.lowerBound...])
-                unsafe rest.copyMemory(from: added.unsafeBuffer)
-                unsafe UnsafeMutableRawBufferPointer(rebasing: rest[added.count...])
-                    .copyMemory(from: UnsafeRawBufferPointer(rebasing: old[removed.upperBound...]))
-            }
+            let room = unsafe scratch.value.take(count)
+            var writer = unsafe ByteWriter(over: room)
+            writer.write(old.extracting(..<removed.lowerBound))
+            writer.write(added)
+            writer.write(old.extracting(removed.upperBound...))
+            isStored = unsafe put(key, .bytes, room.bytes, expiry: .keep, event: event)
         }
         return isStored ? count : nil
     }
@@ -395,7 +380,7 @@ extension Call {
         _ event: KeyEvent
     ) -> Bool {
         var kind = ValueKind.bytes
-        if let record, record.kind == .json, unsafe record.value[0] != UInt8(ascii: "\"") {
+        if let record, record.kind == .json, unsafe record.value.first != UInt8(ascii: "\"") {
             kind = .json
         }
         return put(key, kind, digits, expiry: .keep, event: event)

@@ -67,11 +67,9 @@ public enum RESPNumber {
     /// Lends the digits of a whole number to `body`.
     @inline(__always)
     public static func text<Result>(decimal value: Int64, _ body: (RawSpan) -> Result) -> Result {
-        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: 32) { room in
-            var writer = unsafe ByteWriter(room.baseAddress!, capacity: room.count)
+        ByteWriter.withScratch(capacity: 32) { writer in
             writer.write(decimal: Int(value))
-            let digits = unsafe UnsafeRawBufferPointer(start: room.baseAddress, count: writer.count)
-            return unsafe body(digits.bytes)
+            return body(writer.bytes())
         }
     }
 

@@ -74,12 +74,11 @@ extension RESPWriter {
     }
 
     mutating func bulk(_ id: LogID) {
-        unsafe withUnsafeTemporaryAllocation(of: UInt8.self, capacity: 64) { room in
-            var text = unsafe ByteWriter(room.baseAddress.unsafelyUnwrapped, capacity: 64)
+        ByteWriter.withScratch(capacity: 64) { text in
             text.write(decimal: id.ms)
             text.write(byte: UInt8(ascii: "-"))
             text.write(decimal: id.sequence)
-            unsafe bulk(UnsafeRawBufferPointer(text.written))
+            bulk(text.bytes())
         }
     }
 

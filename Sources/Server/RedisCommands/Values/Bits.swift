@@ -86,7 +86,7 @@ extension Call {
         var isRefused = false
         let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe RawSpan(unsafeBuffer: record.map { unsafe scratch.text($0) } ?? noBytes)
+        let text = unsafe text(orNothing: record)
         let at = offset >> 3
         let mark = UInt8(0x80) >> UInt8(offset & 7)
         let before = at < text.count ? text[at] : 0
@@ -349,7 +349,7 @@ extension Call {
         var isRefused = false
         let record = string(words[1], isRefused: &isRefused)
         if isRefused { return }
-        let text = unsafe RawSpan(unsafeBuffer: record.map { unsafe scratch.text($0) } ?? noBytes)
+        let text = unsafe text(orNothing: record)
         let end = text.count
         // Only the bytes that contain the fields are read and written.
         let first = work.map { $0.offset >> 3 }.min() ?? 0
