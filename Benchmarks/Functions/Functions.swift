@@ -51,7 +51,7 @@ func parseHead(_ bytes: [UInt8]) {
 @_silgen_name("count_json_validate_348") @inline(never) func countJSON() {
     samples.pointee.json.withUnsafeBytes { bytes in
         for _ in 0..<times {
-            check(JSONValidator.validate(bytes) == .valid, "JSON was refused")
+            check(JSONValidator.validate(bytes.bytes) == .valid, "JSON was refused")
         }
     }
 }

@@ -41,7 +41,7 @@ import Wire
     @Test func `a batch of too many messages is refused`() {
         let body = Array(("[" + String(repeating: "0,", count: 65_536) + "0]").utf8)
         let refusal = #expect(throws: DurableReply.self) {
-            try body.withUnsafeBytes { try AppendRules.entries(in: $0, MediaType([])) }
+            try body.withUnsafeBytes { try AppendRules.entries(in: $0.bytes, MediaType([])) }
         }
         #expect(refusal?.status == .contentTooLarge)
     }

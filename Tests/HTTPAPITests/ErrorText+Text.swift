@@ -7,7 +7,7 @@ extension ErrorText {
     var text: String {
         withExact(Array(body.dropFirst("{\"error\":".utf8.count).dropLast())) { quoted in
             withUnsafeTemporaryAllocation(byteCount: quoted.count, alignment: 1) { room in
-                let count = JSONString.decode(quoted, into: room) ?? 0
+                let count = JSONString.decode(quoted.bytes, into: room) ?? 0
                 return String(decoding: room[..<count], as: UTF8.self)
             }
         }

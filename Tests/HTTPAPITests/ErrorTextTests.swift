@@ -11,7 +11,7 @@ import Testing
     }
 
     private func naming(_ name: [UInt8]) -> String {
-        withExact(name) { body("There is no \(SentText($0)) here") }
+        withExact(name) { body("There is no \(SentText($0.bytes)) here") }
     }
 
     @Test func `a sentence with quotes in it is still JSON`() {

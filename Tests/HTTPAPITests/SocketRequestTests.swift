@@ -10,7 +10,9 @@ import Wire
         withExact(message) { message in
             withScratch(SocketRequest.scratchBytesMin) { scratch in
                 let size = SocketRequest.scratchBytesMin
-                switch SocketRequest.parse(message, scratch: ByteWriter(scratch, capacity: size)) {
+                switch SocketRequest.parse(
+                    message.bytes, scratch: ByteWriter(scratch, capacity: size))
+                {
                 case .refused(let id, let sentence): return "! \(text(id)): \(sentence.text)"
                 case .request(let request): return words(request)
                 }
@@ -166,7 +168,7 @@ import Wire
         #expect(parse(message + "x\"}") == "! 1: A key must be a string of 1 to 1024 bytes")
         let prefix = String(repeating: "p", count: 1024)
         let cursor = written { writer in
-            bytes(prefix).withUnsafeBytes { Cursor.write($0, into: &writer) }
+            bytes(prefix).withUnsafeBytes { Cursor.write($0.bytes, into: &writer) }
         }
         #expect(
             parse(
@@ -196,7 +198,7 @@ import Wire
             withExact(bytes(id)) { id in
                 withExact(bytes(body)) { body in
                     let answer = SocketAnswer(
-                        id: id, status: status, body: body, isRecord: isRecord)
+                        id: id.bytes, status: status, body: body.bytes, isRecord: isRecord)
                     let text = written { writer in
                         answer.writeHead(into: &writer)
                         writer.write(answer.rest)

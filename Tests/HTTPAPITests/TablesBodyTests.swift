@@ -8,9 +8,9 @@ import Wire
 @Suite("Bodies of the table API") struct TablesBodyTests {
     private func value(_ body: String) -> String {
         withExact(bytes(body)) { body in
-            switch BodyMember.value.find(in: body) {
+            switch BodyMember.value.find(in: body.bytes) {
             case .found(let place): text(UnsafeRawBufferPointer(rebasing: body[place]))
-            case .refused(let fault): BodyMember.value.sentence(fault, in: body).text
+            case .refused(let fault): BodyMember.value.sentence(fault, in: body.bytes).text
             }
         }
     }
@@ -39,7 +39,7 @@ import Wire
                         return steps + ["goes on"]
                     case .refused(let refusal):
                         if checked != .failure(refusal) { steps.append("check disagrees") }
-                        steps.append("! \(refusal.sentence(in: body).text)")
+                        steps.append("! \(refusal.sentence(in: body.bytes).text)")
                         if case .refused(refusal) = walk.next(in: body.bytes, scratch: scratch) {
                             return steps
                         }
@@ -85,7 +85,7 @@ import Wire
         let whole = "{\"owner\":[\"\\u00e4\"],\"value\":{\"b\":1.5e3}}"
         for count in 0..<whole.utf8.count {
             let found = withExact(Array(bytes(whole)[..<count])) { body in
-                if case .refused(.invalid) = BodyMember.value.find(in: body) { return true }
+                if case .refused(.invalid) = BodyMember.value.find(in: body.bytes) { return true }
                 return false
             }
             #expect(found, "\(count)")
@@ -208,7 +208,7 @@ import Wire
     // MARK: Settings of a table
 
     private func settings(_ body: String) -> TableSettingsBody.Parsed {
-        withExact(bytes(body)) { TableSettingsBody.parse($0) }
+        withExact(bytes(body)) { TableSettingsBody.parse($0.bytes) }
     }
 
     @Test func `a table's settings are read, and what is left out stays`() {
@@ -245,9 +245,9 @@ import Wire
         for (read, write) in zip(ReadRule.allCases, [.owner] + WriteRule.allCases) {
             for consistency in [TableConsistency.eventual, .strong] {
                 let shown = withExact(bytes("t.-1")) { name in
-                    written(TableSettingsBody.byteCountMax(name)) {
+                    written(TableSettingsBody.byteCountMax(name.bytes)) {
                         TableSettingsBody.write(
-                            name, rules: TableRules(read: read, write: write),
+                            name.bytes, rules: TableRules(read: read, write: write),
                             consistency: consistency, spread: false, logs: consistency, into: &$0)
                     }
                 }
@@ -263,7 +263,8 @@ import Wire
         let shown = withExact(bytes("t")) { name in
             written {
                 TableSettingsBody.write(
-                    name, rules: TableRules(), consistency: .strong, spread: true, logs: .strong,
+                    name.bytes, rules: TableRules(), consistency: .strong, spread: true,
+                    logs: .strong,
                     into: &$0)
             }
         }

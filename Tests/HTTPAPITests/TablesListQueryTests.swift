@@ -20,7 +20,7 @@ struct Listed: Equatable {
             withScratch(ListQuery.scratchBytesMin) { scratch in
                 let range = ByteRange(start: 0, count: UInt32(query.count))
                 let parsed = ListQuery.parse(
-                    QueryItems(range), query,
+                    QueryItems(range), query.bytes,
                     scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                 switch parsed {
                 case .query(let query):
@@ -36,7 +36,9 @@ struct Listed: Equatable {
     private func parse(_ query: String) -> Listed { parse(bytes(query)) }
 
     private func cursor(_ key: [UInt8]) -> String {
-        withExact(key) { key in written(Cursor.byteCount(key)) { Cursor.write(key, into: &$0) } }
+        withExact(key) { key in
+            written(Cursor.byteCount(key.bytes)) { Cursor.write(key.bytes, into: &$0) }
+        }
     }
 
     private func key(of cursor: [UInt8]) -> [UInt8]? {
@@ -138,11 +140,11 @@ struct Listed: Equatable {
                         withScratch(ListQuery.scratchBytesMin) { scratch in
                             let range = ByteRange(start: 0, count: UInt32(query.count))
                             let parsed = ListQuery.parse(
-                                QueryItems(range), query,
+                                QueryItems(range), query.bytes,
                                 scratch: ByteWriter(scratch, capacity: ListQuery.scratchBytesMin))
                             guard case .query(let list) = parsed else { return "refused" }
                             return written(HTTPLimits.headBytesCeiling) {
-                                list.writeLink(path: path, last: last, into: &$0)
+                                list.writeLink(path: path.bytes, last: last.bytes, into: &$0)
                             }
                         }
                     }

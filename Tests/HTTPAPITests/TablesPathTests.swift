@@ -98,7 +98,7 @@ struct Led: Equatable {
         self = withExact(path) { path in
             withScratch(TablePath.scratchBytesMin) { scratch in
                 let found = TablePath.parse(
-                    path, scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
+                    path.bytes, scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
                 return Led(found.kind, text(found.table), text(found.key))
             }
         }
@@ -143,7 +143,8 @@ struct Led: Equatable {
             let (kind, isReserved) = withExact(bytes(path)) { path in
                 withScratch(TablePath.scratchBytesMin) { scratch in
                     let found = TablePath.parse(
-                        path, scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
+                        path.bytes,
+                        scratch: ByteWriter(scratch, capacity: TablePath.scratchBytesMin))
                     return (found.kind, found.isReserved)
                 }
             }
@@ -234,12 +235,12 @@ struct Led: Equatable {
         let allowed = Set(
             "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-".utf8)
         for byte in UInt8.min...UInt8.max {
-            let inside = withExact([0x74, byte]) { TableName.judge($0) }
+            let inside = withExact([0x74, byte]) { TableName.judge($0.bytes) }
             #expect(inside == (allowed.contains(byte) ? .good : .malformed), "\(byte)")
-            let first = withExact([byte, 0x74]) { TableName.judge($0) }
+            let first = withExact([byte, 0x74]) { TableName.judge($0.bytes) }
             let mayBegin = allowed.contains(byte) && byte != 0x2E && byte != 0x5F
             #expect(first == (mayBegin ? .good : .malformed), "\(byte)")
         }
-        #expect(withExact([]) { TableName.judge($0) } == .malformed)
+        #expect(withExact([]) { TableName.judge($0.bytes) } == .malformed)
     }
 }

@@ -7,7 +7,7 @@ private func decoded(_ text: some StringProtocol) -> [UInt8] {
     let characters = Array(text.utf8)
     var bytes = [UInt8](repeating: 0, count: characters.count + 2)
     let count = bytes.withUnsafeMutableBytes { output in
-        characters.withUnsafeBytes { Base64.decode($0, .urlSafe, into: output) }
+        characters.withUnsafeBytes { Base64.decode($0.bytes, .urlSafe, into: output) }
     }
     return Array(bytes.prefix(count!))
 }

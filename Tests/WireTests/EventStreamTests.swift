@@ -16,7 +16,9 @@ import Wire
 
     @Test func `messages are lines and an empty one`() {
         let data = Array("{\"a\":1}".utf8)
-        let text = data.withUnsafeBytes { bytes in written { EventStream.data(bytes, into: &$0) } }
+        let text = data.withUnsafeBytes { bytes in
+            written { EventStream.data(bytes.bytes, into: &$0) }
+        }
         #expect(text == "data: {\"a\":1}\n\n")
         #expect(text.utf8.count == data.count + EventStream.dataOverhead)
         #expect(

@@ -3,7 +3,7 @@ import Testing
 @testable import Wire
 
 private func parse(_ bytes: some Collection<UInt8>) -> FTPCommand.Parsed {
-    Array(bytes).withUnsafeBytes { FTPCommand.parse($0) }
+    Array(bytes).withUnsafeBytes { FTPCommand.parse($0.bytes) }
 }
 
 private func command(_ verb: FTPCommand.Verb, _ argument: String) -> FTPCommand {

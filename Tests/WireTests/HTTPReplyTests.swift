@@ -228,8 +228,8 @@ func written(_ capacity: Int = 512, _ body: (inout ByteWriter) -> Void) -> Strin
         let text = written(10) { writer in
             writer.write("hello")
             #expect(writer.remaining == 5)
-            #expect(writer.hasRoom(5))
-            #expect(!writer.hasRoom(6))
+            #expect(writer.hasRoom(5) == true)
+            #expect(writer.hasRoom(6) == false)
             writer.rewind(to: 1)
             writer.write(byte: 0x69)
             writer.writeLineEnd()

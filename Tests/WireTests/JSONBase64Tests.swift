@@ -64,7 +64,7 @@ import Testing
                 text[place] = UInt8(byte)
                 return text.withUnsafeBytes { text in
                     withUnsafeTemporaryAllocation(byteCount: 9, alignment: 1) {
-                        Base64.decode(text, alphabet, into: $0) != nil
+                        Base64.decode(text.bytes, alphabet, into: $0) != nil
                     }
                 }
             }
@@ -85,7 +85,7 @@ import Testing
         bytes.withUnsafeBytes { bytes in
             let room = room ?? Base64.encodedCount(bytes.count, alphabet)
             return withUnsafeTemporaryAllocation(byteCount: room, alignment: 1) { output in
-                Base64.encode(bytes, alphabet, into: output)
+                Base64.encode(bytes.bytes, alphabet, into: output)
                     .map { String(decoding: output[..<$0], as: UTF8.self) }
             }
         }
@@ -97,7 +97,7 @@ import Testing
         Array(text.utf8).withUnsafeBytes { text in
             let room = room ?? Base64.decodedCountMax(text.count)
             return withUnsafeTemporaryAllocation(byteCount: room, alignment: 1) { output in
-                Base64.decode(text, alphabet, into: output).map { Array(output[..<$0]) }
+                Base64.decode(text.bytes, alphabet, into: output).map { Array(output[..<$0]) }
             }
         }
     }

@@ -198,12 +198,12 @@ import Testing
     ) -> (outcome: JSONMergePatch.Outcome, result: [UInt8]) {
         patch.withUnsafeBytes { patch in
             target.withUnsafeBytes { target in
-                let countMax = JSONMergePatch.countMax(patch: patch, target: target)
+                let countMax = JSONMergePatch.countMax(patch: patch.bytes, target: target.bytes)
                 // A canary stands behind the output.
                 var output = [UInt8](repeating: 0xAA, count: (room ?? countMax) + 1)
                 let outcome = output.withUnsafeMutableBytes {
                     JSONMergePatch.apply(
-                        patch, to: target,
+                        patch.bytes, to: target.bytes,
                         into: UnsafeMutableRawBufferPointer(rebasing: $0.dropLast()))
                 }
                 if output.last != 0xAA { Issue.record("wrote past the output") }

@@ -51,7 +51,7 @@ import Testing
         let text = Array(" {\"b\":1 , \"\\u0061\" : [2] ,\"b\":{\"c\":3}} ".utf8)
         var seen: [String] = []
         text.withUnsafeBytes {
-            var members = JSONMembers($0)
+            var members = JSONMembers($0.bytes)
             while case .member(let member) = members.next() {
                 seen.append(String(decoding: text[member.name], as: UTF8.self))
                 seen.append(String(decoding: text[member.value], as: UTF8.self))
@@ -69,7 +69,7 @@ import Testing
         let bytes = Array(text.utf8)
         var seen: [String] = []
         bytes.withUnsafeBytes {
-            var elements = JSONElements($0)
+            var elements = JSONElements($0.bytes)
             while case .element(let range) = elements.next() {
                 seen.append(String(decoding: bytes[range], as: UTF8.self))
             }
@@ -84,8 +84,8 @@ import Testing
             var bytes = Array(random.document(depth: 3).utf8)
             if random.below(4) > 0 { bytes = random.damaged(bytes) }
             bytes.withUnsafeBytes {
-                let isValid = JSONValidator.validate($0) == .valid
-                let kind = JSONKind(of: $0)
+                let isValid = JSONValidator.validate($0.bytes) == .valid
+                let kind = JSONKind(of: $0.bytes)
                 if walksMembers($0) != (isValid && kind == .object)
                     || walksElements($0) != (isValid && kind == .array)
                 {
@@ -101,26 +101,26 @@ import Testing
         ("true", .boolean), ("false", .boolean), ("null", .null),
     ])
     func `tells what a value is by its first byte`(_ text: String, _ kind: JSONKind) {
-        Array(text.utf8).withUnsafeBytes { #expect(JSONKind(of: $0) == kind) }
+        Array(text.utf8).withUnsafeBytes { #expect(JSONKind(of: $0.bytes) == kind) }
     }
 
     @Test(arguments: ["", "  ", "}", "x", "+1"])
     func `no value starts like this`(_ text: String) {
-        Array(text.utf8).withUnsafeBytes { #expect(JSONKind(of: $0) == nil) }
+        Array(text.utf8).withUnsafeBytes { #expect(JSONKind(of: $0.bytes) == nil) }
     }
 
     private func found(_ name: StaticString, _ bytes: [UInt8]) -> JSONFound {
-        bytes.withUnsafeBytes { JSONScanner.find(name, in: $0) }
+        bytes.withUnsafeBytes { JSONScanner.find(name, in: $0.bytes) }
     }
 
     private func walksMembers(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        var members = JSONMembers(bytes)
+        var members = JSONMembers(bytes.bytes)
         while case .member = members.next() {}
         return members.next() == .end
     }
 
     private func walksElements(_ bytes: UnsafeRawBufferPointer) -> Bool {
-        var elements = JSONElements(bytes)
+        var elements = JSONElements(bytes.bytes)
         while case .element = elements.next() {}
         return elements.next() == .end
     }

@@ -40,7 +40,7 @@ import Testing
             let whole = decoded(bytes)!
             for room in 0..<whole.count { #expect(decoded(bytes, room: room) == nil) }
             #expect(decoded(bytes, room: whole.count) == whole)
-            bytes.withUnsafeBytes { #expect(JSONString.decodedCountMax($0) >= whole.count) }
+            bytes.withUnsafeBytes { #expect(JSONString.decodedCountMax($0.bytes) >= whole.count) }
         }
     }
 
@@ -71,7 +71,7 @@ import Testing
             #expect(decoded(raw) == text)
             let short = text.withUnsafeBytes { bytes in
                 withUnsafeTemporaryAllocation(byteCount: raw.count - 1, alignment: 1) {
-                    JSONString.encode(bytes, into: $0)
+                    JSONString.encode(bytes.bytes, into: $0)
                 }
             }
             #expect(short == nil)
@@ -92,28 +92,28 @@ import Testing
         ("1 ", .notInteger), ("1a", .notInteger), ("\"1\"", .notInteger), ("--1", .notInteger),
     ])
     func `reads integers exactly or not at all`(_ text: String, _ value: JSONNumber.Integer) {
-        Array(text.utf8).withUnsafeBytes { #expect(JSONNumber.integer($0) == value) }
+        Array(text.utf8).withUnsafeBytes { #expect(JSONNumber.integer($0.bytes) == value) }
     }
 
     private func decoded(_ raw: [UInt8], room: Int? = nil) -> [UInt8]? {
         raw.withUnsafeBytes { raw in
             withUnsafeTemporaryAllocation(byteCount: room ?? raw.count, alignment: 1) { output in
-                JSONString.decode(raw, into: output).map { Array(output[..<$0]) }
+                JSONString.decode(raw.bytes, into: output).map { Array(output[..<$0]) }
             }
         }
     }
 
     private func decodes(_ raw: String, _ text: [UInt8]) -> Bool {
         Array(raw.utf8).withUnsafeBytes { raw in
-            text.withUnsafeBytes { JSONString.decodes(raw, to: $0) }
+            text.withUnsafeBytes { JSONString.decodes(raw.bytes, to: $0.bytes) }
         }
     }
 
     private func encoded(_ text: [UInt8]) -> [UInt8]? {
         text.withUnsafeBytes { text in
-            let count = JSONString.encodedCount(text)
+            let count = JSONString.encodedCount(text.bytes)
             return withUnsafeTemporaryAllocation(byteCount: count, alignment: 1) { output in
-                JSONString.encode(text, into: output) == count ? Array(output[..<count]) : nil
+                JSONString.encode(text.bytes, into: output) == count ? Array(output[..<count]) : nil
             }
         }
     }

@@ -106,9 +106,9 @@ import Testing
 }
 
 func verdict(_ bytes: [UInt8]) -> JSONVerdict {
-    bytes.withUnsafeBytes { JSONValidator.validate($0) }
+    bytes.withUnsafeBytes { JSONValidator.validate($0.bytes) }
 }
 
 func verdict(_ text: String) -> JSONVerdict { verdict(Array(text.utf8)) }
 
-func isUTF8(_ bytes: [UInt8]) -> Bool { bytes.withUnsafeBytes { UTF8Text.isValid($0) } }
+func isUTF8(_ bytes: [UInt8]) -> Bool { bytes.withUnsafeBytes { UTF8Text.isValid($0.bytes) } }

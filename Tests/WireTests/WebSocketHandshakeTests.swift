@@ -156,7 +156,7 @@ struct OpeningExample: CustomTestStringConvertible, Sendable {
     @Test func `answer a ping with its own payload`() {
         let payload = Array("Hello".utf8)
         let frame = payload.withUnsafeBytes { bytes in
-            written { WebSocketFrame.control(.pong, bytes, into: &$0) }
+            written { WebSocketFrame.control(.pong, bytes.bytes, into: &$0) }
         }
         #expect(frame == [0x8A, 5] + payload)
     }

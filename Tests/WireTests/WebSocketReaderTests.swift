@@ -134,7 +134,9 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
 @Suite("UTF-8 in pieces") struct UTF8ProgressTests {
     private static func isText(_ pieces: [[UInt8]]) -> Bool {
         var progress = UTF8Progress()
-        for piece in pieces where !piece.withUnsafeBytes({ progress.take($0) }) { return false }
+        for piece in pieces where !piece.withUnsafeBytes({ progress.take($0.bytes) }) {
+            return false
+        }
         return progress.isBetweenCharacters
     }
 
@@ -148,7 +150,7 @@ func hear(_ pieces: [[UInt8]], messageBytesMax: Int = WebSocketExample.messageBy
                     for bytes in [
                         [first, second, third], [first, second], [first, second, 0x80, third],
                     ] {
-                        let isValid = bytes.withUnsafeBytes { UTF8Text.isValid($0) }
+                        let isValid = bytes.withUnsafeBytes { UTF8Text.isValid($0.bytes) }
                         guard Self.isText([bytes]) == isValid,
                             Self.isText(bytes.map { [$0] }) == isValid
                         else {

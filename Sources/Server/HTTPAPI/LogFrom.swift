@@ -23,7 +23,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
             else { return nil }
             self = .last(count)
         } else {
-            guard let offset = unsafe LogOffset(text.bytes) else { return nil }
+            guard let offset = LogOffset(text) else { return nil }
             self = .after(offset)
         }
     }
@@ -34,7 +34,7 @@ public enum LogFrom: Equatable, Sendable, BitwiseCopyable {
     public static func counted(_ text: RawSpan) -> LogOffset? {
         guard text.first == UInt8(ascii: "=") else { return nil }
         let value = text.extracting(droppingFirst: 1)
-        return unsafe value.equals("start") ? .zero : LogOffset(value.unsafeBuffer)
+        return value.equals("start") ? .zero : LogOffset(value)
     }
 
     /// The parameter of a query that has only `from` or `after`, as it was sent. The equals sign in

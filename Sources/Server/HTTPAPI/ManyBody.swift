@@ -162,7 +162,7 @@ public struct ManyBody {
         var overridden: [Int] = []
         var walk = self
         while case .item(let key, _) = walk.next(in: body, scratch: scratch) {
-            let hash = unsafe hashing.hash(0, key.unsafeBuffer)
+            let hash = hashing.hash(0, key)
             var slot = Int(truncatingIfNeeded: hash) & slotMask
             while slots[slot] != 0 {
                 let place = Int(slots[slot]) - 1

@@ -39,8 +39,8 @@ public struct ReplyShape: OptionSet, Sendable, BitwiseCopyable {
 extension ReplyShape {
     /// The compression that an Accept-Encoding field prefers.
     @inlinable
-    public init(accepting field: UnsafeRawBufferPointer) {
-        switch unsafe ContentCoding.preferred(by: field.bytes) {
+    public init(accepting field: RawSpan) {
+        switch ContentCoding.preferred(by: field) {
         case .identity: self = []
         case .gzip: self = .gzip
         case .zstd: self = .zstd

@@ -17,9 +17,9 @@ public import Wire
         head: UnsafePointer<HTTPRequestHead>, bytes: UnsafeRawBufferPointer,
         body: UnsafeRawBufferPointer
     ) {
-        unsafe self.head = unsafe head
-        unsafe self.bytes = unsafe bytes
-        unsafe self.body = unsafe body
+        unsafe self.head = head
+        unsafe self.bytes = bytes
+        unsafe self.body = body
     }
 
     @inlinable public var method: HTTPMethod { unsafe head.pointee.method }
@@ -41,9 +41,9 @@ public import Wire
     @inlinable
     public func shapeOfLongReply(_ shape: ReplyShape) -> ReplyShape {
         guard method == .get || method == .head, !shape.contains(.version10),
-            let field = unsafe field(.acceptEncoding)
+            let field = value(of: .acceptEncoding)
         else { return shape }
-        return unsafe shape.union(ReplyShape(accepting: field))
+        return shape.union(ReplyShape(accepting: field))
     }
 
     /// Whether the request asks to switch to WebSocket.

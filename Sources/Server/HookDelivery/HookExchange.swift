@@ -139,7 +139,7 @@ public final class HookExchange: @unchecked Sendable {
                 var hasWebhook = false
                 var hasPush = false
                 _ = note.subject.withParts { table, key in
-                    unsafe filter?.hasTopic(table.unsafeBuffer, key.unsafeBuffer) {
+                    filter?.hasTopic(table, key) {
                         hasWebhook = hasWebhook || backlogs.webhooks.topics.contains($0)
                         hasPush = hasPush || backlogs.pushes.topics.contains($0)
                         return false

@@ -167,18 +167,18 @@ public struct HookOrder: Sendable {
         guard hook.isPush || asker.mayAdminister else { return "Only the admin may make a webhook" }
         for topic in hook.topics + [hook.unless].compactMap(\.self) {
             let why: StaticString? = topic.withParts(asTopic: true) { name, key in
-                let table = store.table(name.bytes, adding: false)
+                let table = store.table(name, adding: false)
                 let rules = table.map { store.rules(of: $0) } ?? store.registry.inherited
                 let lists = store.topicLists(of: asker) ?? []
                 let isNamed = unsafe lists.withUnsafeBytes {
                     topic.isPrefix
-                        ? unsafe Grants.touch($0.bytes, .read, table: name.bytes, prefix: key.bytes)
-                        : unsafe Grants.name($0.bytes, .read, table: name.bytes, key: key.bytes)
+                        ? unsafe Grants.touch($0.bytes, .read, table: name, prefix: key)
+                        : unsafe Grants.name($0.bytes, .read, table: name, key: key)
                 }
                 let access = table.map { store.reading($0, asker) }
                 let isAdmitted =
                     access.map {
-                        unsafe topic.isPrefix ? $0.admits(prefix: key.bytes) : $0.admits(key.bytes)
+                        unsafe topic.isPrefix ? $0.admits(prefix: key) : $0.admits(key)
                     }
                     ?? rules.reading(asker).admits(isNamed: isNamed)
                 return isAdmitted ? nil : Store.mayNotRead(rules, asker)

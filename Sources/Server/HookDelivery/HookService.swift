@@ -257,8 +257,8 @@ public final class HookService {
     }
 
     private func number(of topic: Subject) -> UInt64 {
-        unsafe topic.withParts(asTopic: true) {
-            unsafe filter?.topic($0.bytes, $1.bytes, isPrefix: topic.isPrefix) ?? 0
+        topic.withParts(asTopic: true) {
+            filter?.topic($0, $1, isPrefix: topic.isPrefix) ?? 0
         }
     }
 
@@ -313,8 +313,7 @@ public final class HookService {
     }
 
     private func owner(_ user: Identifier, _ store: inout Store) -> RecordOwner? {
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-        return unsafe store.owners.number(adding: user, name: nameless.bytes).map {
+        return store.owners.number(adding: user, name: RawSpan()).map {
             RecordOwner(rawValue: $0)
         }
     }
@@ -357,8 +356,8 @@ public final class HookService {
             if note.expiry == nil
                 || !firstCheckpoints[note.subject.group].covers(note.stamp, expiry: note.expiry)
             {
-                _ = unsafe note.subject.withParts { table, key in
-                    unsafe filter?.hasTopic(table.bytes, key.bytes) {
+                _ = note.subject.withParts { table, key in
+                    filter?.hasTopic(table, key) {
                         hooks.append(($0, indexes[kind].hooks(of: $0).makeIterator()))
                         return false
                     }
@@ -400,8 +399,8 @@ public final class HookService {
         guard hook.isPush, let asker = asker(of: hook, &store) else { return true }
         return store.with(note.subject) { store, table, key in
             guard let table else { return false }
-            return unsafe store.reading(table, asker).covers(
-                key.bytes, of: RecordOwner(rawValue: note.owner))
+            return store.reading(table, asker).covers(
+                key, of: RecordOwner(rawValue: note.owner))
         }
     }
 

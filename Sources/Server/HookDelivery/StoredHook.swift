@@ -49,9 +49,8 @@ extension Store {
     }
 
     mutating func hookNumber(_ id: [UInt8]) -> UInt64 {
-        unsafe HookRecord.hook(id: id).key.withUnsafeBytes {
-            unsafe keyspace.hashing.hash(ReservedTable.hooks, $0.bytes)
-        }
+        let key = HookRecord.hook(id: id).key
+        return keyspace.hashing.hash(ReservedTable.hooks, key.bytes)
     }
 
     mutating func hook(_ id: [UInt8]) -> StoredHook? { hook(number: hookNumber(id)) }
@@ -65,9 +64,8 @@ extension Store {
     }
 
     mutating func ownerName(ofHook id: [UInt8]) -> [UInt8]? {
-        let nameless = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
         guard let user = Identifier(id.bytes, 0..<Identifier.textCount),
-            let number = unsafe owners.number(adding: user, name: nameless.bytes)
+            let number = owners.number(adding: user, name: RawSpan())
         else { return nil }
         return Array(owners.name(of: number))
     }
@@ -117,9 +115,8 @@ extension Store {
     }
 
     mutating func note(of change: HookedChange) -> HookNote {
-        let subject = unsafe change.key.withUnsafeBytes {
-            unsafe Subject(table: tableName(change.table).bytes, key: $0.bytes)
-        }
+        let key = change.key
+        let subject = unsafe Subject(table: tableName(change.table).bytes, key: key.bytes)
         let entries = change.entries.map {
             HookEvent.Entries(after: $0.after, end: $0.end, count: $0.count, closes: $0.closes)
         }

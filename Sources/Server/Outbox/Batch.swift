@@ -31,7 +31,7 @@ struct OutboxRow {
     var fault: String? {
         let table = table
         guard kind != nil, (1...Key.bytesMax).contains(topic.count - table.count - 1),
-            TableName.judge(table.bytes) == .good, unsafe !table.elementsEqual(Tables.filesName.unsafeBuffer)
+            TableName.judge(table.bytes) == .good, !table.bytes.equals(Tables.filesName)
         else { return "The node does not take this verb or topic" }
         if verb == "delete" { return nil }
         if value.isEmpty { return "The value is longer than --max-value allows" }

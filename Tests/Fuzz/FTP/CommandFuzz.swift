@@ -6,7 +6,7 @@
 func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
     var rest = UnsafeRawBufferPointer(start: start, count: count)
     while true {
-        let parsed = FTPCommand.parse(rest)
+        let parsed = FTPCommand.parse(rest.bytes)
         let used: Int
         switch parsed {
         case .needMore, .violation: return 0
@@ -15,9 +15,9 @@ func fuzzTarget(_ start: UnsafePointer<UInt8>, _ count: Int) -> CInt {
             used = byteCount
             if command.verb != .pass { check(command) }
         }
-        demand(FTPCommand.parse(.init(rebasing: rest[..<used])) == parsed, "another verdict alone")
+        demand(FTPCommand.parse(rest.bytes.extracting(0..<used)) == parsed, "another verdict alone")
         demand(
-            FTPCommand.parse(.init(rebasing: rest[..<(used - 1)])) == .needMore, "an early verdict")
+            FTPCommand.parse(rest.bytes.extracting(0..<used - 1)) == .needMore, "an early verdict")
         rest = UnsafeRawBufferPointer(rebasing: rest[used...])
     }
 }

@@ -22,12 +22,12 @@ private func check(_ condition: Bool, _ broken: StaticString) {
 }
 
 private func isValid(_ bytes: [UInt8]) -> Bool {
-    unsafe bytes.withUnsafeBytes { unsafe JSONValidator.validate($0) == .valid }
+    unsafe bytes.withUnsafeBytes { unsafe JSONValidator.validate($0.bytes) == .valid }
 }
 
 private func validate(_ input: [UInt8]) {
     check(isValid(input) == (JSONTree(input) != nil), "the validator and the reference disagree")
-    let isUTF8 = unsafe input.withUnsafeBytes { unsafe UTF8Text.isValid($0) }
+    let isUTF8 = unsafe input.withUnsafeBytes { unsafe UTF8Text.isValid($0.bytes) }
     check(
         isUTF8 == (String(validating: input, as: UTF8.self) != nil),
         "the standard library disagrees on what UTF-8 is")
@@ -65,7 +65,7 @@ private func merged(
     let outcome = unsafe target.withUnsafeBytes { target in
         unsafe patch.withUnsafeBytes { patch in
             unsafe output.withUnsafeMutableBytes {
-                unsafe JSONMergePatch.apply(patch, to: target, into: $0)
+                unsafe JSONMergePatch.apply(patch.bytes, to: target.bytes, into: $0)
             }
         }
     }
@@ -83,11 +83,11 @@ private func strings(_ input: [UInt8]) {
     let raw = encode(input)
     check(isValid(raw) == isUTF8, "what was encoded is not JSON")
     check(decode(raw) == input, "what was encoded does not decode to the same")
-    _ = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0) }
+    _ = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0.bytes) }
     if let text = String(validating: input, as: UTF8.self), let number = Int64(text),
         isValid(input)
     {
-        let read = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0) }
+        let read = unsafe input.withUnsafeBytes { unsafe JSONNumber.integer($0.bytes) }
         // White space around a number is valid JSON, but not to the exact reader.
         check(read == .exact(number), "an integer was read as another")
     }
@@ -95,18 +95,20 @@ private func strings(_ input: [UInt8]) {
 
 private func decode(_ raw: [UInt8]) -> [UInt8]? {
     var output = [UInt8](
-        repeating: 0, count: unsafe raw.withUnsafeBytes { unsafe JSONString.decodedCountMax($0) })
+        repeating: 0,
+        count: unsafe raw.withUnsafeBytes { unsafe JSONString.decodedCountMax($0.bytes) })
     let count = unsafe raw.withUnsafeBytes { raw in
-        unsafe output.withUnsafeMutableBytes { unsafe JSONString.decode(raw, into: $0) }
+        unsafe output.withUnsafeMutableBytes { unsafe JSONString.decode(raw.bytes, into: $0) }
     }
     return count.map { Array(output[..<$0]) }
 }
 
 private func encode(_ text: [UInt8]) -> [UInt8] {
     var output = [UInt8](
-        repeating: 0, count: unsafe text.withUnsafeBytes { unsafe JSONString.encodedCount($0) })
+        repeating: 0,
+        count: unsafe text.withUnsafeBytes { unsafe JSONString.encodedCount($0.bytes) })
     let count = unsafe text.withUnsafeBytes { text in
-        unsafe output.withUnsafeMutableBytes { unsafe JSONString.encode(text, into: $0) }
+        unsafe output.withUnsafeMutableBytes { unsafe JSONString.encode(text.bytes, into: $0) }
     }
     check(count == output.count, "encoding took other room than it asked for")
     return output
@@ -115,32 +117,32 @@ private func encode(_ text: [UInt8]) -> [UInt8] {
 private func scan(_ input: [UInt8]) {
     unsafe input.withUnsafeBytes { bytes in
         let isWhole = isValid(input)
-        var members = unsafe JSONMembers(bytes)
+        var members = unsafe JSONMembers(bytes.bytes)
         var repeats = 0
         var last: Range<Int>?
         while case .member(let member) = members.next() {
             check(isValid(Array(input[member.name])), "a name is no string")
             check(isValid(Array(input[member.value])), "a member is no value")
-            if unsafe member.isNamed("value", in: bytes) {
+            if unsafe member.isNamed("value", in: bytes.bytes) {
                 repeats += 1
                 last = member.value
             }
         }
         let isObject = members.next() == .end
         if isObject { check(isWhole, "the scanner accepts what the validator refuses") }
-        let found = unsafe JSONScanner.find("value", in: bytes)
+        let found = unsafe JSONScanner.find("value", in: bytes.bytes)
         if isObject {
             check(
                 found == (repeats == 0 ? .absent : repeats == 1 ? .found(last!) : .repeated),
                 "the member that was looked for is another")
         }
-        var elements = unsafe JSONElements(bytes)
+        var elements = unsafe JSONElements(bytes.bytes)
         while case .element(let element) = elements.next() {
             check(isValid(Array(input[element])), "an element is no value")
         }
         let isArray = elements.next() == .end
         if isArray { check(isWhole, "the scanner accepts what the validator refuses") }
-        let kind = unsafe JSONKind(of: bytes)
+        let kind = unsafe JSONKind(of: bytes.bytes)
         if isWhole {
             check(isObject == (kind == .object), "an object was not walked to its end")
             check(isArray == (kind == .array), "an array was not walked to its end")
@@ -161,7 +163,9 @@ private func base64(_ input: [UInt8]) {
 private func base64Encode(_ bytes: [UInt8], _ alphabet: Base64.Alphabet) -> [UInt8] {
     var output = [UInt8](repeating: 0, count: Base64.encodedCount(bytes.count, alphabet))
     let count = unsafe bytes.withUnsafeBytes { bytes in
-        unsafe output.withUnsafeMutableBytes { unsafe Base64.encode(bytes, alphabet, into: $0) }
+        unsafe output.withUnsafeMutableBytes {
+            unsafe Base64.encode(bytes.bytes, alphabet, into: $0)
+        }
     }
     check(count == output.count, "base64 took other room than it asked for")
     return output
@@ -170,7 +174,9 @@ private func base64Encode(_ bytes: [UInt8], _ alphabet: Base64.Alphabet) -> [UIn
 private func base64Decode(_ text: [UInt8], _ alphabet: Base64.Alphabet) -> [UInt8]? {
     var output = [UInt8](repeating: 0, count: Base64.decodedCountMax(text.count))
     let count = unsafe text.withUnsafeBytes { text in
-        unsafe output.withUnsafeMutableBytes { unsafe Base64.decode(text, alphabet, into: $0) }
+        unsafe output.withUnsafeMutableBytes {
+            unsafe Base64.decode(text.bytes, alphabet, into: $0)
+        }
     }
     return count.map { Array(output[..<$0]) }
 }

@@ -143,7 +143,7 @@ public struct DurableRequest {
     }
 
     static func offset(_ text: String) throws(DurableReply) -> LogOffset {
-        guard let offset = text.withBytes({ unsafe LogOffset($0.unsafeBuffer) }) else {
+        guard let offset = text.withBytes({ LogOffset($0) }) else {
             throw .bad("The offset must be a value from Stream-Next-Offset")
         }
         return offset
