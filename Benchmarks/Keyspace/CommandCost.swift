@@ -47,7 +47,8 @@ enum CommandCost {
         case .list:
             while seen < commands {
                 let empty = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
-                var page = unsafe load.space.list(0, prefix: empty, after: empty, steps: commands)
+                var page = unsafe load.space.list(
+                    0, prefix: empty.bytes, after: empty.bytes, steps: commands)
                 while load.space.next(&page, at: Load.start) != nil { seen += 1 }
             }
         }

@@ -23,5 +23,5 @@ import Testing
 }
 
 extension CRC64 {
-    mutating func update(_ bytes: [UInt8]) { bytes.withUnsafeBytes { update($0) } }
+    mutating func update(_ bytes: [UInt8]) { bytes.withUnsafeBytes { update($0.bytes) } }
 }

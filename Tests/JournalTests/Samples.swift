@@ -35,7 +35,7 @@ struct Sample: Hashable, Sendable, CustomStringConvertible {
     var slot: UInt16 {
         Array(table.utf8).withUnsafeBytes { table in
             Array(key.utf8).withUnsafeBytes { key in
-                Slot.of(key, offset: Slot.offset(Space(rawValue: space), table: table))
+                Slot.of(key.bytes, offset: Slot.offset(Space(rawValue: space), table: table.bytes))
             }
         }
     }

@@ -172,8 +172,13 @@ import Testing
         _ topics: [String], _ table: String, _ key: String, _ isNamed: Bool
     ) {
         #expect(
-            with(topics, table, key) { Grants.name($0, .read, table: $1, key: $2) } == isNamed)
-        #expect(!with(topics, table, key) { Grants.name($0, .write, table: $1, key: $2) })
+            with(topics, table, key) {
+                Grants.name($0.bytes, .read, table: $1.bytes, key: $2.bytes)
+            } == isNamed)
+        #expect(
+            !with(topics, table, key) {
+                Grants.name($0.bytes, .write, table: $1.bytes, key: $2.bytes)
+            })
     }
 
     @Test(arguments: [
@@ -189,7 +194,9 @@ import Testing
         _ topics: [String], _ table: String, _ prefix: String, _ isTouched: Bool
     ) {
         #expect(
-            with(topics, table, prefix) { Grants.touch($0, .read, table: $1, prefix: $2) }
+            with(topics, table, prefix) {
+                Grants.touch($0.bytes, .read, table: $1.bytes, prefix: $2.bytes)
+            }
                 == isTouched)
     }
 }

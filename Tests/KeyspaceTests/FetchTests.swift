@@ -19,7 +19,7 @@ import Testing
     private static func fetched(_ key: String, of shard: Shard) -> FetchedRecord {
         let bytes = Array(key.utf8)
         return bytes.withUnsafeBytes { bytes in
-            let hash = shard.space.hashing.hash(0, bytes)
+            let hash = shard.space.hashing.hash(0, bytes.bytes)
             shard.space.prepare(hash)
             return shard.space.fetch(hash)
         }

@@ -35,7 +35,7 @@ private final class Logs {
                     return NewLogEntry(.init(rebasing: all[place - value.count..<place]), id: id)
                 }
                 let reply = entries.withUnsafeBufferPointer {
-                    shard.space.plan(write, $0, into: &plan, at: shard.now) { Slot.of(key) }
+                    shard.space.plan(write, $0, into: &plan, at: shard.now) { Slot.of(key.bytes) }
                 }
                 guard reply.status == .done, let head = plan.head else { return reply }
                 place = 0
@@ -206,7 +206,7 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
                 "0001798320647123_0000259000000002",
             ])
         func parse(_ text: String) -> LogOffset? {
-            Array(text.utf8).withUnsafeBytes { LogOffset($0) }
+            Array(text.utf8).withUnsafeBytes { LogOffset($0.bytes) }
         }
         for offset in all + [.max] { #expect(parse(offset.text) == offset) }
         #expect(parse("9999999999999999_9999999999999999") == .max)
@@ -262,7 +262,7 @@ private func values(_ count: Int, _ byte: UInt8, bytes: Int = 1000) -> [[UInt8]]
     @Test func `a reader waits for a page that has not arrived, and skips nothing`() throws {
         let (one, other) = (try Logs(origin: 1), try Logs(origin: 2))
         one.write(values(100, 1))
-        other.merge(one) { $0.table == 0 || LogParts.pageNumber(ofKey: $0.key) != 1 }
+        other.merge(one) { $0.table == 0 || LogParts.pageNumber(ofKey: $0.key.bytes) != 1 }
         #expect(other.read().entries.isEmpty && other.read().state == .missing)
         #expect(other.write { $0.trim = LogTrim(count: 1) }.status == .missingPage)
         #expect(other.write(values(1, 2)).status == .done)

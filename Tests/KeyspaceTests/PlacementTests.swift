@@ -4,11 +4,11 @@ import Testing
 @Suite("Slots, tables, names")
 struct PlacementTests {
     static func slot(_ key: String, offset: UInt16 = 0) -> UInt16 {
-        Array(key.utf8).withUnsafeBytes { Slot.of($0, offset: offset) }
+        Array(key.utf8).withUnsafeBytes { Slot.of($0.bytes, offset: offset) }
     }
 
     @Test func `slots are what Redis Cluster clients compute`() {
-        Array("123456789".utf8).withUnsafeBytes { #expect(Slot.crc16($0) == 0x31C3) }
+        Array("123456789".utf8).withUnsafeBytes { #expect(Slot.crc16($0.bytes) == 0x31C3) }
         #expect(PlacementTests.slot("foo") == 12182)
         #expect(PlacementTests.slot("somekey") == 11058)
         #expect(PlacementTests.slot("foo{hash_tag}") == PlacementTests.slot("hash_tag"))
@@ -18,7 +18,7 @@ struct PlacementTests {
         #expect(PlacementTests.slot("foo{bar}{zap}") == PlacementTests.slot("bar"))
         #expect(
             PlacementTests.slot("foo{bar") == 16383
-                & { Array("foo{bar".utf8).withUnsafeBytes(Slot.crc16) }())
+                & { Array("foo{bar".utf8).withUnsafeBytes { Slot.crc16($0.bytes) } }())
         #expect(PlacementTests.slot("foo", offset: 16383) == 12181)
     }
 
@@ -36,11 +36,12 @@ struct PlacementTests {
         for count in 0..<40 {
             let key = (0..<count).map { UInt8(truncatingIfNeeded: $0 &* 37 &+ count) | 0x80 }
             let slot = bitByBit(key) & 16383
-            #expect(key.withUnsafeBytes { Slot.of($0) } == slot, "\(count)")
+            #expect(key.withUnsafeBytes { Slot.of($0.bytes) } == slot, "\(count)")
             for place in 0...count {
                 let tagged = key[..<place] + Array("{tag}".utf8) + key[place...]
                 #expect(
-                    Array(tagged).withUnsafeBytes { Slot.of($0) } == PlacementTests.slot("tag"),
+                    Array(tagged).withUnsafeBytes { Slot.of($0.bytes) }
+                        == PlacementTests.slot("tag"),
                     "\(place) of \(count)")
             }
         }
@@ -48,7 +49,9 @@ struct PlacementTests {
 
     @Test func `the shared default table has no offset, others have their own`() {
         func offset(_ space: UInt64, _ name: String) -> UInt16 {
-            Array(name.utf8).withUnsafeBytes { Slot.offset(Space(rawValue: space), table: $0) }
+            Array(name.utf8).withUnsafeBytes {
+                Slot.offset(Space(rawValue: space), table: $0.bytes)
+            }
         }
         #expect(offset(0, "default") == 0)
         #expect(offset(7, "default") != 0)
@@ -74,8 +77,8 @@ struct PlacementTests {
         func number(_ name: String, _ space: UInt64 = 0, adding: Bool = true) -> TableNumber? {
             Array(name.utf8).withUnsafeBytes {
                 adding
-                    ? tables.number(adding: $0, in: Space(rawValue: space))
-                    : tables.number(of: $0, in: Space(rawValue: space))
+                    ? tables.number(adding: $0.bytes, in: Space(rawValue: space))
+                    : tables.number(of: $0.bytes, in: Space(rawValue: space))
             }
         }
         #expect(number("default", adding: false) == nil)
@@ -102,7 +105,7 @@ struct PlacementTests {
     @Test func `names are bounded and found again`() {
         var names = Names(namesMax: 1000, firstNumber: Principal.firstNamed, seed: 4)
         func add(_ name: String) -> UInt32? {
-            Array(name.utf8).withUnsafeBytes { names.number(adding: $0) }
+            Array(name.utf8).withUnsafeBytes { names.number(adding: $0.bytes) }
         }
         for number in 0..<1000 {
             let given = add("user\(number)")
@@ -125,12 +128,12 @@ struct PlacementTests {
         for table in [TableNumber(0), 1, 2] {
             for count in 0..<100 {
                 let key = [UInt8](repeating: 0, count: count)
-                key.withUnsafeBytes { _ = seen.insert(one.hash(table, $0)) }
+                key.withUnsafeBytes { _ = seen.insert(one.hash(table, $0.bytes)) }
                 made += 1
             }
         }
         #expect(seen.count == made)
         let key = Array("key".utf8)
-        key.withUnsafeBytes { #expect(one.hash(0, $0) != KeyHash(seed: 2).hash(0, $0)) }
+        key.withUnsafeBytes { #expect(one.hash(0, $0.bytes) != KeyHash(seed: 2).hash(0, $0.bytes)) }
     }
 }

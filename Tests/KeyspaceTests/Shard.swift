@@ -150,7 +150,7 @@ final class Shard {
     ) -> (keys: [[UInt8]], isAtEnd: Bool, last: [UInt8]?) {
         Array(prefix.utf8).withUnsafeBytes { prefix in
             after.withUnsafeBytes { after in
-                var page = space.list(table, prefix: prefix, after: after, steps: steps)
+                var page = space.list(table, prefix: prefix.bytes, after: after.bytes, steps: steps)
                 var keys: [[UInt8]] = []
                 while keys.count < limit, let record = space.next(&page, at: now) {
                     keys.append(Array(record.key))

@@ -17,7 +17,7 @@ import Testing
         _ index: borrowing InterestIndex, _ table: TableNumber, _ key: String
     ) -> [Int] {
         var set = Array(key.utf8).withUnsafeBytes {
-            index.interest(in: table, hashing.hash(table, $0), $0).shards
+            index.interest(in: table, hashing.hash(table, $0.bytes), $0.bytes).shards
         }
         var found: [Int] = []
         while let shard = set.popFirst() { found.append(shard) }
@@ -28,7 +28,7 @@ import Testing
         _ index: borrowing InterestIndex, _ table: TableNumber, _ key: String
     ) -> Int {
         Array(key.utf8).withUnsafeBytes {
-            index.listeners(of: table, hashing.hash(table, $0), $0)
+            index.listeners(of: table, hashing.hash(table, $0.bytes), $0.bytes)
         }
     }
 
@@ -81,7 +81,7 @@ import Testing
         var index = InterestIndex(hashing: hashing)
         func interest(_ key: String) -> InterestIndex.Interest {
             Array(key.utf8).withUnsafeBytes {
-                index.interest(in: 1, hashing.hash(1, $0), $0)
+                index.interest(in: 1, hashing.hash(1, $0.bytes), $0.bytes)
             }
         }
         func since(_ text: String, isKey: Bool = true) -> UInt64? {
@@ -103,7 +103,9 @@ import Testing
         #expect(since("k") == 5 && since("j") == 5 && since("j", isKey: false) == 5)
         topic(1, "", isKey: false) { index.remove($0, of: 0, isLast: true, at: 1001) }
         topic(1, "k", isKey: true) { index.remove($0, of: 0, isLast: true, at: 1002) }
-        Array("k".utf8).withUnsafeBytes { index.passOver(1, hashing.hash(1, $0), $0, 30) }
+        Array("k".utf8).withUnsafeBytes {
+            index.passOver(1, hashing.hash(1, $0.bytes), $0.bytes, 30)
+        }
         #expect(since("k") == 30)
 
         index.forget(leftBefore: 1002, most: 10)

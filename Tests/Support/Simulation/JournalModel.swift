@@ -359,7 +359,7 @@ struct JournalModel {
 
         func take(_ record: borrowing JournalRecord) {
             guard let owner = owner(record) else { return }
-            let applied = replay.take(
+            let applied = unsafe replay.take(
                 record, key(record), owner: owner, at: 0, into: &keyspace)
             if applied == .changed { wrong = "a list was changed that is not there" }
             if applied == .outOfMemory { wrong = "there was no memory for a record" }
@@ -367,7 +367,7 @@ struct JournalModel {
 
         func passOver(_ record: borrowing JournalRecord) {
             guard let owner = owner(record) else { return }
-            replay.passOver(record, key(record), owner: owner, at: 0)
+            unsafe replay.passOver(record, key(record), owner: owner, at: 0)
         }
 
         private func key(_ record: borrowing JournalRecord) -> Key {

@@ -121,12 +121,12 @@ struct JournalRun {
         let log = shells[shard]
         let (kind, item, change, splice) = draw(key, transaction, &trial.random)
         let bytes = JournalModel.withRecord(key, kind, item, splice, transaction: transaction) {
-            $0.encodedBytes
+            unsafe $0.encodedBytes
         }
         guard makeRoom(shard, bytes, &trial) else { return }
         let position = JournalModel.withRecord(
             key, kind, item, splice, transaction: transaction
-        ) { log.log.append($0) }
+        ) { unsafe log.log.append($0) }
         model.changes[shard].append(change)
         if transaction >= 0 { model.transactions[transaction].lasts[shard] = position }
         if splice != nil { trial.counts.splices += 1 }
@@ -376,7 +376,7 @@ struct JournalRun {
                 under.next[shard] += 1
                 if home(key) == shard, let item = state[key] {
                     let kind: JournalRecord.Kind = item.isTombstone ? .deleted : .updated
-                    JournalModel.withRecord(key, kind, item) { under.rows[shard].add($0) }
+                    JournalModel.withRecord(key, kind, item) { unsafe under.rows[shard].add($0) }
                 }
                 snapshot = under
                 // Most steps are quick; some write a block.
