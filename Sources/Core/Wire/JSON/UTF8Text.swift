@@ -11,17 +11,7 @@ public enum UTF8Text {
         let end = bytes.count
         var at = 0
         while at < end {
-            while at &+ 16 <= end {
-                let block = bytes.lanes(at)
-                if !block.isUnmarked {
-                    at = at &+ block.firstMarked
-                    break
-                }
-                at = at &+ 16
-            }
-            while at < end, bytes[at] < 0x80 {
-                at = at &+ 1
-            }
+            at = asciiEnd(bytes, from: at)
             while at < end, bytes[at] >= 0x80 {
                 let length = sequenceLength(bytes, at: at)
                 if length == 0 { return false }
@@ -29,6 +19,24 @@ public enum UTF8Text {
             }
         }
         return true
+    }
+
+    /// The first byte that is not ASCII, or the end. The loops keep the loads in bounds; a second
+    /// check would cost a third more.
+    @inline(__always)
+    static func asciiEnd(_ bytes: RawSpan, from start: Int) -> Int {
+        checkIndex(start, count: bytes.count)
+        var at = start
+        while at &+ 16 <= bytes.count {
+            let block = unsafe bytes.unsafeLoadUnaligned(
+                fromUncheckedByteOffset: at, as: SIMD16<UInt8>.self)
+            if !block.isUnmarked { return at &+ block.firstMarked }
+            at &+= 16
+        }
+        while at < bytes.count,
+            unsafe bytes.unsafeLoad(fromUncheckedByteOffset: at, as: UInt8.self) < 0x80
+        { at &+= 1 }
+        return at
     }
 
     /// The length of the well-formed sequence of two to four bytes that starts at `at`; 0 when

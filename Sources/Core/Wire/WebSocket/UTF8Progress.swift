@@ -22,7 +22,7 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
         var at = 0
         while at < end {
             if missing == 0 {
-                at = Self.asciiEnd(bytes, from: at, to: end)
+                at = UTF8Text.asciiEnd(bytes, from: at)
                 if at == end { break }
                 guard begin(bytes[at]) else {
                     return false
@@ -57,17 +57,4 @@ public struct UTF8Progress: Equatable, Sendable, BitwiseCopyable {
         return true
     }
 
-    /// The first byte that is not ASCII, or the end.
-    @inline(__always)
-    private static func asciiEnd(_ bytes: RawSpan, from start: Int, to end: Int) -> Int {
-        var at = start
-        while at &+ 16 <= end {
-            let block = bytes.lanes(at)
-            let marks = block & SIMD16(repeating: 0x80)
-            if !marks.isUnmarked { return at &+ marks.firstMarked }
-            at &+= 16
-        }
-        while at < end, bytes[at] < 0x80 { at &+= 1 }
-        return at
-    }
 }
