@@ -113,7 +113,7 @@ extension Shard {
         if http.callers.hasLocalHead(section), isOwnUser(line) { asker = asker.adding(.ownerless) }
         // The record may turn out to be long enough for compression.
         let accepted = unsafe http.heads.field(.acceptEncoding, of: section)
-        let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0) } ?? []
+        let shape: ReplyShape = unsafe accepted.map { unsafe ReplyShape(accepting: $0.bytes) } ?? []
         return (asker, shape)
     }
 

@@ -119,10 +119,10 @@ import Wire
         case .none, .later: 0
         case .record where knownCount > 0, .value where knownCount > 0: Int(knownCount)
         case .withoutValue(let record):
-            unsafe RecordText.byteCount(
+            RecordText.byteCount(
                 record, owner: owners.name(of: record.owner.rawValue), .tooLong)
         case .record(let record):
-            unsafe RecordText.byteCount(
+            RecordText.byteCount(
                 record, owner: owners.name(of: record.owner.rawValue))
         case .value(let record): RecordText.byteCount(valueOf: record)
         case .stored(let text): text.byteCount
@@ -131,12 +131,12 @@ import Wire
         case .count(let count): 10 + ByteWriter.decimalDigits(of: UInt64(count))
         case .offset: 11 + LogOffset.quotedBytes
         case .placed(let record, _):
-            unsafe RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
+            RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue))
                 + 10 + LogOffset.quotedBytes
         case .counted(let record, let count):
-            unsafe RecordText.byteCount(
-                record, owner: owners.name(of: record.owner.rawValue).unsafeBuffer)
+            RecordText.byteCount(
+                record, owner: owners.name(of: record.owner.rawValue))
                 + 9 + ByteWriter.decimalDigits(of: UInt64(count))
         case .error(let sentence): ErrorText.bodyCount(sentence)
         case .sentence(let sentence): unsafe ErrorText.bodyCount(sentence.bytes)
