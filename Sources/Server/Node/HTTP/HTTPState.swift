@@ -16,8 +16,8 @@ import Wire
     /// Memory to decode a target, which is never longer than a head.
     let scratch: UnsafeMutablePointer<UInt8>
     /// Reads whose records are prefetched into the processor's cache before they are answered.
-    let aheadReads: UnsafeMutablePointer<PlainRead>
-    let aheadHashes: UnsafeMutablePointer<UInt64>
+    let aheadReads: ImmortalArray<PlainRead>
+    let aheadHashes: ImmortalArray<UInt64>
     let healthBody: UnsafeRawBufferPointer
     /// The head of the most common reply, up to its length. It is written again when the date
     /// changes, so that each reply needs one copy instead of ten.
@@ -49,8 +49,8 @@ import Wire
         unsafe head = .allocate(capacity: 1)
         unsafe head.initialize(to: HTTPRequestHead())
         unsafe scratch = .allocate(capacity: Self.scratchBytes)
-        unsafe aheadReads = .allocate(capacity: PlainRead.aheadMax)
-        unsafe aheadHashes = .allocate(capacity: Shard.fetchedAheadMax)
+        aheadReads = ImmortalArray(count: PlainRead.aheadMax) { _ in PlainRead() }
+        aheadHashes = ImmortalArray(count: Shard.fetchedAheadMax) { _ in 0 }
         okHead = ReplyTemplate(.ok, date: date)
         createdHead = ReplyTemplate(.created, date: date)
     }

@@ -9,12 +9,15 @@ import Machine
 import Wire
 
 /// A plain read that another shard has forwarded. It refers to the message in the mailbox.
+///
+/// It is safe because it only keeps pointers, and each use of them is marked.
 @safe struct AskedRead {
-    var head: UnsafePointer<Message.Reads>
-    var name: UnsafeRawBufferPointer
-    var hash: UInt64
-    var ticket: UInt64
-    var record: FetchedRecord
+    var head: UnsafePointer<Message.Reads>? = nil
+    var name = UnsafeRawBufferPointer(start: nil, count: 0)
+    var table: TableNumber = 0
+    var hash: UInt64 = 0
+    var ticket: UInt64 = 0
+    var record = FetchedRecord.none
 }
 
 /// Plain reads on a node with several shards. A pipeline's reads for one shard travel in one message.
@@ -34,15 +37,14 @@ extension Shard {
     ) -> Int {
         let reads = unsafe http.aheadReads
         let remote = unsafe findShards(bytes, count: count, table: table)
-        let caller = unsafe remote == 0 ? nil : forwardedCaller(line, reads.pointee.section)
+        let caller = unsafe remote == 0 ? nil : forwardedCaller(line, reads[0].section)
         var served = 0
         while served < count {
-            let read = unsafe reads + served
-            if unsafe read.pointee.shard == number {
-                let key = unsafe Key(table, read.pointee.name(in: bytes), hash: read.pointee.hash)
+            if unsafe reads[served].shard == number {
+                let key = unsafe Key(table, reads[served].name(in: bytes), hash: reads[served].hash)
                 guard
                     let record = unsafe store.keyspace.get(
-                        key, near: read.pointee.record, at: turn.wallMs),
+                        key, near: reads[served].record, at: turn.wallMs),
                     let size = plainSize(record),
                     let place = unsafe reservePlainReply(line, size, isFirst: served == 0)
                 else { break }
@@ -50,7 +52,7 @@ extension Shard {
                 metrics.counters.answers2xx &+= 1
             } else {
                 guard let caller, let ticket = awaitAnswerIfRoom(line, caller.shape) else { break }
-                unsafe read.pointee.ticket = ticket
+                unsafe reads[served].ticket = ticket
             }
             served &+= 1
         }
@@ -74,22 +76,21 @@ extension Shard {
         invariant(shards > 1, "reads are forwarded without other shards")
         var local: UInt32 = 0
         for place in 0..<count {
-            let read = unsafe reads + place
-            let name = unsafe read.pointee.name(in: bytes)
+            let name = unsafe reads[place].name(in: bytes)
             let slot = unsafe Slot.of(name.bytes, offset: offset)
             let shard = Slot.shard(ofGroup: Slot.group(slot), shards: shards)
-            unsafe read.pointee.shard = shard
+            unsafe reads[place].shard = shard
             guard shard == number else { continue }
             local |= 1 &<< UInt32(truncatingIfNeeded: place)
             let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
-            unsafe read.pointee.hash = hash
+            unsafe reads[place].hash = hash
             store.keyspace.prepare(hash)
         }
         var rest = local
         while rest != 0 {
-            let read = unsafe reads + rest.trailingZeroBitCount
+            let place = rest.trailingZeroBitCount
             rest &= rest &- 1
-            unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
+            unsafe reads[place].record = unsafe store.keyspace.fetch(reads[place].hash)
         }
         return ~local & Self.firstBits(count)
     }
@@ -153,14 +154,13 @@ extension Shard {
             while rest != 0 {
                 let place = rest.trailingZeroBitCount
                 rest &= rest &- 1
-                let read = unsafe reads + place
-                guard unsafe read.pointee.shard == target else {
+                guard unsafe reads[place].shard == target else {
                     unsent |= 1 &<< UInt32(truncatingIfNeeded: place)
                     continue
                 }
-                let count = unsafe read.pointee.keyCount
-                unsafe message.addPart(ticket: read.pointee.ticket, count: count)
-                    .copyMemory(from: bytes + read.pointee.key, byteCount: count)
+                let count = unsafe reads[place].keyCount
+                unsafe message.addPart(ticket: reads[place].ticket, count: count)
+                    .copyMemory(from: bytes + reads[place].key, byteCount: count)
             }
             box.trim(to: message.count)
         }
@@ -187,8 +187,7 @@ extension Shard {
     mutating func answerAskedReads(_ count: Int, from shard: Int) {
         let asked = unsafe mail.askedReads
         for place in 0..<count {
-            let read = unsafe asked + place
-            unsafe read.pointee.record = store.keyspace.fetch(read.pointee.hash)
+            unsafe asked[place].record = store.keyspace.fetch(asked[place].hash)
         }
         // Prefetched records are valid until the keyspace changes, as it may on the general path.
         var isNear = true
@@ -209,7 +208,7 @@ extension Shard {
     private mutating func answerTogether(_ places: Range<Int>, isNear: Bool, to shard: Int) -> Int {
         let asked = unsafe mail.askedReads
         var next = places.lowerBound
-        let table = unsafe asked[next].head.pointee.table
+        let table = unsafe asked[next].table
         // The table may have stopped being public since the read was forwarded.
         guard store.rules(of: table).read == .open, !(store.agreesOnLogs && hasDivertedWrites),
             mail.backlogs[shard].isEmpty
@@ -217,15 +216,14 @@ extension Shard {
         let mayWait = hasLocks
         // It has no room until the first reply is known, so that no message is empty.
         var message = unsafe ByteWriter(mail.deferBuffer, capacity: 0)
-        while next < places.upperBound, unsafe asked[next].head.pointee.table == table {
-            let read = unsafe asked + next
-            let hash = unsafe read.pointee.hash
+        while next < places.upperBound, unsafe asked[next].table == table {
+            let hash = unsafe asked[next].hash
             if mayWait, mustWait(hash) { break }
-            if !isNear { unsafe read.pointee.record = store.keyspace.fetch(hash) }
-            let key = unsafe Key(table, read.pointee.name, hash: hash)
+            if !isNear { unsafe asked[next].record = store.keyspace.fetch(hash) }
+            let key = unsafe Key(table, asked[next].name, hash: hash)
             guard
                 let record = unsafe store.keyspace.get(
-                    key, near: read.pointee.record, at: turn.wallMs),
+                    key, near: asked[next].record, at: turn.wallMs),
                 let size = plainSize(record)
             else { break }
             if !message.hasRoom(MessageParts.headBytes &+ size.total) {
@@ -237,7 +235,7 @@ extension Shard {
                 else { break }
                 message = begun
             }
-            let place = unsafe message.addPart(ticket: read.pointee.ticket, count: size.count)
+            let place = unsafe message.addPart(ticket: asked[next].ticket, count: size.count)
             unsafe writePlainReply(record, size, to: place)
             next &+= 1
         }
@@ -248,7 +246,7 @@ extension Shard {
     /// Takes the general path.
     @inline(never)
     private mutating func answerAsWork(_ read: AskedRead, to shard: Int) {
-        let head = unsafe read.head.pointee
+        guard let head = read.head?.pointee else { invariantBroken("a read without a message") }
         var work = unsafe TableWork(kind: .get, table: head.table, hash: read.hash, key: read.name)
         work.asker = head.asker
         replyMemory.payer = head.payer

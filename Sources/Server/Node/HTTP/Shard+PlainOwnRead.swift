@@ -35,7 +35,7 @@ extension Shard {
         let asked = unsafe parseOwnReads(line, bytes, count: count)
         guard asked > 0,
             let asker = unsafe http.callers.asker(
-                reads.pointee.section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
+                reads[0].section, nowMs: turn.wallMs, ends: accounts.authenticator.ends),
             asker.isSignedIn
         else { return 0 }
         let user = store.owners.identifier(of: asker.principal.rawValue)
@@ -91,7 +91,7 @@ extension Shard {
                     raw.bytes, keyPlace: Self.ownKeyPlace, connection: line.number,
                     limits: settings.limits),
                 keyEnd > Self.ownKeyPlace, keyEnd &- Self.ownKeyPlace <= Key.bytesMax,
-                unsafe asked == 0 || section == reads.pointee.section
+                unsafe asked == 0 || section == reads[0].section
             else { break }
             unsafe reads[asked].key = at &+ Self.ownKeyPlace
             unsafe reads[asked].keyCount = keyEnd &- Self.ownKeyPlace

@@ -9,6 +9,8 @@ import Wire
 
 /// The owner of the last record that was read, if the name needs no escapes. Owners' names are
 /// never removed, so the bytes stay valid.
+///
+/// It is safe because it only keeps the pointer to the name, and each use of that is marked.
 @safe struct PlainOwner {
     private(set) var number = UInt32.max
     private(set) var name = unsafe UnsafeRawBufferPointer(start: nil, count: 0)
@@ -74,20 +76,18 @@ extension Shard {
                 served: served, requestsMax: requestsMax, isAlone: true)
             guard asked > 0 else { break }
             for place in 0..<asked {
-                let read = unsafe reads + place
-                unsafe read.pointee.record = unsafe store.keyspace.fetch(read.pointee.hash)
+                unsafe reads[place].record = unsafe store.keyspace.fetch(reads[place].hash)
             }
             for place in 0..<asked {
-                let read = unsafe reads + place
-                let name = unsafe read.pointee.name(in: bytes)
-                let key = unsafe Key(table, name, hash: read.pointee.hash)
+                let name = unsafe reads[place].name(in: bytes)
+                let key = unsafe Key(table, name, hash: reads[place].hash)
                 guard
                     let record = unsafe store.keyspace.get(
-                        key, near: read.pointee.record, at: turn.wallMs),
+                        key, near: reads[place].record, at: turn.wallMs),
                     unsafe isPublic
-                        || (shown.section == read.pointee.section
+                        || (shown.section == reads[place].section
                             && shown.owner == record.owner.rawValue)
-                        || isShown(name, of: record.owner, to: read.pointee.section, &shown),
+                        || isShown(name, of: record.owner, to: reads[place].section, &shown),
                     let size = plainSize(record)
                 else { break answering }
                 // Take the writer only now, and only for a reply that fits. Otherwise an empty
@@ -96,7 +96,7 @@ extension Shard {
                 guard writer.hasRoom(size.total) else { break answering }
                 unsafe writePlainReply(
                     record, size, to: UnsafeMutableRawPointer(writer.reserve(size.count)))
-                unsafe used = read.pointee.end
+                unsafe used = reads[place].end
                 served &+= 1
             }
         }
@@ -140,7 +140,7 @@ extension Shard {
     @inline(always)
     private mutating func parseAhead(
         _ line: Line, _ bytes: UnsafePointer<UInt8>, from start: Int, count: Int, keyAt: inout Int,
-        into reads: UnsafeMutablePointer<PlainRead>, table: TableNumber, served: Int32,
+        into reads: ImmortalArray<PlainRead>, table: TableNumber, served: Int32,
         requestsMax: Int32, isAlone: Bool
     ) -> Int {
         var asked = 0
@@ -153,19 +153,19 @@ extension Shard {
                 ),
                 keyEnd > keyAt, keyEnd &- keyAt <= Key.bytesMax,
                 // Reads that travel together have one sender.
-                unsafe isAlone || asked == 0 || section == reads.pointee.section
+                unsafe isAlone || asked == 0 || section == reads[0].section
             else { break }
             let name = unsafe UnsafeRawBufferPointer(rebasing: raw[keyAt..<keyEnd])
             // Field by field, because copying the whole struct would be a call.
-            let read = unsafe reads + asked
-            unsafe read.pointee.key = at &+ keyAt
-            unsafe read.pointee.keyCount = keyEnd &- keyAt
-            unsafe read.pointee.end = at &+ headEnd
-            unsafe read.pointee.section = section
+            let place = asked
+            unsafe reads[place].key = at &+ keyAt
+            unsafe reads[place].keyCount = keyEnd &- keyAt
+            unsafe reads[place].end = at &+ headEnd
+            unsafe reads[place].section = section
             asked &+= 1
             if isAlone {
                 let hash = unsafe store.keyspace.hashing.hash(table, name.bytes)
-                unsafe read.pointee.hash = hash
+                unsafe reads[place].hash = hash
                 // `fetchAhead` has already prefetched the first request of the turn.
                 if asked > 1 { store.keyspace.prepare(hash) }
             }
@@ -262,17 +262,17 @@ struct PlainRead: BitwiseCopyable {
     /// How many reads are parsed before the first one is answered.
     static let aheadMax = 16
 
-    var key: Int
-    var keyCount: Int
-    var end: Int
-    var hash: UInt64
+    var key = 0
+    var keyCount = 0
+    var end = 0
+    var hash: UInt64 = 0
     /// The part of the request's head from the HTTP version on.
-    var section: HTTPHeadMemo.Section
-    var record: FetchedRecord
+    var section = HTTPHeadMemo.Section.none
+    var record = FetchedRecord.none
     /// The shard that owns the key. Set only on a node with several shards.
-    var shard: Int
+    var shard = 0
     /// Set only for a key of another shard, which has no `hash` and no `record` here.
-    var ticket: UInt64
+    var ticket: UInt64 = 0
 
     @inline(always)
     func name(in input: UnsafePointer<UInt8>) -> UnsafeRawBufferPointer {

@@ -16,7 +16,7 @@ import Safety
     /// slot.
     var deferringPlace = PendingReplies.none
     /// Forwarded reads that are answered together: fewer than `aheadMax`, and those of one more message.
-    let askedReads: UnsafeMutablePointer<AskedRead>
+    let askedReads: ImmortalArray<AskedRead>
     /// The text of the last `Outcome` that names a refused key.
     var sentence = ScratchBuffer()
     /// This turn's answers to other shards that reveal a write: they leave after the commit point.
@@ -45,7 +45,7 @@ import Safety
     private init(pending: consuming PendingReplies, shards: Int) {
         self.pending = pending
         unsafe deferBuffer = .allocate(capacity: BlockPool.blockBytes)
-        unsafe askedReads = .allocate(capacity: 2 * PlainRead.aheadMax)
+        askedReads = ImmortalArray(count: 2 * PlainRead.aheadMax) { _ in AskedRead() }
         backlogs = Array(repeating: [], count: shards)
     }
 }

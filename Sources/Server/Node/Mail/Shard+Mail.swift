@@ -311,11 +311,9 @@ extension Shard {
             let hash = unsafe store.keyspace.hashing.hash(
                 head.pointee.table, key.bytes)
             checkIndex(count, count: 2 * PlainRead.aheadMax)
-            let read = unsafe mail.askedReads + count
-            unsafe read.pointee.head = head
-            unsafe read.pointee.name = key.bytes.unsafeBuffer
-            unsafe read.pointee.hash = hash
-            unsafe read.pointee.ticket = key.ticket
+            mail.askedReads[count] = AskedRead(
+                head: head, name: key.bytes.unsafeBuffer, table: head.pointee.table, hash: hash,
+                ticket: key.ticket)
             store.keyspace.prepare(hash)
             count &+= 1
         }
